@@ -10,6 +10,8 @@ missing row) is raised and must stop the member, because skipping the entry woul
     Applier          entries --> write groups --> commit --> notifications
     BatchApplier     the requests of one entry, without duplicates
     RequestApplier   one request, with its permissions, alarms and idempotency key
+
+`fail_async(NAME)` is a failpoint: it does nothing unless a test has enabled it.
 """
 
 from collections.abc import Callable
@@ -78,7 +80,8 @@ class ApplySinks(Protocol):
         This may be called just before the changes of keys and tasks are committed, so it must not read them.
         """
 
-    def applied(self, index: int, term: int) -> None: ...
+    def applied(self, index: int, term: int) -> None:
+        """All entries up to this one are in the store."""
 
 
 @final
@@ -96,6 +99,7 @@ class Applier:
         """`lease_sink` and `token_sink` receive the changes of leases and tokens before `sinks` is called.
 
         `token_sink` is also called when only users or roles have changed.
+        `boot` counts this member's starts, and so tells its requests from those of an earlier process.
         """
         self._store = store
         self._sinks = sinks
@@ -127,20 +131,24 @@ class Applier:
                 apply_configuration(group, entry.data, context, joint)
 
             size = group.size_bytes + self.tasks.changed_bytes + self.receipts.rows.changed_bytes
-            # A `mark` command ends the group too, because the tasks are hashed as of exactly that entry.
-            if size >= GROUP_BYTES or self.tasks.mark:
+            is_full = size >= GROUP_BYTES
+            # The corruption check proposes a *mark*, at which all members hash their tasks as of exactly that entry.
+            if is_full or self.tasks.mark:
                 await self._commit(group, entry, results)
                 group = WriteGroup(self._store, emit_events=self._sinks.watched)
                 results = []
-        if entries and entries[-1].index > self._store.applied_index:
+
+        if entries and entries[-1].index > self._store.applied_index:  # the last group is not committed yet
             await self._commit(group, entries[-1], results)
 
     async def _commit(self, group: WriteGroup, entry: LogEntry, results: list[tuple[int, Result]]) -> None:
         """Write the group, whose last entry is `entry`, to the store, and notify the sinks."""
         has_new_revisions = group.current_revision > self._store.current_revision
+
+        # Tasks and receipts collect their own changes. Attach them to the group, so that all is one atomic write.
         group.tasks = self.tasks.flush()
-        group.write_receipts = self.receipts.rows.write
-        group.has_subscriptions = bool(self.tasks.ledger.subscriptions)
+        group.write_receipts = self.receipts.rows.write  # a callback, which the commit runs
+        group.has_subscriptions = bool(self.tasks.ledger.subscriptions)  # if so, the store needs a newer format
         await fail_async("applyBeforeCommit")
         await group.settle()  # waits until RocksDB can take the write without blocking
 
@@ -154,7 +162,7 @@ class Applier:
                 self.tasks.announce_assignments()
             if results:
                 self._sinks.results(results)
-                results = []
+                results = []  # none are left to send after the commit
 
         group.commit(entry.index, entry.term)
         await fail_async("applyAfterCommit")

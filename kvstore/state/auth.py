@@ -42,29 +42,25 @@ def _allow_member_request(_: AuthTable, __: Identity, ___: Request) -> None:
     """Allow a request that a member proposes. If it acts for a client, the member has already checked permissions."""
 
 
-def _history_rule(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    if request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase"):
+def _require_root_unless_pruning(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+    if request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase"):  # an operator sets retention, or erases
         return table.refuse_root(who)
     return None  # the leader's own pruning has no user
 
 
-def _time_rule(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+def _require_root_to_correct_time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     if request.time.HasField("correct_to"):
         return table.refuse_root(who)
     return None  # moving a schedule is the leader's own request, which has no user
 
 
-def _quota_rule(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+def _require_root_unless_counting(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     if request.quota.HasField("count"):
         return None  # counting a prefix's usage is the leader's own request, which has no user
     return table.refuse_root(who)
 
 
-def _is_lease_expiry(request: Request) -> bool:
-    return request.lease_revoke.term != 0  # only the leader sets a term
-
-
-def _lease_revoke_rule(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+def _require_user_unless_expiry(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     if _is_lease_expiry(request):
         return None  # an expiry is the leader's own request, which has no user
     return table.refuse_user(who)
@@ -79,7 +75,7 @@ _RULES: Final[dict[str, Rule]] = {
     "keys_expiry": _allow_member_request,
     "compaction": _require_root,
     "lease_grant": _require_user,
-    "lease_revoke": _lease_revoke_rule,
+    "lease_revoke": _require_user_unless_expiry,
     "lease_checkpoint": _allow_member_request,
     "member_publish": _allow_member_request,
     "member_update": _allow_member_request,
@@ -89,9 +85,9 @@ _RULES: Final[dict[str, Rule]] = {
     "feature_level": _allow_member_request,
     **dict.fromkeys(MANAGEMENT_HANDLERS, _require_root),
     "ack": _require_user,  # state/tasks/commands/attempts.py checks the queues
-    "history": _history_rule,
-    "time": _time_rule,
-    "quota": _quota_rule,
+    "history": _require_root_unless_pruning,
+    "time": _require_root_to_correct_time,
+    "quota": _require_root_unless_counting,
     "authenticate": _allow_member_request,  # a member has checked the password; the user has no identity yet
 }
 
@@ -124,7 +120,7 @@ async def permission_error(group: WriteGroup, request: Request, txn: AnyTxn | No
         return refused
 
     # Whoever controls a lease can delete its keys and stop its worker, and so needs the permissions for both.
-    protects_workers = group.feature_level >= schema.LEVEL_ISOLATION
+    protects_workers = group.feature_level >= schema.LEVEL_ISOLATION  # older levels check only the keys
     for lease in _leases_used(request, txn, protects_workers):
         if protects_workers:
             worker_error = refuse_controlling_worker(table, who, lease, ledger)
@@ -148,6 +144,10 @@ def _leases_used(request: Request, txn: AnyTxn | None, protects_workers: bool) -
     return leases
 
 
+def _is_lease_expiry(request: Request) -> bool:
+    return request.lease_revoke.term != 0  # only the leader sets a term
+
+
 def _is_own_password(group: WriteGroup, request: Request) -> bool:
     """Whether a user other than root changes their own password, at a feature level that allows it."""
     if group.feature_level < _LEVEL_OWN_PASSWORD:
@@ -164,7 +164,7 @@ async def _require_writable_keys(group: WriteGroup, table: AuthTable, who: Ident
     while (key := next(unchecked_keys, None)) is not None:
         error = table.refuse_write(who, key)
         if error is None:
-            # Skip the rest of the permitted range, which bounds the cost.
+            # Restart the scan after the permitted range, which bounds the cost.
             end_of_permission = table.writable_until(who.user, key)
             if end_of_permission is None:
                 return None  # the user may write all further keys

@@ -40,7 +40,7 @@ BAD_SIGNAL: Final = KvError(
 
 # A txn that reads this many values counts as costly, since each value may be as large as a whole request.
 _COSTLY_READS: Final = 8
-_UNBOUNDED_READS: Final = _COSTLY_READS  # what a read of unknown size, such as a range, counts as
+_UNBOUNDED_READS: Final = _COSTLY_READS  # one read of unknown size, such as a range, makes a txn costly by itself
 _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 
@@ -86,6 +86,7 @@ def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
     success: list[AnyOp] = list(request.success)
     failure: list[AnyOp] = list(request.failure)
     branches_with_several_ops = [branch for branch in (success, failure) if _has_several_ops(branch)]
+    # Otherwise the txn has no nesting, and the limit on each of its lists already bounds the total.
     if branches_with_several_ops and max_ops is not None:
         check_total_op_count([request], max_ops)
     reads = _check_ops_and_count_reads(request, success, failure, max_ops)
@@ -137,7 +138,7 @@ def _check_ops_and_count_reads(request: AnyTxn, success: list[AnyOp], failure: l
         if not compare.key:
             raise errors.KEY_NOT_PROVIDED.fresh()
         if compare.range_end:
-            reads = _UNBOUNDED_READS
+            reads += _UNBOUNDED_READS
     for op in success:
         reads += check_op(op, max_nested_ops)
     for op in failure:
@@ -158,7 +159,8 @@ def check_op(op: AnyOp, max_nested_ops: int | None) -> int:  # noqa: PLR0911
         keeps_value_or_lease = put.ignore_value or put.ignore_lease
         if keeps_value_or_lease or not put.key:  # no other put can be invalid, so the usual one saves this call
             check_put(put)
-            return _UNBOUNDED_READS if put.ignore_value else 1
+        if keeps_value_or_lease:
+            return _UNBOUNDED_READS if put.ignore_value else 1  # a kept value is also written again
         return 1 if put.prev_kv else 0
 
     if kind == "request_range":
@@ -195,14 +197,17 @@ def single_key(op: AnyOp) -> bytes:
 
 
 def _check_keys_op(op: KeysOp, kind: str) -> None:
+    """Check one of the operations that kvstore adds to etcd's."""
     if kind == "request_signal":
         # Only the name's length is checked, not whether it is printable. Apply repeats this check, and must not depend
         # on the Unicode tables of a member's Python.
         if not 0 < len(op.request_signal.name.encode()) <= SIGNAL_NAME_BYTES_MAX:
             raise BAD_SIGNAL.fresh()
-    elif not single_key(op):
+        return
+
+    if not single_key(op):
         raise errors.KEY_NOT_PROVIDED.fresh()
-    elif kind == "request_increment":
+    if kind == "request_increment":
         _check_increment(op.request_increment)
     elif kind == "request_expire":
         # Exactly one of `persist` and `ttl_ms` must be given.

@@ -1,4 +1,4 @@
-"""Applies changes to the history's retention policy and to how much is pruned (the row `c history`), and erasures.
+"""Applies the commands that set the history's retention policy, prune the history, or erase values from it.
 
 An operator sets the policy (`budget` in the command). When the history exceeds it, the leader proposes to prune up to a
 revision (`forget`; server/space/history_pruning.py). Applying that only hides the changes. Each member then
@@ -11,6 +11,8 @@ A *horizon* gives, for each range of keys and for each topic with limits, the fi
     horizon   where the history begins for readers
     pruned    how far its rows may be deleted: `horizon`, advanced past the messages that topic limits have dropped
               (`prune_dropped` in the command)
+
+For example, with a horizon of 100, a topic whose limit has dropped its messages before 150 may be pruned up to 150.
 """
 
 from typing import Final
@@ -34,21 +36,26 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
     if command.HasField("budget"):
         state.budget.CopyFrom(command.budget)
     elif command.HasField("unread_bytes"):
-        state.unread_bytes = command.unread_bytes
+        state.unread_bytes = command.unread_bytes  # how much extra history is kept for subscriptions that lag
     else:
-        horizon = _raise_horizon(state, _proposed_horizon(group, command))
-        if group.feature_level >= _LEVEL_TOPIC_LIMITS:
-            dropped = Horizon.decode(command.prune_dropped)
-            _raise_pruned(state, horizon, dropped, group.compact_revision)
+        _apply_pruning(group, state, command)  # an erasure below LEVEL_DELIVERY ends here too, and prunes nothing
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")
+
+
+def _apply_pruning(group: WriteGroup, state: HistoryState, command: HistoryCommand) -> None:
+    proposed = _proposed_horizon(group, command)
+    horizon = _advance_horizon(state, proposed)
+    if group.feature_level >= _LEVEL_TOPIC_LIMITS:
+        dropped = Horizon.decode(command.prune_dropped)
+        _advance_pruned(state, horizon, dropped, group.compact_revision)
 
 
 def _proposed_horizon(group: WriteGroup, command: HistoryCommand) -> Horizon:
     """Return the horizon that the leader proposes, lowered to what is safe."""
     proposed = Horizon.decode(command.forget_by_key, min_revision=command.forget)
     # Clients can still read the revisions since the last compaction, so no range of keys may lose those.
-    key_ranges = proposed.capped(group.compact_revision)  # this leaves out the topics
+    key_ranges = proposed.capped(group.compact_revision)  # a new horizon, which has no topics
     if group.feature_level < _LEVEL_TOPIC_LIMITS:
         return key_ranges
 
@@ -57,8 +64,8 @@ def _proposed_horizon(group: WriteGroup, command: HistoryCommand) -> Horizon:
     return key_ranges.raised(Horizon(topics=starts))
 
 
-def _raise_horizon(state: HistoryState, proposed: Horizon) -> Horizon:
-    """Raise the stored horizon to the proposed one, and return the result."""
+def _advance_horizon(state: HistoryState, proposed: Horizon) -> Horizon:
+    """Advance the stored horizon to the proposed one, and return the result."""
     horizon = Horizon.decode(state.horizon, min_revision=state.first_revision).raised(proposed)
     state.first_revision = min(horizon.revisions)
     state.ClearField("horizon")
@@ -68,11 +75,12 @@ def _raise_horizon(state: HistoryState, proposed: Horizon) -> Horizon:
     return horizon
 
 
-def _raise_pruned(state: HistoryState, horizon: Horizon, dropped: Horizon, compact_revision: int) -> None:
-    """Raise `state.pruned`, which is stored only if it differs from the horizon."""
+def _advance_pruned(state: HistoryState, horizon: Horizon, dropped: Horizon, compact_revision: int) -> None:
+    """Advance `state.pruned`, which is stored only if it differs from the horizon."""
     pruned = Horizon.decode(state.pruned).raised(dropped).raised(horizon)
     state.ClearField("pruned")
     if pruned != horizon:
+        # The rows since the last compaction must stay, even those of dropped messages.
         state.pruned.CopyFrom(pruned.capped(compact_revision).encode())
 
 
@@ -81,7 +89,7 @@ def _record_erasure(group: WriteGroup, erasure: Erasure, user: str) -> AppliedRe
     last_number = group.get_cluster_row(schema.ERASURES) or b""  # a missing row counts as 0
     number = int.from_bytes(last_number, "big") + 1
     revision = group.current_revision
-    if erasure.revision > 0:
+    if erasure.revision > 0:  # 0 asks for the current revision
         revision = min(erasure.revision, revision)
 
     row = Erasure(

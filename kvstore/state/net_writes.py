@@ -3,7 +3,7 @@
 For example, `put a, put b, delete [b, d)` leaves only `a` written, and deletes [b, d).
 
 An ordered subscriber's *progress* is left out: the puts of its offset, its lock and its attempt counter. They are
-exempt from quotas, so that the subscriber can always drain its backlog.
+exempt from quotas, so that the subscriber can drain its backlog. `_is_exempt` has the one exception.
 """
 
 from collections.abc import Iterable
@@ -14,15 +14,14 @@ from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.transactions import AnyOp, AnyPut
 from kvstore.mvcc import schema
 from kvstore.mvcc.overlay import add_interval, covers
+from kvstore.mvcc.reader import NOTHING_EXPIRED
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.state.draining import OFFSET_BYTES_MAX, is_progress
 from kvstore.state.prefix_quotas import prefix_bounds
 
-# A subscriber's lock and attempt counter are exempt from a quota until the prefix holds twice its limit plus this many
-# bytes. The margin leaves room for those keys even under a tiny quota.
-PROGRESS_BYTES_MIN: Final = 256 << 10
+_PROGRESS_MARGIN_BYTES: Final = 256 << 10  # leaves room for a subscriber's progress even under a tiny quota
 
 
 @final
@@ -30,7 +29,7 @@ class KeyIntervals:
     """A set of intervals [low, high) of keys. A `high` of None means that there is no upper bound."""
 
     def __init__(self) -> None:
-        # low, high, low, high, ... as the names of rows (schema.LATEST + key), where even an open end has a name
+        # low, high, low, high, ... as row keys (schema.LATEST + key). An open end is a row key beyond that prefix.
         self._bounds: list[bytes] = []
 
     def add(self, low: bytes, high: bytes | None) -> None:
@@ -57,7 +56,10 @@ class NetWrites(NamedTuple):
 
 
 def net_writes(group: WriteGroup, ops: list[AnyOp], written: set[bytes], counters: dict[bytes, bytes]) -> NetWrites:
-    """`written` has all keys that the operations put or increment, and `counters` the values of the increments."""
+    """Return what the operations leave written and deleted.
+
+    `written` has all keys that they put or increment, and `counters` the values of the increments.
+    """
     value_sizes: dict[bytes, int] = {}
     deleted = KeyIntervals()
     # Go backwards, so that `deleted` has the deletes that come after each put.
@@ -68,12 +70,12 @@ def net_writes(group: WriteGroup, ops: list[AnyOp], written: set[bytes], counter
                 deleted.add(*range_bounds(delete.key, delete.range_end))
         elif op.HasField("request_put"):
             put = op.request_put
-            if _is_exempt(group, put) or put.ignore_value:
+            if _is_exempt(group, put) or put.ignore_value:  # a put that keeps the value does not change its size
                 continue
             if put.key not in deleted:
                 value_sizes[put.key] = len(put.value)
         elif isinstance(op, KeysOp):
-            key = op.request_increment.key
+            key = op.request_increment.key  # empty unless the operation is an increment
             if key and key not in deleted:
                 value_sizes[key] = len(counters[key])
     return NetWrites(value_sizes, deleted)
@@ -81,12 +83,14 @@ def net_writes(group: WriteGroup, ops: list[AnyOp], written: set[bytes], counter
 
 def _may_free_key(group: WriteGroup, key: bytes, written: set[bytes]) -> bool:
     """Whether deleting a single key can free some of the quota. Deleting an expired key does nothing."""
-    if key in written or not group.expired_until():
+    if key in written or group.expired_until() == NOTHING_EXPIRED:
         return True
     return group.get_unexpired(key) is not None
 
 
 def _is_exempt(group: WriteGroup, put: AnyPut) -> bool:
+    """A subscriber's offset is always exempt. Its lock and attempt counter are, until their quota is far exceeded."""
+    # `store.quotas` is the committed table. `group.quotas` adds the pending changes, and is None without any quota.
     if not is_progress(group.store.quotas, group.feature_level, put):
         return False
     if group.quotas is None or group.feature_level < schema.LEVEL_TASK_INDEX:
@@ -101,4 +105,4 @@ def _is_exempt(group: WriteGroup, put: AnyPut) -> bool:
 
 
 def _is_far_exceeded(quota: PrefixQuota) -> bool:
-    return quota.max_bytes > 0 and quota.used_bytes > 2 * quota.max_bytes + PROGRESS_BYTES_MIN
+    return quota.max_bytes > 0 and quota.used_bytes > 2 * quota.max_bytes + _PROGRESS_MARGIN_BYTES

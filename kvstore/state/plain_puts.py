@@ -17,6 +17,10 @@ from typing import Final, TypeAlias
 
 INVALID: Final = -1  # returned instead of a position or a number if the bytes are not in the usual encoding
 
+# A varint is a number in base 128, lowest digit first. Each byte is a digit, plus _BASE if another byte follows.
+_BASE: Final = 128
+_VARINT_LIMIT: Final = 1 << 56  # eight digits; larger numbers are left to protobuf
+
 # (key start, key end, value start, value end). A plain tuple needs no allocation in compiled code.
 Bounds: TypeAlias = tuple[int, int, int, int]
 _INVALID_BOUNDS: Final = (INVALID, INVALID, INVALID, INVALID)
@@ -77,6 +81,7 @@ def compare_and_set_bounds(data: bytes, at: int, end: int) -> Bounds:
     if key is None:
         return _INVALID_BOUNDS
 
+    # The success branch must be one plain put of the compared key.
     success_start, success_end = field_bounds(data, compare_end, _TXN_SUCCESS)
     put_start, put_end = field_bounds(data, success_start, _OP_PUT)
     if put_end == INVALID or put_end != success_end:
@@ -89,6 +94,7 @@ def compare_and_set_bounds(data: bytes, at: int, end: int) -> Bounds:
         failure_start, failure_end = field_bounds(data, success_end, _TXN_FAILURE)
         get_start, get_end = field_bounds(data, failure_start, _OP_RANGE)
         get_key_start, get_key_end = field_bounds(data, get_start, _RANGE_KEY)
+        # The key is nested in the get, and the get in the branch. If all end with the txn, there is no other field.
         has_only_key = failure_end == get_end == get_key_end == end
         if not has_only_key or data[get_key_start:end] != key:
             return _INVALID_BOUNDS
@@ -110,20 +116,23 @@ def _compared_key(data: bytes, at: int, end: int) -> bytes | None:
 
 
 def field_bounds(data: bytes, at: int, tag: int) -> tuple[int, int]:
-    """Return where a field's content begins and ends. The end is INVALID if it has another tag or is too long."""
+    """Return where a field's content begins and ends. The end is INVALID if it has another tag or is too long.
+
+    The start is a position even then. So a caller may read nested fields first, and check all their ends afterwards.
+    Comparing an end with the expected position also rules out INVALID.
+    """
     if data[at] == tag:
         # The length is a varint of up to three bytes. The loop is unrolled for speed.
-        # Each byte has seven bits of the number, lowest first, plus 128 if another byte follows.
         low = data[at + 1]
-        if low < 128:
+        if low < _BASE:
             return at + 2, at + 2 + low
         middle = data[at + 2]
-        if middle < 128:
-            length = (low - 128) + middle * 128
+        if middle < _BASE:
+            length = (low - _BASE) + middle * _BASE
             return at + 3, at + 3 + length
         high = data[at + 3]
-        if high < 128:
-            length = (low - 128) + (middle - 128) * 128 + high * 128 * 128
+        if high < _BASE:
+            length = (low - _BASE) + (middle - _BASE) * _BASE + high * _BASE * _BASE
             return at + 4, at + 4 + length
     return at, INVALID
 
@@ -132,11 +141,11 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
     """Return the varint at `at` (INVALID if it is too large) and the position where it ends."""
     value = 0
     factor = 1
-    while factor < 1 << 56:
+    while factor < _VARINT_LIMIT:
         byte = data[at]
         at += 1
-        if byte < 128:
+        if byte < _BASE:
             return value + byte * factor, at
-        value += (byte - 128) * factor
-        factor *= 128
+        value += (byte - _BASE) * factor
+        factor *= _BASE
     return INVALID, at

@@ -46,23 +46,27 @@ class Tasks:
     """The state of all task queues. Only apply changes it; other code may listen to events and read the ledger."""
 
     def __init__(self, store: MvccStore) -> None:
+        self._store = store
         self._rows = TaskRows(store)
         self.lifecycle = Lifecycle(self._rows)
         self.ledger = self.lifecycle.ledger
-        store.quotas.subscriptions = lambda: self.ledger.subscriptions
+        self._entry_time = 0  # of the newest log entry, which may not be committed yet
+
         self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
         self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # may run before the commit; must not raise
         self._is_announced = False  # whether `on_assigned` has received the current write group's assignments
-        self._entry_time = 0
+        self._after_commit: list[Callable[[], None]] = []
+
         # The id of a pending `mark` command, or 0. At a mark, all members hash their tasks for the corruption check.
         self.mark = 0
         self.on_mark: list[Callable[[int], None]] = []  # called with that id right after the commit; must not raise
+
         # No stored timer sorts before this row key. The leader advances it, so that its scans skip deleted timers.
         self.timers_from = TIMERS
-        self._store = store
-        self._after_commit: list[Callable[[], None]] = []
+
+        store.quotas.subscriptions = lambda: self.ledger.subscriptions  # quotas exempt the progress of subscribers
         self._publish_task_bytes()
-        store.on_swap.append(self._reload)
+        store.on_swap.append(self._reload)  # runs when a snapshot has replaced the store's contents
 
     def _reload(self) -> None:
         self._rows.reload()
@@ -87,9 +91,9 @@ class Tasks:
     def empty_journal(self, id_: str) -> TaskJournalResponse | None:
         """Return a workflow run's journal if it has no entries, counting those of the current write group."""
         head = self.lifecycle.journals.head(id_)
-        if head is None or head.last:
+        if head is None or head.last:  # `last` is the number of the newest entry, or 0
             return None
-        now = max(self._entry_time, self._store.last_entry_time)
+        now = max(self._entry_time, self._store.last_entry_time)  # the store is ahead after a restart or a snapshot
         offset = time_offset(self._rows)
         return TaskJournalResponse(serial=head.serial, now_ms=now // MILLISECOND, offset_ms=offset // MILLISECOND)
 
@@ -109,7 +113,7 @@ class Tasks:
         if self.ledger.assigned and not self._is_announced:
             self._is_announced = True
             # Leave out tasks that finished within this write group, since they may be deleted already.
-            running = self.ledger.running
+            running = self.ledger.running  # by fencing token, which is a delivery's `number`
             self.ledger.assigned = [delivery for delivery in self.ledger.assigned if delivery.number in running]
             for notify in self.on_assigned:
                 notify(self.ledger.assigned)
@@ -137,11 +141,17 @@ class Tasks:
         self._rows.committed()
         self._publish_task_bytes()
         self.announce_assignments()
-        self._is_announced = False
+        self._is_announced = False  # for the next write group
 
+        # Hand the collected changes to the listeners, and begin new collections.
         ledger = self.ledger
         lifecycle = self.lifecycle
-        events = TaskEvents(ledger.assigned, lifecycle.attempts_to_stop, lifecycle.finished_ids, ledger.flushed_queues)
+        events = TaskEvents(
+            assigned=ledger.assigned,
+            cancelled=lifecycle.attempts_to_stop,
+            ended=lifecycle.finished_ids,
+            queues=ledger.flushed_queues,
+        )
         ledger.assigned = []
         lifecycle.attempts_to_stop = []
         lifecycle.finished_ids = []

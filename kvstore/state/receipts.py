@@ -66,9 +66,11 @@ def user_suffix(user: str) -> bytes:
 
 @final
 class Receipts:
+    """Looks up and stores receipts. Apply calls `recall` before a request, and a `remember` method after a new one."""
+
     def __init__(self, store: MvccStore) -> None:
         self.rows = ReceiptRows(store)
-        self._generation_number = -1  # the number of the current generation, which is a period of RETENTION_MS
+        self._generation_number = -1  # the number of the current generation, or -1 before the first entry
         self.live_generations: list[bytes] = []  # the ids of the previous, current and next generation
         # Counts since this process started, for /metrics.
         self.repeats = 0
@@ -80,7 +82,8 @@ class Receipts:
         number = time_ns // _GENERATION_NS
         if number != self._generation_number:
             self._generation_number = number
-            self.live_generations = [generation_of(max(0, number + step) * RETENTION_MS) for step in (-1, 0, 1)]
+            start_times_ms = [max(0, number + step) * RETENTION_MS for step in (-1, 0, 1)]
+            self.live_generations = [generation_of(start_ms) for start_ms in start_times_ms]
             self.rows.keep_only(self.live_generations)
 
     def possible_names(self, tag: bytes, user: str = "") -> list[bytes]:
@@ -93,6 +96,7 @@ class Receipts:
         if generation != OPAQUE:
             return [user_tag[GENERATION_AT:]] if generation in self.live_generations else []
 
+        # An opaque key does not say when it was first applied.
         previous, current, _ = self.live_generations
         key = user_tag[_KEY_AT:]
         if self.rows.has_generation(previous):
@@ -133,20 +137,20 @@ class Receipts:
             if response is None:
                 return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES_TEXT[rest])
             return AppliedResult(revision, response)
-        return KvError(Code(kind), rest.decode())
+        return KvError(Code(kind), rest.decode())  # the request was refused
 
     def response_bytes_max(self, tag: bytes) -> int:
         """Return the size of the largest response that would be kept for this tag."""
-        name = self.possible_names(tag)[0]
-        generation = name[:GENERATION_BYTES]
+        new_name = self.possible_names(tag)[0]
+        generation = new_name[:GENERATION_BYTES]
         used = self.rows.response_bytes(generation)
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
     def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
         """Store a refusal, so that a duplicate still in flight cannot succeed after the caller has seen the error."""
         if error.code not in _TRANSIENT_CODES and error != errors.AUTH_OLD_REVISION:
-            name = self.possible_names(tag, user)[0]
-            self._put(name, tag, int(error.code), revision=0, rest=error.message.encode())
+            new_name = self.possible_names(tag, user)[0]
+            self._put(new_name, tag, int(error.code), revision=0, rest=error.message.encode())
 
     def remember(
         self, tag: bytes, user: str, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
@@ -156,15 +160,20 @@ class Receipts:
         A response with values gets a row of its own, so that an erasure can remove it and leave the receipt.
         `succeeded` is the result of the txn's compares, or None if the request has no txn.
         """
-        name = self.possible_names(tag, user)[0]
+        new_name = self.possible_names(tag, user)[0]
         if body is not None:
-            if not has_values and len(body) <= INLINE_BYTES_MAX:
-                self._put(name, tag, INLINE, revision, body)
+            fits_inline = not has_values and len(body) <= INLINE_BYTES_MAX
+            if fits_inline:
+                self._put(new_name, tag, INLINE, revision, body)
                 return
-            if len(body) <= self.response_bytes_max(tag):
-                self.rows.put_response(name, body)
+            fits_separately = len(body) <= self.response_bytes_max(tag)
+            if fits_separately:
+                self.rows.put_response(new_name, body)
+
+        # The receipt is the same whether or not the response has got a row, since an erasure may remove that anyway.
         compares = b"" if succeeded is None else bytes([succeeded])
-        self._put(name, tag, SEPARATE, revision, compares)
+        self._put(new_name, tag, SEPARATE, revision, compares)
 
     def _put(self, name: bytes, tag: bytes, kind: int, revision: int, rest: bytes) -> None:
-        self.rows.put_receipts([name], [RECEIPT_HEAD.pack(tag, kind, revision) + rest])
+        head = RECEIPT_HEAD.pack(tag, kind, revision)  # keeps only the tag's DIGEST
+        self.rows.put_receipts([name], [head + rest])

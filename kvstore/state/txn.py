@@ -19,6 +19,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.latest import StoredScan
 from kvstore.mvcc.overlay import add_interval
+from kvstore.mvcc.reader import NOTHING_EXPIRED
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import Reader
@@ -26,7 +27,14 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.state.checks import check_op, check_txn
 from kvstore.state.duplicate_keys import written_key
 from kvstore.state.txn_execution import Execution
-from kvstore.state.txn_plan import charge_put, check_path, check_writes, ops_on_path, plan_path, refuse_revision
+from kvstore.state.txn_plan import (
+    charge_put,
+    check_against_state,
+    check_writes,
+    ops_on_path,
+    plan_path,
+    refuse_revision,
+)
 
 _CHUNK: Final = 256  # keys that are read at once
 
@@ -77,22 +85,27 @@ async def txn(
 
     `completed_queue` is the queue of the task that the txn completes.
     """
-    check_txn(request, max_ops=None)
-    cost = group.begin_metered_request()
+    check_txn(request, max_ops=None)  # whether it is well-formed
+
+    # 1. Evaluate the compares.
+    cost = group.begin_metered_request()  # what this request may read
     limits_cost = group.feature_level >= schema.LEVEL_ISOLATION
     path = await plan_path(group, request, cost if limits_cost else None)
-    succeeded = path[0]
+    succeeded = path[0]  # the outermost txn comes first
     ops = list(ops_on_path(request, iter(path)))
+
+    # 2. Validate the operations.
     if check is not None:
         check(succeeded, ops)
     await check_writes(group, ops, cost, completed_queue)
 
-    group.txns += 1
-    group.txn_succeeded = succeeded
+    # 3. Execute them.
+    group.txns += 1  # for the metrics
+    group.txn_succeeded = succeeded  # for the receipt, if the request has an idempotency key
     _delete_expired(group, ops)
     meter = group.meter(cost.ranges) if needs_response else None
     execution = Execution(group, meter)
-    parts = await execution.txn(group, request, iter(path))
+    parts = await execution.run_txn(group, request, iter(path))
 
     if execution.error is not None:
         detail = " (its compares succeeded)" if succeeded else " (its compares failed)"
@@ -118,7 +131,7 @@ async def single(group: WriteGroup, op: AnyOp, needs_response: bool) -> AppliedR
         if returns_values:
             meter = group.meter(allowance=None)
     execution = Execution(group, meter)
-    _, body = await execution.operation(group, op)
+    _, body = await execution.run_operation(group, op)
     if execution.error is not None:
         return errors.applied_without_response(group.latest_revision, execution.error)
     return AppliedResult(group.latest_revision, body if needs_response else b"")
@@ -126,7 +139,7 @@ async def single(group: WriteGroup, op: AnyOp, needs_response: bool) -> AppliedR
 
 def _delete_expired(group: WriteGroup, ops: list[AnyOp]) -> None:
     """Delete the expired keys that the operations will write, so that each write creates its key anew."""
-    if group.expired_until():
+    if group.expired_until() != NOTHING_EXPIRED:
         group.delete_expired([key for key in map(written_key, ops) if key])
 
 
@@ -143,9 +156,9 @@ async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResu
     """Carry out a read-only txn on a view. Raises KvError."""
     assert is_read_only(request)
     path = await plan_path(reader, request, cost=None)
-    check_path(reader, list(ops_on_path(request, iter(path))))
+    check_against_state(reader, list(ops_on_path(request, iter(path))))
     execution = Execution(reader, meter)
-    parts = await execution.txn(None, request, iter(path))
+    parts = await execution.run_txn(group=None, request=request, path=iter(path))
     if execution.error is not None:
         raise execution.error.fresh()
     return AppliedResult(reader.current_revision, b"".join(parts))
@@ -161,13 +174,17 @@ async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: M
             await range_(reader, op.request_range, meter)
         elif op.HasField("request_delete_range") and op.request_delete_range.prev_kv:
             delete = op.request_delete_range
-            add_interval(deleted, *schema.latest_rows(*range_bounds(delete.key, delete.range_end)))
+            low, high = range_bounds(delete.key, delete.range_end)
+            low_row, high_row = schema.latest_rows(low, high)
+            add_interval(deleted, low_row, high_row)
         elif op.HasField("request_put") and op.request_put.prev_kv:
             meter.keep([reader.get_latest(op.request_put.key) or b""])
         await time_slice.pause_if_spent()
 
+    # Measure the previous values that the deletes would return.
     for at in range(0, len(deleted), 2):  # the list is flat: low, high, low, high, ...
-        scan = StoredScan(reader.scan(deleted[at], deleted[at + 1]), reader.ended)
+        revoked_leases = reader.ended  # their keys may still have rows, which the scan skips
+        scan = StoredScan(reader.scan(deleted[at], deleted[at + 1]), revoked_leases)
         while not scan.done:
             meter.keep([kv for _, kv in scan.rows(_CHUNK)])
             await time_slice.pause_if_spent()

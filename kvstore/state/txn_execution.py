@@ -55,13 +55,12 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
 
     deadline = NEVER
     keeps_ttl = False
-    if isinstance(request, KeysPutRequest):
+    if isinstance(request, KeysPutRequest):  # unlike etcd's put, kvstore's own may have a TTL
         if request.ttl_ms:
             deadline = group.entry_time + request.ttl_ms * MILLISECOND
-        else:
-            keeps_ttl = request.keep_ttl and group.feature_level >= schema.LEVEL_TRANSACTIONS
-    if keeps_ttl and prev is not None:
-        deadline = group.deadline_of(key, prev)
+        elif request.keep_ttl and prev is not None and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+            keeps_ttl = True
+            deadline = group.deadline_of(key, prev)
 
     group.put(key, value, lease, prev)
     if deadline != NEVER:
@@ -98,7 +97,7 @@ class Execution:
     def __init__(self, reader: Reader, meter: Meter | None) -> None:
         """`meter` is None if no caller on this member waits for the response."""
         self._reader = reader
-        self._response_meter = meter
+        self._response_meter = meter  # None whenever no response is being built, also after it was dropped
         self.error: KvError | None = None  # why there is no response
 
     def _drop_response(self, meter: Meter, error: KvError) -> None:
@@ -135,7 +134,8 @@ class Execution:
         """Delete a range. Expired keys are deleted too, but the response neither counts nor returns them."""
         low, high = range_bounds(request.key, request.range_end)
         deleted = _DeletedKeys(self, group, request.prev_kv)
-        if request.prev_kv or deleted.expired_until:
+        must_examine_keys = request.prev_kv or deleted.expired_until != 0  # to return them, or to skip expired ones
+        if must_examine_keys:
             await delete_keys(group, low, high, deleted.add)
             return delete_response(deleted.count, deleted.prev_kvs)
         count = await delete_keys(group, low, high, None)
@@ -148,8 +148,8 @@ class Execution:
             # Reads of past revisions bypass the write group, so write its pending rows to RocksDB first.
             await group.spill(group.budget())
         try:
-            # A plain get, as after a failed compare-and-swap, needs no scan
-            if request == RangeRequest(key=request.key):
+            has_no_options = request == RangeRequest(key=request.key)
+            if has_no_options:  # a plain get, as after a failed compare-and-swap, needs no scan
                 result = range_point(self._reader, request.key)
                 self._response_meter.examine(result.count, sum(map(len, result.kvs)))
                 self._response_meter.keep(result.kvs)
@@ -158,14 +158,16 @@ class Execution:
         except KvError as error:
             self._drop_response(self._response_meter, error)
             return b""
-        return range_response(b"", result.kvs, result.count, result.more)
+        no_header = b""  # `append_response` adds it
+        return range_response(no_header, result.kvs, result.count, result.more)
 
-    async def operation(self, group: WriteGroup | None, op: AnyOp) -> tuple[bytes, bytes]:  # noqa: PLR0911
+    async def run_operation(self, group: WriteGroup | None, op: AnyOp) -> tuple[bytes, bytes]:  # noqa: PLR0911
         """Carry out an operation other than a nested txn. Returns its tag in a ResponseOp, and its response body."""
         kind = op.WhichOneof("request")
         if kind == "request_range":
             body = await self._range(group, op.request_range)  # mypyc cannot compile an await inside a tuple
             return RESPONSE_RANGE, body
+        # Only a KeysOp has the kinds that etcd lacks. The `isinstance` tests tell that to the type checker.
         if isinstance(op, KeysOp) and kind == "request_time_to_live":
             return RESPONSE_TIME_TO_LIVE, time_to_live(self._reader, op.request_time_to_live.key)
 
@@ -179,14 +181,14 @@ class Execution:
         if kind == "request_signal":
             return RESPONSE_SIGNAL, b""  # the caller sends the signals after the txn
 
-        delete = op.request_delete_range
-        group.deletes += 1
+        delete = op.request_delete_range  # the only kind that is left
+        group.deletes += 1  # for the metrics
         if not delete.range_end:
             return RESPONSE_DELETE, self._delete_key(group, delete)
         body = await self._delete_range(group, delete)
         return RESPONSE_DELETE, body
 
-    async def txn(
+    async def run_txn(
         self, group: WriteGroup | None, request: AnyTxn, path: Iterator[bool], budget: Budget | None = None
     ) -> list[bytes]:
         """Carry out one level of a txn. Returns its TxnResponse without the header, in parts to avoid copies.
@@ -201,9 +203,9 @@ class Execution:
         for op in branch:
             if op.HasField("request_txn"):
                 tag = RESPONSE_TXN
-                body = await self.txn(group, op.request_txn, path, budget)
+                body = await self.run_txn(group, op.request_txn, path, budget)
             else:
-                tag, response = await self.operation(group, op)
+                tag, response = await self.run_operation(group, op)
                 body = [response]
 
             builds_response = self._response_meter is not None

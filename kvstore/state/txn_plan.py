@@ -26,7 +26,10 @@ _OPEN_END: Final = b"\0"  # the range_end that means "all keys from `key` on"
 
 
 async def plan_path(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
-    """Choose the txn's branches, and add the reads that they need on every member to `cost`. Raises KvError."""
+    """Choose the txn's branches, and add the reads that they need on every member to `cost`. Raises KvError.
+
+    `cost` is None where no limit applies: for a read-only txn outside the log, and at old feature levels.
+    """
     time_slice = reader.budget()
     read_limit = None if cost is None else cost.compares
     path = await choose_path(reader, request, read_limit, time_slice)
@@ -36,9 +39,9 @@ async def plan_path(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> 
     for op in ops_on_path(request, iter(path)):
         if op.HasField("request_put"):
             charge_put(reader, op.request_put, cost)
-        elif key := single_key(op):
+        elif key := single_key(op):  # an increment, or an operation that sets or reads a TTL
             stored = reader.get_latest(key) or b""
-            cost.compares.charge(keys=0, size=len(stored))
+            cost.compares.charge(keys=0, size=len(stored))  # no range is scanned, so only the bytes count
         await time_slice.pause_if_spent()
     return path
 
@@ -64,8 +67,11 @@ def charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
 async def check_writes(
     group: WriteGroup, ops: list[AnyOp], cost: EntryCost, completed_queue: str | None = None
 ) -> None:
-    """Raise KvError if the state does not allow one of the operations that will run."""
-    check_path(group, ops)
+    """Check a txn that may write: as `check_against_state` does, and also its increments and quotas. Raises KvError.
+
+    `completed_queue` is the queue of the task that the txn completes, if any, which the quotas take into account.
+    """
+    check_against_state(group, ops)
     # All operations of a txn have one type: etcd's, or KeysOp, which adds increments and TTLs.
     may_increment = len(ops) > 0 and isinstance(ops[0], KeysOp)
     counters = new_values(group, ops) if may_increment else {}
@@ -73,8 +79,8 @@ async def check_writes(
         await txn_quotas.check_txn(group, ops, counters, cost.compares, completed_queue)
 
 
-def check_path(reader: Reader, ops: list[AnyOp]) -> None:
-    """Raise the first error among the operations that will run, before anything is changed (etcd checkTxn)."""
+def check_against_state(reader: Reader, ops: list[AnyOp]) -> None:
+    """Raise KvError for the first operation that needs a missing lease, key or revision (etcd checkTxn)."""
     deleted_from: bytes | None = None  # the txn has so far deleted all keys from this one on
     for op in ops:
         refused = None
@@ -85,6 +91,7 @@ def check_path(reader: Reader, ops: list[AnyOp]) -> None:
                 refused = _refuse_after_delete(put, deleted_from)
         elif op.HasField("request_delete_range"):
             delete = op.request_delete_range
+            # A put after any other delete of its key has already been refused as a duplicate key.
             if delete.range_end == _OPEN_END:
                 deleted_from = delete.key if deleted_from is None else min(deleted_from, delete.key)
         elif op.HasField("request_range"):

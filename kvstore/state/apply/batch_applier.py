@@ -42,7 +42,7 @@ class BatchApplier:
         """Apply an entry. Returns (sequence number, result) for each request whose client waits on this member."""
         entry = EntryContext(group, term)
         is_applied = False
-        # An entry that consists of runs of plain puts has a faster path.
+        # There is a faster path for an entry that consists of *runs*: consecutive plain puts from one member and user.
         runs = [] if self._requests.active_alarms else runs_to_apply(group, data)
         if runs:
             self._begin_entry(group, time_of(data))
@@ -51,9 +51,10 @@ class BatchApplier:
             if group.feature_level < ALL_FIELDS_LEVEL:
                 data = without_newer_fields(data, group.feature_level)
             batch = decode_batch_unchecked(data)
-            self._begin_entry(group, batch.time)
+            self._begin_entry(group, batch.time)  # harmless if the faster path has begun the entry and then declined
             await self._apply_one_by_one(entry, batch.requests[:])
 
+        # If the entry has created revisions, the history records which request is the origin of each.
         if entry.origins:
             group.put_record(encode_record(index, term, group.entry_time, entry.origins))
         return entry.results
@@ -65,7 +66,7 @@ class BatchApplier:
 
     async def _apply_one_by_one(self, entry: EntryContext, requests: list[Request]) -> None:
         group = entry.group
-        time_budget = group.budget()
+        time_budget = group.budget()  # how long to work before yielding to the event loop
         newest_applied: dict[int, tuple[int, int]] = {}  # (boot, sequence) by member
         for position, request in enumerate(requests):
             if position % READ_AHEAD == 0:
@@ -74,9 +75,9 @@ class BatchApplier:
             member = request.member
             boot = request.boot
             sequence = request.sequence
-            is_ours = member == self._member_id and boot == self._boot
+            is_ours = member == self._member_id and boot == self._boot  # its client waits on this member
             if member not in newest_applied:
-                newest_applied[member] = group.seen(member)
+                newest_applied[member] = group.seen(member)  # as of the previous entry
             request_number = (boot, sequence)
             if request_number <= newest_applied[member]:
                 if is_ours:
@@ -87,6 +88,7 @@ class BatchApplier:
             entry.position = position
             group.user = request.user
             result: Result | None
+            # The client has sent an idempotency key.
             if request.idempotency_tag and group.feature_level >= LEVEL_WRITES:
                 result = await self._requests.apply_once(entry, request, is_ours)
             else:
@@ -99,19 +101,20 @@ class BatchApplier:
                 await time_budget.pause()
 
         for member, request_number in newest_applied.items():
-            group.see(member, request_number)
+            group.see(member, request_number)  # stores it for the next entry
 
 
 async def _prefetch(group: WriteGroup, requests: list[Request]) -> None:
+    """Save time in two ways: threads *warm* RocksDB's cache from the disk, and *reading ahead* batches the lookups."""
     cold_reads = group.store.engine.cold
-    if cold_reads.is_active():
+    if cold_reads.is_active():  # recent reads had to wait for the disk
         await cold_reads.warm_for_apply(_named_keys(requests))
     if len(requests) > 1:
         _read_ahead(group, requests)
 
 
 def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
-    """Prefetch the key of each put, or the first compared key of each txn, depending on the first request's type."""
+    """Read the key of each put, or the first compared key of each txn, depending on the first request's type."""
     if requests[0].HasField("put"):
         group.read_ahead([request.put.key for request in requests])
     elif requests[0].HasField("txn"):
@@ -126,6 +129,7 @@ def _named_keys(requests: list[Request]) -> list[bytes]:
         if txn is not None and len(keys) < _WARMED_KEYS_MAX:
             keys += [compare.key for compare in txn.compare]
             for op in all_ops(txn):
+                # An operation has one type, and the keys of all other types read as empty.
                 key = op.request_put.key or op.request_range.key or op.request_delete_range.key
                 keys.append(key or single_key(op))
-    return [key for key in keys if key][:_WARMED_KEYS_MAX]
+    return [key for key in keys if key][:_WARMED_KEYS_MAX]  # the last txn may have overshot the limit

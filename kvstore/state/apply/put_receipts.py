@@ -6,8 +6,13 @@
         revisions = ...  # apply the puts
         remember_puts(receipts, names, user_tags, revisions)
 
-A *user tag* is a request's idempotency tag followed by its user. A *name* identifies the row of a receipt, and begins
-with the receipt's *generation*, which is a period of time.
+A *receipt* is the stored outcome of a request with an idempotency key, by which a retry is recognised.
+
+    user tag   DIGEST GENERATION KEY [0x00 USER]   the request's idempotency tag, and its user
+    name              GENERATION KEY [0x00 USER]   identifies the receipt's row
+    head       DIGEST KIND REVISION                begins the receipt; with the kind INLINE, the response follows
+
+A *generation* is a period of time, and is *live* while its receipts are kept.
 """
 
 from kvstore.mvcc.receipts import GENERATION_BYTES
@@ -25,6 +30,7 @@ def names_if_all_new(receipts: Receipts, user_tags: list[bytes]) -> list[bytes] 
     """Return the name for each new receipt, or None if any put is a repeat or has an out-of-range timestamp."""
     # Usually all tags have the same live generation. Each receipt then has only one possible name, the end of its tag.
     names = [tag[GENERATION_AT:] for tag in user_tags]
+    # If the lowest and the highest name begin with the same generation, so do all names between them.
     generation = min(names)[:GENERATION_BYTES]
     is_one_generation = max(names).startswith(generation)
     if is_one_generation and generation in receipts.live_generations:
@@ -36,6 +42,7 @@ def _names_across_generations(receipts: Receipts, user_tags: list[bytes]) -> lis
     new_names: list[bytes] = []
     names_to_check: list[bytes] = []
     for tag in user_tags:
+        # A key without a timestamp may have a receipt in the current generation, which comes first, or the previous.
         possible_names = receipts.possible_names(tag)
         if not possible_names:
             return None
@@ -51,5 +58,6 @@ def _are_new(receipts: Receipts, names: list[bytes]) -> bool:
 
 def remember_puts(receipts: Receipts, names: list[bytes], user_tags: list[bytes], revisions: list[int]) -> None:
     """Store the receipts. Each is only a head, since the response to a plain put is empty."""
-    pack = RECEIPT_HEAD.pack
-    receipts.rows.put_receipts(names, [pack(tag, INLINE, revisions[index]) for index, tag in enumerate(user_tags)])
+    pack = RECEIPT_HEAD.pack  # looked up once, for speed; it keeps only the DIGEST of a tag
+    heads = [pack(tag, INLINE, revisions[index]) for index, tag in enumerate(user_tags)]
+    receipts.rows.put_receipts(names, heads)

@@ -5,8 +5,8 @@
     apply_once     for a request with an idempotency key: returns the result that is stored in the key's *receipt*,
                    or else takes one of the ways above and stores a receipt
 
-`responds` says whether the body of the response must be built. Usually only the member that has received the request
-needs it.
+`needs_response` says whether the body of the response must be built. Usually only the member that has received the
+request needs it.
 """
 
 from typing import Final, final
@@ -62,7 +62,7 @@ class RequestApplier:
     def _reload_alarms(self) -> None:
         self.active_alarms = alarms.raised(self._store)
 
-    async def apply(self, entry: EntryContext, request: Request, responds: bool) -> Result:
+    async def apply(self, entry: EntryContext, request: Request, needs_response: bool) -> Result:
         """The general path: apply any request with all checks, and make its changes one revision."""
         group = entry.group
         txn = txn_in(request)
@@ -77,13 +77,15 @@ class RequestApplier:
 
         if request.HasField("lease_revoke"):
             return await self._revoke(entry, request)
-        result = await apply_operation(group, self.tasks, request, txn, entry.term, responds)
-        if group.end_request():
+        result = await apply_operation(group, self.tasks, request, txn, entry.term, needs_response)
+        has_new_revision = group.end_request()
+        if has_new_revision:
             entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
 
         if request.HasField("alarm"):
             self.active_alarms = alarms.raised(group)
         elif request.HasField("feature_level"):
+            # Older versions left unused queues behind on some members. All members drop them at this same entry.
             self.tasks.ledger.remove_unused()
         elif request.history.HasField("erase") and isinstance(result, AppliedResult):
             # The stored responses may contain erased values.
@@ -114,17 +116,18 @@ class RequestApplier:
         for lease in leases:
             await revoke(group, lease)
             await workers.end_lost_attempts(self.tasks.lifecycle, group, lease)
-            if group.end_request():
+            has_new_revision = group.end_request()
+            if has_new_revision:
                 entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
         return AppliedResult(group.current_revision, b"")
 
-    def try_shortcut(self, entry: EntryContext, request: Request, responds: bool) -> Result | None:
+    def try_shortcut(self, entry: EntryContext, request: Request, needs_response: bool) -> Result | None:
         """Apply a request by a shortcut. Returns None, with nothing changed, if the request needs the general path."""
         if self.active_alarms:
             return None
         group = entry.group
         revision = group.current_revision
-        result = shortcuts.try_request(group, self.tasks, request, responds)
+        result = shortcuts.try_request(group, self.tasks, request, needs_response)
         if group.current_revision > revision:
             entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
         return result
@@ -146,22 +149,23 @@ class RequestApplier:
                     return denied
             return stored_result
 
+        # Decide in advance whether the response will fit into a receipt. Only the values that it reads can be large.
         is_plain_put = request.HasField("put") and not request.put.prev_kv
         reads = [] if is_plain_put else reads_of(txn_in(request))
-        is_small = True
+        is_storable = True
         if reads:
-            is_small = await are_small(group, reads, receipts.response_bytes_max(tag))
+            is_storable = await are_small(group, reads, receipts.response_bytes_max(tag))
 
-        # Every member builds a small response, to store it in the receipt. All must succeed alike, so that response is
-        # not metered against the member's own memory limit.
-        responds = is_ours or is_small
-        group.begin_keyed_request(is_metered=not is_small)
-        result = self.try_shortcut(entry, request, responds)
+        # Every member builds a storable response, for the receipt. All must succeed alike, so that response is not
+        # metered against the member's own memory limit.
+        needs_response = is_ours or is_storable
+        group.begin_keyed_request(is_metered=not is_storable)
+        result = self.try_shortcut(entry, request, needs_response)
         if result is None:
-            result = await self.apply(entry, request, responds)
-        group.is_metered = True
+            result = await self.apply(entry, request, needs_response)
+        group.is_metered = True  # restores the default for the next request
 
-        if isinstance(result, AppliedResult) and is_small:
+        if isinstance(result, AppliedResult) and is_storable:
             # A request that sets a password has an empty response, so its receipt holds the hash instead.
             body = result.body or _password_hash(request)
             receipts.remember(tag, user, result.revision, body, has_values=bool(reads), succeeded=group.txn_succeeded)
@@ -174,6 +178,7 @@ class RequestApplier:
         if isinstance(result, KvError) and not _was_applied_despite(result):
             self.receipts.remember_refusal(tag, user, result)
         else:
+            # Without a body, a repeat only learns that the request was applied. `has_values` has no effect then.
             self.receipts.remember(
                 tag, user, group.current_revision, body=None, has_values=True, succeeded=group.txn_succeeded
             )

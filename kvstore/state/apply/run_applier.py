@@ -2,7 +2,7 @@
 
 `runs_to_apply` checks the whole entry in advance, so that `RunApplier` can write its puts without further checks. Two
 kinds of request within such an entry still take the general path: a conditional put whose compare fails, and the
-consumer group's request that may trail a run.
+*trailing request* that may end a run, which dispatches or acknowledges a consumer group's messages.
 
 A put with an idempotency tag gets a *receipt*, by which a retry is recognised. For each revision, an *origin* tells the
 history which request has created it.
@@ -56,9 +56,10 @@ def _needs_general_path(group: WriteGroup, run: Run) -> bool:
 
 
 def _is_allowed(table: AuthTable, run: Run) -> bool:
+    """Whether the user may write all keys of the run, and read those that its conditional puts compare."""
     if any(table.refuse_write(run.who, key) for key in run.keys):
         return False
-    return not any(table.refuse_read(run.who, run.keys[at]) for at in run.conditions)
+    return not any(table.refuse_read(run.who, run.keys[index]) for index in run.conditions)
 
 
 @final
@@ -71,12 +72,13 @@ class RunApplier:
 
     async def try_apply(self, entry: EntryContext, runs: list[Run]) -> bool:
         """Apply the runs. Returns False, with nothing changed, if a put is a retry or its tag has a bad timestamp."""
+        # `user_tags`, `receipt_names` and `receipt_revisions` each get one item for every put that has a tag.
         user_tags: list[bytes] = []  # each idempotency tag, together with its user
         for run in runs:
             if run.idempotency_tags:
                 user_tags += user_tags_of(run.idempotency_tags, run.who.user)
         receipt_names = names_if_all_new(self._receipts, user_tags) if user_tags else []
-        if receipt_names is None:
+        if receipt_names is None:  # not all tags are new and valid
             return False
 
         receipt_revisions: list[int] = []
@@ -91,17 +93,18 @@ class RunApplier:
             if run.trailing_request is not None:
                 result = await self._general_path.apply(entry, run.trailing_request, is_ours)
                 if is_ours:
-                    entry.results.append((run.sequences[-1], result))
+                    trailing_sequence = run.sequences[-1]
+                    entry.results.append((trailing_sequence, result))
                 entry.position += 1
                 await time_budget.pause_if_spent()
-            entry.group.see(run.member, (run.boot, run.sequences[-1]))  # the member's newest applied request
+            entry.group.see(run.member, (run.boot, run.sequences[-1]))  # stores the member's newest applied request
 
         if user_tags:
             remember_puts(self._receipts, receipt_names, user_tags, receipt_revisions)
         return True
 
     async def _apply_puts(self, entry: EntryContext, run: Run, is_ours: bool, time_budget: Budget) -> list[int]:
-        """Apply the puts of a run, and return the store's revision after each."""
+        """Apply the puts of a run, and return the store's revision after each. The steps are inlined for speed."""
         group = entry.group
         cold_reads = group.store.engine.cold
         author = encode_author(run.member, run.who.user)
@@ -109,14 +112,14 @@ class RunApplier:
         for index, key in enumerate(run.keys):
             if index % READ_AHEAD == 0:
                 next_keys = run.keys[index : index + READ_AHEAD]
-                if entry.origins:  # no pause is needed before the entry's first write
+                if entry.origins:  # empty until the entry's first write, before which no pause is needed
                     await time_budget.pause_if_spent()
                 if cold_reads.is_active():  # the rows may be on disk, so threads load them
                     await cold_reads.warm_for_apply(next_keys)
-                group.read_ahead(next_keys)
+                group.read_ahead(next_keys)  # one lookup for all of them
 
             condition = run.conditions.get(index) if run.conditions else None
-            result: Result | None
+            result: Result | None  # None if the compare has failed
             if condition is None:
                 result = put_plain(group, key, run.values[index], is_ours)
             else:

@@ -6,11 +6,13 @@ Only this layout is recognised, and any other entry is left to protobuf:
     Request        member boot sequence [user] [auth_revision] op
     op             [idempotency_tag] put | compare-and-set | a consumer group's dispatch or acknowledgement
 
-A new run begins where the member or the user changes. Puts by the users ann, ann and bob are thus two runs.
+`boot` counts the starts of the member that has received the request, and `sequence` its requests since that start.
+
+A *run* is a series of puts from one member and user. Puts by the users ann, ann and bob are thus two runs.
 
 The requests of consumer groups are accepted because they usually share their entries with the puts of messages.
 
-`at` is the position of the next byte to read. Truncated data raises IndexError, which `runs_of` catches.
+`at` is the position of the next byte to read. A truncated batch raises IndexError, which `runs_of` catches.
 """
 
 from struct import Struct
@@ -67,22 +69,23 @@ class Condition:
 
 @final
 class Run:
-    """Consecutive puts from one member and user, with increasing sequence numbers."""
+    """Consecutive puts from one member and user, with increasing sequence numbers, and at most one other request."""
 
     def __init__(self, member: int, boot: int, head: bytes) -> None:
         self.member = member
         self.boot = boot
-        self.head = head  # the encoded member and boot, with which each request of the run begins
+        self.head = head  # how each request of the run begins: member, boot, and the protobuf tag of `sequence`
         self.encoded_who = b""  # the encoded fields `user` and `auth_revision` of each request
         self.who = NOBODY
+        # These three lists have one item for each put.
         self.sequences: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         self.idempotency_tags: list[bytes] = []  # of the puts that have one
         self.idempotent_puts: list[int] = []  # the positions in `keys` of those puts
         self.conditions: dict[int, Condition] = {}  # the compares of the puts that have one, by position in `keys`
-        # A dispatch or an acknowledgement that follows the puts and ends the run. Its sequence number is the last item
-        # of `sequences`.
+        # A dispatch or an acknowledgement that follows the puts and ends the run. Its sequence number is an extra item
+        # at the end of `sequences`.
         self.trailing_request: Request | None = None
 
 
@@ -105,51 +108,52 @@ def runs_of(batch: bytes) -> list[Run]:
     return runs if at == len(batch) else []
 
 
-def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
+def _read_request(batch: bytes, at: int, runs: list[Run]) -> int:
     """Add the request at `at` to `runs`. Returns the position where it ends, or INVALID."""
-    start, end = field_bounds(data, at, _BATCH_REQUEST)
+    start, end = field_bounds(batch, at, _BATCH_REQUEST)
     if end == INVALID:
         return INVALID
 
     # Continue the last run if it has not ended, and the request has the same member and boot.
     run = runs[-1] if runs and runs[-1].trailing_request is None else None
-    if run is None or data[start : start + len(run.head)] != run.head:
-        run = _read_head(data, start)
+    if run is None or batch[start : start + len(run.head)] != run.head:
+        run = _begin_run(batch, start)  # None if the request has another layout
         if run is None:
             return INVALID
         runs.append(run)
 
-    sequence, who_start = read_varint(data, start + len(run.head))
+    # Read up to the op. *Who* stands for the optional fields `user` and `auth_revision`.
+    sequence, who_start = read_varint(batch, start + len(run.head))
     previous_sequence = run.sequences[-1] if run.sequences else 0
-    op_start = _skip_who(data, who_start)
+    op_start = _skip_who(batch, who_start)
     if sequence <= previous_sequence or op_start == INVALID:
         return INVALID
 
     # If neither the request nor the run has a user, there is nothing to slice and compare.
     is_anonymous = op_start == who_start and not run.encoded_who
-    if not is_anonymous and data[who_start:op_start] != run.encoded_who:
-        run = _change_user(runs, data[who_start:op_start])
+    if not is_anonymous and batch[who_start:op_start] != run.encoded_who:
+        run = _change_user(runs, batch[who_start:op_start])
     run.sequences.append(sequence)
 
-    is_task_or_ack = data[op_start + 1] == _TASK_OR_ACK_SECOND_BYTE
-    if is_task_or_ack and _is_of_consumer_group(data, op_start, end):
-        run.trailing_request = Request.FromString(data[start:end])
+    is_task_or_ack = batch[op_start + 1] == _TASK_OR_ACK_SECOND_BYTE
+    if is_task_or_ack and _is_of_consumer_group(batch, op_start, end):
+        run.trailing_request = Request.FromString(batch[start:end])
         return end
-    if data[op_start] == _TXN_FIRST_BYTE:
-        return _add_compare_and_set(run, data, start, op_start, end)
-    return _add_put(run, data, op_start, end)
+    if batch[op_start] == _TXN_FIRST_BYTE:
+        return _add_compare_and_set(run, batch, start, op_start, end)
+    return _add_put(run, batch, op_start, end)
 
 
-def _read_head(data: bytes, at: int) -> Run | None:
+def _begin_run(batch: bytes, at: int) -> Run | None:
     """Return an empty run for the member and the boot number with which a request begins, or None."""
     boot_at = at + _MEMBER.size
-    boot, sequence_at = read_varint(data, boot_at + 1)
-    if data[at] != _MEMBER_FIELD or data[boot_at] != _BOOT_FIELD:
+    if batch[at] != _MEMBER_FIELD or batch[boot_at] != _BOOT_FIELD:
         return None
-    if boot == INVALID or data[sequence_at] != _SEQUENCE_FIELD:
+    boot, sequence_at = read_varint(batch, boot_at + 1)
+    if boot == INVALID or batch[sequence_at] != _SEQUENCE_FIELD:
         return None
-    (member,) = _MEMBER.unpack_from(data, at)
-    return Run(member, boot, data[at : sequence_at + 1])
+    (member,) = _MEMBER.unpack_from(batch, at)
+    return Run(member, boot, batch[at : sequence_at + 1])
 
 
 def _change_user(runs: list[Run], encoded_who: bytes) -> Run:
@@ -164,59 +168,59 @@ def _change_user(runs: list[Run], encoded_who: bytes) -> Run:
     return run
 
 
-def _add_put(run: Run, data: bytes, at: int, end: int) -> int:
-    """Add the put in data[at:end], which may begin with an idempotency tag. Returns `end`, or INVALID."""
-    if data[at] == _IDEMPOTENCY_FIELD:
-        tag_start, tag_end = field_bounds(data, at, _IDEMPOTENCY_FIELD)
+def _add_put(run: Run, batch: bytes, at: int, end: int) -> int:
+    """Add the put in batch[at:end], which may begin with an idempotency tag. Returns `end`, or INVALID."""
+    if batch[at] == _IDEMPOTENCY_FIELD:
+        tag_start, tag_end = field_bounds(batch, at, _IDEMPOTENCY_FIELD)
         if tag_end <= tag_start:  # empty or INVALID
             return INVALID
-        run.idempotency_tags.append(data[tag_start:tag_end])
+        run.idempotency_tags.append(batch[tag_start:tag_end])
         run.idempotent_puts.append(len(run.keys))
         at = tag_end
 
-    put_start, put_end = field_bounds(data, at + 1, _PUT_OR_TXN_SECOND_BYTE)
-    if data[at] != _PUT_FIRST_BYTE or put_end != end:
+    put_start, put_end = field_bounds(batch, at + 1, _PUT_OR_TXN_SECOND_BYTE)
+    if batch[at] != _PUT_FIRST_BYTE or put_end != end:
         return INVALID
-    key_start, key_end, value_start, value_end = put_bounds(data, put_start, end)
+    key_start, key_end, value_start, value_end = put_bounds(batch, put_start, end)
     if key_start == INVALID:
         return INVALID
 
-    run.keys.append(data[key_start:key_end])
-    run.values.append(data[value_start:value_end])
+    run.keys.append(batch[key_start:key_end])
+    run.values.append(batch[value_start:value_end])
     return end
 
 
-def _add_compare_and_set(run: Run, data: bytes, request_start: int, at: int, end: int) -> int:
-    """Add the txn in data[at:end] as a put with a condition. Returns `end`, or INVALID."""
-    txn_start, txn_end = field_bounds(data, at + 1, _PUT_OR_TXN_SECOND_BYTE)
+def _add_compare_and_set(run: Run, batch: bytes, request_start: int, at: int, end: int) -> int:
+    """Add the txn in batch[at:end] as a put with a condition. Returns `end`, or INVALID."""
+    txn_start, txn_end = field_bounds(batch, at + 1, _PUT_OR_TXN_SECOND_BYTE)
     if txn_end != end:
         return INVALID
-    key_start, key_end, value_start, value_end = compare_and_set_bounds(data, txn_start, end)
+    key_start, key_end, value_start, value_end = compare_and_set_bounds(batch, txn_start, end)
     if key_start == INVALID:
         return INVALID
 
-    compare_start, compare_end = field_bounds(data, txn_start, TXN_COMPARE)
-    run.conditions[len(run.keys)] = Condition(data[compare_start:compare_end], data, request_start, end)
-    run.keys.append(data[key_start:key_end])
-    run.values.append(data[value_start:value_end])
+    compare_start, compare_end = field_bounds(batch, txn_start, TXN_COMPARE)
+    run.conditions[len(run.keys)] = Condition(batch[compare_start:compare_end], batch, request_start, end)
+    run.keys.append(batch[key_start:key_end])
+    run.values.append(batch[value_start:value_end])
     return end
 
 
-def _skip_who(data: bytes, at: int) -> int:
+def _skip_who(batch: bytes, at: int) -> int:
     """Return the position after the user and auth revision that may begin at `at`, or INVALID."""
-    if data[at] == _USER_FIELD:
-        _, at = field_bounds(data, at, _USER_FIELD)
-    if at != INVALID and data[at] == _AUTH_REVISION_FIELD:
-        _, at = read_varint(data, at + 1)
+    if batch[at] == _USER_FIELD:
+        _, at = field_bounds(batch, at, _USER_FIELD)
+    if at != INVALID and batch[at] == _AUTH_REVISION_FIELD:
+        _, at = read_varint(batch, at + 1)
     return at
 
 
-def _is_of_consumer_group(data: bytes, at: int, end: int) -> bool:
-    """Whether data[at:end] is the `op` of a Request that only dispatches or acknowledges messages."""
-    start, op_end = field_bounds(data, at + 1, _TASK_OR_ACK_SECOND_BYTE)
+def _is_of_consumer_group(batch: bytes, at: int, end: int) -> bool:
+    """Whether batch[at:end] is the `op` of a Request that only dispatches or acknowledges messages."""
+    start, op_end = field_bounds(batch, at + 1, _TASK_OR_ACK_SECOND_BYTE)
     if op_end != end:
         return False
-    if data[at] == _TASK_FIRST_BYTE:
-        _, dispatch_end = field_bounds(data, start, _COMMAND_DISPATCH)
+    if batch[at] == _TASK_FIRST_BYTE:
+        _, dispatch_end = field_bounds(batch, start, _COMMAND_DISPATCH)
         return dispatch_end == end
-    return data[at] == _ACK_FIRST_BYTE
+    return batch[at] == _ACK_FIRST_BYTE

@@ -16,7 +16,7 @@ for applying one request in the compiled build. The gain is the saved share of t
     try_complete          completions, 20 at a time                 59 us   37 us    9 %
     try_complete          steps of 20 workflows                     59 us   36 us   11 %
 
-A shortcut returns None to leave a request to the general path. `responds` says whether a response must be built.
+A shortcut returns None to leave a request to the general path.
 """
 
 from collections.abc import Sequence
@@ -28,6 +28,7 @@ from kvstore.common.transactions import AnyPut
 from kvstore.errors import KvError
 from kvstore.mvcc.encoding import RESPONSES_TAG, field
 from kvstore.mvcc.entry_cost import SHARE_BYTES
+from kvstore.mvcc.reader import NOTHING_EXPIRED
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.keys_pb2 import KeysOp
@@ -47,29 +48,31 @@ _DELETED_ONE: Final = b"\x10\x01"  # DeleteRangeResponse.deleted = 1
 _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on another member
 
 
-def try_request(group: WriteGroup, tasks: Tasks, request: Request, responds: bool) -> AppliedResult | None:
+def try_request(group: WriteGroup, tasks: Tasks, request: Request, needs_response: bool) -> AppliedResult | None:
     """Apply a request in at most one revision of its own, or return None. Do not call this while an alarm is active."""
     table = group.auth.table
-    who = Identity(request.user, request.auth_revision) if table.enabled else None  # None may do anything
+    who = Identity(request.user, request.auth_revision) if table.enabled else None  # None: authentication is off
     try:
         if request.HasField("put"):
             put = request.put
             is_allowed = who is None or refuse_put(table, who, put) is None
             if is_allowed and _is_plain(group, put):
-                return put_plain(group, put.key, put.value, responds)
+                return put_plain(group, put.key, put.value, needs_response)
         elif request.HasField("task") and not request.idempotency_tag:
-            command = request.task
+            command = request.task  # the shortcuts of tasks check permissions themselves
             kind = command.WhichOneof("command")
             if kind == "submit":
                 return try_submit(group, tasks.lifecycle, command, who)
             if kind == "complete":
                 return try_complete(group, tasks.lifecycle, command, who)
         elif request.HasField("txn"):
-            if who is None or refuse_txn(table, who, request.txn) is None:
-                return _try_txn(group, request.txn, responds)
+            is_allowed = who is None or refuse_txn(table, who, request.txn) is None
+            if is_allowed:
+                return _try_txn(group, request.txn, needs_response)
         elif request.HasField("keys"):
             op = request.keys
-            if who is None or refuse_op(table, who, op) is None:
+            is_allowed = who is None or refuse_op(table, who, op) is None
+            if is_allowed:
                 return _try_single_key(group, op)
     except KvError:
         pass  # the general path raises the same error
@@ -88,12 +91,12 @@ def _is_plain(group: WriteGroup, put: AnyPut) -> bool:
     return bool(key) and not has_quota(group, key)
 
 
-def put_plain(group: WriteGroup, key: bytes, value: bytes, responds: bool) -> AppliedResult:
+def put_plain(group: WriteGroup, key: bytes, value: bytes, needs_response: bool) -> AppliedResult:
     revision = group.put_plain(key, value)
-    return AppliedResult(revision, b"") if responds else _NO_RESULT
+    return AppliedResult(revision, b"") if needs_response else _NO_RESULT
 
 
-def _try_txn(group: WriteGroup, request: TxnRequest, responds: bool) -> AppliedResult | None:
+def _try_txn(group: WriteGroup, request: TxnRequest, needs_response: bool) -> AppliedResult | None:
     """Apply a txn that puts or deletes one key if its compares hold, and otherwise only reads."""
     success = request.success
     if len(success) != 1:
@@ -101,20 +104,20 @@ def _try_txn(group: WriteGroup, request: TxnRequest, responds: bool) -> AppliedR
     for failure_op in request.failure:
         if not failure_op.HasField("request_range"):
             return None
-        check_op(failure_op, max_nested_ops=None)
+        check_op(failure_op, max_nested_ops=None)  # raises if it is invalid, which leaves the shortcut
 
     put = success[0].request_put  # for any other operation, this is an empty put, which is not plain
     if _is_plain(group, put):
-        return try_compare_and_set(group, request.compare, put.key, put.value, responds)
+        return try_compare_and_set(group, request.compare, put.key, put.value, needs_response)
     delete = success[0].request_delete_range
     deletes_one_key = bool(delete.key) and not delete.range_end
     if not deletes_one_key or delete.prev_kv:
         return None
-    return try_compare_and_set(group, request.compare, delete.key, value=None, responds=responds)
+    return try_compare_and_set(group, request.compare, delete.key, value=None, needs_response=needs_response)
 
 
 def try_compare_and_set(
-    group: WriteGroup, conditions: Sequence[Compare], key: bytes, value: bytes | None, responds: bool
+    group: WriteGroup, conditions: Sequence[Compare], key: bytes, value: bytes | None, needs_response: bool
 ) -> AppliedResult | None:
     """Put the key, or delete it if `value` is None, provided that all compares are of single keys and hold."""
     bytes_read = 0
@@ -147,15 +150,16 @@ def try_compare_and_set(
         response_tag = RESPONSE_PUT
         body = b""
 
-    if not responds:
+    if not needs_response:
         return _NO_RESULT
+    # Encode a successful TxnResponse with the response of its one operation.
     response = field(response_tag, nested_header(group.current_revision) + body)
     return AppliedResult(group.current_revision, SUCCEEDED + field(RESPONSES_TAG, response))
 
 
 def _delete(group: WriteGroup, key: bytes) -> bytes:
     """Delete a key in a revision of its own, and return the body of the response."""
-    group.deletes += 1
+    group.deletes += 1  # for the metrics
     encoded_kv = group.get_unexpired(key)
     if encoded_kv is not None:
         group.delete(key, encoded_kv)
@@ -166,16 +170,16 @@ def _delete(group: WriteGroup, key: bytes) -> bytes:
 def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
     """Apply an increment, or a put whose only option is a TTL."""
     key = written_key(op)
-    is_put = op.HasField("request_put")
     if not key:
         return None  # it is neither a put nor an increment
+    is_put = op.HasField("request_put")
     is_simple = _is_plain(group, op.request_put) if is_put else not has_quota(group, key)
     if not is_simple:
         return None
 
-    may_have_expired = group.expired_until() != 0
+    may_have_expired = group.expired_until() != NOTHING_EXPIRED
     if may_have_expired and group.get_unexpired(key) != group.get_latest(key):
-        return None  # the key has expired, and must be deleted first
+        return None  # the key is still stored but has expired, so it must be deleted first
 
     check_op(op, max_nested_ops=None)
     if is_put:

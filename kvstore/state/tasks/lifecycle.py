@@ -7,6 +7,8 @@
 
 The members of a *group* name its final task in `then`, and the final task has their count in `waits_for`. A Delivery is
 the ledger's record of an unfinished task. The single steps are in transitions/.
+
+Old log entries must be replayed by the rules of their time, so each newer rule tests the feature level, `self.level`.
 """
 
 from collections.abc import Callable, Sequence
@@ -36,13 +38,18 @@ from kvstore.state.tasks.transitions.runs import count_unread_signals, notify_pa
 
 @final
 class Lifecycle(TaskStore):
+    """The operations on tasks. All attributes, such as `rows`, `ledger`, `groups` and `level`, are TaskStore's."""
+
     def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
         """Create the tasks that do not exist. Returns an id for each task, as `create` does."""
+        # New members can be recognised only before they are created, but their group may exist only afterwards.
         new_members = [task for task in tasks if task.then and not self.has_task(task.id)]
         ids = [self._create_unless_duplicate(task, now) for task in tasks]
         if self.level >= LEVEL_ISOLATION:
             for task in new_members:
-                self.groups.bind(task.id, group_identity(self, task.then) or "")
+                # This keeps the task from counting for a later group that reuses the final task's id.
+                identity = group_identity(self, task.then) or ""  # "" matches no group
+                self.groups.bind(task.id, identity)
         return ids
 
     def _create_unless_duplicate(self, task: Task, now: int) -> str:
@@ -91,7 +98,7 @@ class Lifecycle(TaskStore):
             self.cancel_for_lack_of_room(task, now)
 
     def has_room_for(self, task: Task) -> bool:
-        """Whether the limit on the number of queues lets an accepted task use its queue."""
+        """Whether the limit on the number of queues lets a task use its queue. It is higher *later*, once accepted."""
         return self.level < LEVEL_ISOLATION or has_room_later(self.ledger, task.queue)
 
     def cancel_for_lack_of_room(self, task: Task, now: int) -> None:
@@ -108,15 +115,19 @@ class Lifecycle(TaskStore):
         error: str = "",
         unread_signals: int = 0,
     ) -> "TaskState.ValueType":
-        """Finish a task that has left the ledger: store its outcome, and notify whatever depends on it."""
-        # Reading a field of a protobuf is slow, and most tasks have no options.
+        """Finish a task that has left the ledger: store its outcome, and notify whatever depends on it.
+
+        Returns `state`, for callers that end by reporting the task's new state.
+        """
+        # `delivery.task` holds the task's options. Most tasks have none, and `has_options` spares them slow reads.
         options = delivery.task
         has_options = delivery.HasField("task")
         id_ = delivery.item
         queue = delivery.queue
         is_message = is_subscription(queue)
+        # A consumer group's message has a fixed retention, unless it becomes a dead letter.
         retention_ms = KEEP_MESSAGE_MS if is_message and state != FAILED else keep_ms(options, state)
-        if delivery.order:
+        if delivery.order:  # its ordering key, for which the next task may be waiting
             self.finished_with_ordering_key.append(delivery)
         if has_options:
             free_reservations(self, queue, options)
@@ -133,8 +144,10 @@ class Lifecycle(TaskStore):
             outcome.result = result
             outcome.error = error
             outcome.error_size = len(error.encode()) if self.level >= LEVEL_WRITES else 0
+            # The outcome replaces the error of the previous attempt, which was counted until now.
             self.ledger.totals.bytes += len(result) + outcome.error_size - delivery.error_bytes
-        store_outcome(self, queue, id_, delivery, outcome, is_kept=has_options and options.keep_ms != 0)
+        has_own_retention = has_options and options.keep_ms != 0  # such a task is never pruned early
+        store_outcome(self, queue, id_, delivery, outcome, is_kept=has_own_retention)
 
         if has_options:
             self._notify_dependents(id_, options, outcome)

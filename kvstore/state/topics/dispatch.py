@@ -5,6 +5,8 @@ becomes the message `mail/7/120.0`. Its payload is the changed key.
 
 The leader may *defer* busy keys, so that the messages of other keys can pass them. The group stores the list of those
 keys in `deferred`, and the version of that list in `deferrals`.
+
+Messages with the same *ordering key* (`order`) are processed one after another.
 """
 
 from typing import Final, final
@@ -27,7 +29,7 @@ _ID_TAG: Final = b"\x0a"  # the protobuf tag of Task.id, which is the first fiel
 def dispatch(lifecycle: Lifecycle, command: TasksFeed, now: int) -> None:
     """Advance a consumer group's offset, and create a task for each change in the command. Raises KvError."""
     if lifecycle.level >= LEVEL_DELIVERY and _is_outdated(lifecycle.ledger, command):
-        raise OFFSET_ADVANCED.fresh()  # the leader takes this error for any command that the state has overtaken
+        raise OFFSET_ADVANCED.fresh()  # the one error for all outdated commands, even if the offset is unchanged
 
     subscription = advance_offset(lifecycle.ledger, command)
     if lifecycle.level >= LEVEL_DELIVERY and command.HasField("deferred"):
@@ -42,7 +44,7 @@ def dispatch(lifecycle: Lifecycle, command: TasksFeed, now: int) -> None:
 def _is_outdated(ledger: Ledger, command: TasksFeed) -> bool:
     subscription = ledger.subscriptions.get(command.queue)
     if subscription is None or subscription.is_ordered:
-        return True  # the consumer group no longer exists
+        return True  # the group was deleted, and a subscription of the other kind may have taken its name
     if ledger.queues[command.queue].row.clearing:
         return True  # its old messages are being removed after a seek
     return subscription.deferrals != command.deferrals
@@ -53,8 +55,7 @@ class _MessageEncoder:
     """Encodes messages quickly. Those of one key differ only in their ids, so the other fields are encoded once."""
 
     def __init__(self, template: Task) -> None:
-        self.id_prefix = template.id
-        template.id = ""
+        """`template` must have no id. The encoder takes it over, and changes it."""
         self._template = template
         self._encoded_fields: dict[tuple[bytes, bytes], bytes] = {}  # by key and ordering key
 
@@ -69,28 +70,31 @@ class _MessageEncoder:
 
 
 def _create_messages(lifecycle: Lifecycle, command: TasksFeed, template: Task, now: int) -> None:
+    """Give each change an id, store its message, and enqueue that. The steps are inlined for speed."""
     ledger = lifecycle.ledger
     queue = command.queue
     run_timeout_ms = template.run_timeout_ms
+    id_prefix = template.id  # such as "mail/7/"
+    template.id = ""
     encoder = _MessageEncoder(template)
     batch: list[str] = []  # consecutive messages without an ordering key, which are enqueued together
     count = 0
-    size = 0
+    definition_bytes = 0
 
     for change in command.changes:
         offset = change.place
-        id_ = f"{encoder.id_prefix}{offset.revision}.{offset.sub}"
+        id_ = f"{id_prefix}{offset.revision}.{offset.sub}"
         if lifecycle.has_task(id_):
             id_ = _avoid_other_queues(lifecycle, queue, id_)
             if lifecycle.has_task(id_):
-                continue  # the change has been dispatched before
+                continue  # this queue has the message, so the change has been dispatched before
 
         ordering_key = change.order
         encoded_id = id_.encode()
         definition = encoder.encode(encoded_id, change.key, ordering_key)
         lifecycle.rows.put_large(TASKS + encoded_id, definition)
         count += 1
-        size += len(definition)
+        definition_bytes += len(definition)
 
         if not ordering_key:
             batch.append(id_)
@@ -102,7 +106,7 @@ def _create_messages(lifecycle: Lifecycle, command: TasksFeed, template: Task, n
         enqueue_in_order(ledger, delivery, now)
 
     enqueue_new(ledger, queue, batch, run_timeout_ms, now)
-    ledger.totals.bytes += size + count * TASK_BYTES
+    ledger.totals.bytes += definition_bytes + count * TASK_BYTES
     ledger.queues[queue].submitted += count
 
 

@@ -7,7 +7,14 @@ reports the gap.
 
 An offset (a Place) is a revision and a position within it (`sub`). A subscription's `checked` is the stretch of history
 that the last check has covered: from the offset `after` up to, but not including, `before_revision`. `gap` is its
-latest gap, and `gaps` counts them.
+latest gap, and `gaps` counts them. A gap is *open* until a subscriber or consumer has been told of it.
+
+A check has these fields:
+
+    id, gaps   the subscription's values when the leader read it
+    checked    the stretch that it covers; if unset, the check only cancels messages
+    gap        the unread revisions that will be pruned, if any
+    pruned     the ids of the enqueued messages to cancel, since their changes will be pruned
 
 For example, a consumer group has read up to revision 100, and the leader must prune everything before 500. If no change
 in between is for that group, its offset just moves to the end of 499. Otherwise the group also gets a gap.
@@ -47,21 +54,25 @@ def row_after(offset: Place) -> bytes:
     return schema.event_row(offset.revision, offset.sub + 1)
 
 
-def is_checked(subscription: Subscription, offset: Place) -> bool:
+def _is_at_or_before(offset: Place, other: Place) -> bool:
+    return row_after(offset) <= row_after(other)
+
+
+def last_check_covers(subscription: Subscription, offset: Place) -> bool:
     """Whether the leader's last check for unread messages applies to this offset. A seek backwards invalidates it."""
-    return subscription.HasField("checked") and row_after(subscription.checked.after) <= row_after(offset)
+    return subscription.HasField("checked") and _is_at_or_before(subscription.checked.after, offset)
 
 
 def resume_revision(subscription: Subscription, offset: Place) -> int:
     """Return the first revision that can have an unread change, or 0 to read from the start of the history."""
     revision = next_revision(offset) if offset.revision else 0
-    checked_until = subscription.checked.before_revision if is_checked(subscription, offset) else 0
+    checked_until = subscription.checked.before_revision if last_check_covers(subscription, offset) else 0
     return max(revision, checked_until)
 
 
 def has_open_gap(subscription: Subscription, offset: Place) -> bool:
     """Whether an ordered subscriber at this offset has yet to be told that unread messages were pruned."""
-    if not subscription.HasField("gap") or not is_checked(subscription, offset):
+    if not subscription.HasField("gap") or not last_check_covers(subscription, offset):
         return False
     return next_revision(offset) <= subscription.gap.last_revision
 
@@ -70,11 +81,7 @@ def apply_checks(lifecycle: Lifecycle, command: TasksChecked, now: int) -> None:
     """Apply the leader's checks. A subscription that has changed meanwhile is skipped, and is checked again later."""
     for check in command.checks:
         subscription = lifecycle.ledger.subscriptions.get(check.queue)
-        if subscription is None:
-            continue
-        is_redefined = subscription.id != check.id
-        has_newer_gap = subscription.gaps != check.gaps
-        if is_redefined or has_newer_gap:
+        if subscription is None or _is_outdated(check, subscription):
             continue
         stored_queue = lifecycle.ledger.edit_queue(check.queue)  # this also persists the changes to its subscription
         if stored_queue.clearing:
@@ -87,15 +94,21 @@ def apply_checks(lifecycle: Lifecycle, command: TasksChecked, now: int) -> None:
         _cancel_pruned_messages(lifecycle, check, now)
 
 
+def _is_outdated(check: SubscriptionCheck, subscription: Subscription) -> bool:
+    is_redefined = subscription.id != check.id
+    has_newer_gap = subscription.gaps != check.gaps
+    return is_redefined or has_newer_gap
+
+
 def _update_ordered(subscription: Subscription, check: SubscriptionCheck) -> None:
     """Store a check's result. A new gap absorbs the previous one if the subscriber has not been told of that yet."""
     covered_history = check.checked
-    has_unreported_gap = has_open_gap(subscription, covered_history.after)
-    if not has_unreported_gap:
+    is_gap_open = has_open_gap(subscription, covered_history.after)
+    if not is_gap_open:
         subscription.ClearField("gap")
     subscription.checked.CopyFrom(covered_history)
     if check.HasField("gap"):
-        _store_gap(subscription, _new_gap(subscription, check, absorbs_previous=has_unreported_gap))
+        _store_gap(subscription, _new_gap(subscription, check, absorbs_previous=is_gap_open))
 
 
 def _update_consumer_group(
@@ -109,10 +122,10 @@ def _update_consumer_group(
     if not check.HasField("gap"):
         return
 
-    has_unreported_gap = False
+    is_gap_open = False
     if subscription.HasField("gap"):
-        has_unreported_gap = _withdraw_report(lifecycle, check.queue, subscription.gap.task, now)
-    gap = _new_gap(subscription, check, absorbs_previous=has_unreported_gap)
+        is_gap_open = _withdraw_report(lifecycle, check.queue, subscription.gap.task, now)
+    gap = _new_gap(subscription, check, absorbs_previous=is_gap_open)
     gap.task = _create_report(lifecycle, subscription, check.queue, gap, now)
     _store_gap(subscription, gap)
 
@@ -138,11 +151,12 @@ def _store_gap(subscription: Subscription, gap: Gap) -> None:
 
 
 def _advance(offset: Place, check: SubscriptionCheck) -> None:
+    """Move an offset forward, past the history in which the check has left it nothing to read."""
     covered_history = check.checked
-    if row_after(covered_history.after) <= row_after(offset):
+    if _is_at_or_before(covered_history.after, offset):
         _move_past(offset, covered_history.before_revision - 1)
     else:
-        # The check began after this offset, so skip only the gap. Without a gap, `last_revision` is 0.
+        # The check began after this offset, so skip only the gap. Without a gap, that is revision 0, which is empty.
         _move_past(offset, check.gap.last_revision)
 
 
@@ -162,7 +176,7 @@ def _withdraw_report(lifecycle: Lifecycle, queue: str, id_: str, now: int) -> bo
 
 
 def _create_report(lifecycle: Lifecycle, subscription: Subscription, queue: str, gap: Gap, now: int) -> str:
-    """Create the task that tells a consumer group that unread messages were pruned.
+    """Create the task that tells a consumer group that unread messages were pruned, and return its id.
 
     Its payload is the subscribed key, because a consumer's permissions are checked on that key.
     """

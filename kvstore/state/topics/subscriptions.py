@@ -7,6 +7,8 @@ There are two kinds, and a subscription never changes its kind:
 
 Each has a task queue, which holds its definition and its dead letters. Older clients create an ordered subscription
 just by writing its offset key. It then has no definition, and is called *unregistered*.
+
+A client that is *connecting* asks to create the subscription only if it is missing. A *seek* moves the offset.
 """
 
 from typing import Final
@@ -68,7 +70,8 @@ async def set_subscription(lifecycle: Lifecycle, write_group: WriteGroup, reques
     if is_repeat(request, existing):
         return _EMPTY_RESPONSE  # seeking a second time would repeat or skip messages
     if existing is None and not requested.key:  # no definition can be created without the keys to subscribe to
-        if not has_offset_key or not _only_seeks(request):
+        seeks_unregistered = has_offset_key and _only_seeks(request)
+        if not seeks_unregistered:
             raise NO_KEYS.fresh()
         await seek_unregistered(write_group, request)
         return _EMPTY_RESPONSE
@@ -79,6 +82,7 @@ async def set_subscription(lifecycle: Lifecycle, write_group: WriteGroup, reques
 
 
 def _is_ordered(requested: Subscription, existing: Subscription | None, has_offset_key: bool) -> bool:
+    """Return the subscription's actual kind. The request decides that only if the name is new."""
     if existing is not None:
         return existing.is_ordered
     return requested.is_ordered or has_offset_key
@@ -86,10 +90,11 @@ def _is_ordered(requested: Subscription, existing: Subscription | None, has_offs
 
 def _check_kind(request: TaskSetSubscriptionRequest, is_ordered: bool) -> None:
     """Raise KvError if the request is meant for the other kind of subscription."""
-    if request.subscription.is_ordered:
-        if not is_ordered:
-            raise IS_GROUP.fresh()
-    elif is_ordered and is_connecting(request):  # a change or a seek need not state the kind
+    asks_for_ordered = request.subscription.is_ordered
+    asks_for_group = not asks_for_ordered and is_connecting(request)  # a change or a seek need not state the kind
+    if asks_for_ordered and not is_ordered:
+        raise IS_GROUP.fresh()
+    if asks_for_group and is_ordered:
         raise IS_ORDERED.fresh()
 
 
@@ -107,17 +112,23 @@ async def delete_subscription(lifecycle: Lifecycle, write_group: WriteGroup, nam
     queue = SUBSCRIPTION_QUEUE + name
     ledger = lifecycle.ledger
     existing = ledger.subscriptions.get(queue)
+    if lifecycle.level < LEVEL_DELIVERY:  # the old rule deletes only the definition
+        if existing is None:
+            raise NO_SUBSCRIPTION.fresh()
+        ledger.set_subscription(queue, None)
+        return
+
     if existing is None:
-        if lifecycle.level < LEVEL_DELIVERY or stored_offset(write_group, name) is None:
+        is_unregistered = stored_offset(write_group, name) is not None
+        if not is_unregistered:
             raise NO_SUBSCRIPTION.fresh()
         await delete_ordered_keys(write_group, name)
         return
 
-    if existing.is_ordered and lifecycle.level >= LEVEL_DELIVERY:
+    if existing.is_ordered:
         await delete_ordered_keys(write_group, name)
     ledger.set_subscription(queue, None)
-    if lifecycle.level >= LEVEL_DELIVERY:
-        begin_clearing(lifecycle, queue, write_group.entry_time)
+    begin_clearing(lifecycle, queue, write_group.entry_time)
 
 
 def add_dead_letter(lifecycle: Lifecycle, request: TaskAddDeadLetterRequest, now: int) -> None:

@@ -3,9 +3,11 @@
 All task ids share one namespace, but permissions are by queue, so taking an id must not affect another queue's tasks.
 If a task's id is taken by a task of another queue, it is created under a qualified id, which no client may choose.
 
-From LEVEL_TASK_INDEX on, an id or a name is looked up in the queues that its user may read or write. Programs hold the
-ids that Submit has returned, so the task with exactly that id is preferred, unless the request asks to refuse an id
-with several matches, as kvctl does. The qualified form always selects one queue.
+From LEVEL_TASK_INDEX on, an id or a name is looked up in the queues that its user may read or write:
+
+- A qualified id always selects one queue.
+- Otherwise the task with exactly that id is preferred, since programs hold the ids that Submit has returned.
+- With `must_be_unique`, which kvctl asks for, an id with several matches is refused instead.
 
 For example, if queue `a` has a task `x`, then a task `x` that is submitted to queue `b` is stored as `qualified("b",
 "x")`. Its *plain* id is still `x`. A user who may use only `b` finds it under either id.
@@ -77,30 +79,34 @@ def resolve_names(rows: TaskRows, table: AuthTable, user: str, command: TaskComm
     kind = command.WhichOneof("command")
     if kind in ("cancel", "retry"):
         request = getattr(command, kind)
+        # `is_exact` has three states. True: no lookup. False: refuse several matches. Unset: prefer the exact id.
         if request.is_exact:
             return  # the id is the stored one already
-        must_be_unique = request.HasField("is_exact")  # an explicit False asks to refuse several matches
+        must_be_unique = request.HasField("is_exact")
         request.id = id_to_change(rows, table, user, request.id, must_be_unique)
     elif kind == "delete_schedule":
         deletion = command.delete_schedule
-        deletion.name = ScheduleNames(rows, table, user).to_delete(deletion.name, deletion.owner)
+        deletion.name = ScheduleNames(rows, table, user).name_to_delete(deletion.name, deletion.owner)
     elif kind == "set_schedule":
         schedule = command.set_schedule.schedule
         names = ScheduleNames(rows, table, user)
-        schedule.name = names.to_set(schedule.name, schedule.task.queue)
+        schedule.name = names.name_to_set(schedule.name, schedule.task.queue)
         schedule.creator = names.creator_of(schedule.name)
         if table.enabled and not schedule.creator:
             schedule.creator = user
 
 
 def _matching_tasks(rows: TaskRows, access: QueueAccess, id_: str, must_be_unique: bool) -> Matches:
-    """Return the tasks that the user can mean by an id: the one stored under it, and those with a qualified form."""
+    """Return the stored id, by queue, of each task that the user can mean: `id_` itself, and its qualified forms."""
     matches = exact_match(access, id_, partial(queue_of, rows))
     # Each queue with a qualified form of the id has a row under `alias_prefix`.
+    # `plain_id_queues` are those that have, or once had, a task under the plain id.
     alias_prefix, plain_id_queues = read_aliases(rows, id_)
     if not plain_id_queues:
-        return matches  # the queues that have had a plain id are recorded only while it has qualified forms
+        return matches  # the id has no qualified forms
 
+    # In the example above, a user of both queues who cancels `x` must not hit the task in `b`, even after the one in
+    # `a` is deleted. For that user, `b` matches only in order to be listed in the error about an ambiguous id.
     reports_ambiguity = must_be_unique and bool(matches)
     for queue in access.usable_queues(rows, alias_prefix, MATCHES_MAX):
         if reports_ambiguity or not _may_mean_other_queue(access, queue, plain_id_queues):

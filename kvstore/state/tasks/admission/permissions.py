@@ -44,7 +44,7 @@ def _require_root_for_jobs(table: AuthTable, who: Identity, queue: str) -> KvErr
     return table.refuse_root(who) if is_job_queue(queue) else None
 
 
-# -- what a user may see -----------------------------------------------------------------------------
+# -- what a user may see or change -------------------------------------------------------------------
 
 
 def refuse_reading_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
@@ -64,12 +64,12 @@ def refuse_reading_task(table: AuthTable, who: Identity, task: Task, store: Engi
     return None
 
 
-# -- what a user may change --------------------------------------------------------------------------
-
-
 def refuse_writing_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
     """Return an error if the user may not add tasks to the queue, or change or signal its tasks."""
     return table.refuse_write(who, permission_key(queue)) or _require_root_for_jobs(table, who, queue)
+
+
+# -- the basic rules, which hold at every feature level ----------------------------------------------
 
 
 def refuse_command_basic(
@@ -112,6 +112,9 @@ def refuse_taking_tasks_basic(table: AuthTable, who: Identity, queues: Iterable[
     return None
 
 
+# -- the rules that LEVEL_ISOLATION adds -------------------------------------------------------------
+
+
 def refuse_command(
     table: AuthTable, who: Identity, command: TaskCommand, rows: TaskRows, ledger: Ledger
 ) -> KvError | None:
@@ -144,12 +147,14 @@ def _takes_over_worker(who: Identity, request: TaskWorkRequest, ledger: Ledger) 
 def _refuse_affecting_queues(table: AuthTable, who: Identity, command: TaskCommand, rows: TaskRows) -> KvError | None:
     """Check the queues that the command changes, and those that it reaches through groups, handlers and children."""
     new_tasks = _new_tasks(command)
+    # Beyond the basic rules, this covers the groups that tasks join, and reserves the members' job queues for root.
     for queue in dict.fromkeys([*_changed_queues(command, rows), *_final_task_queues(new_tasks, rows)]):
         if error := refuse_writing_queue(table, who, queue):
             return error
 
-    future_tasks = [command.set_schedule.schedule.task] if command.HasField("set_schedule") else new_tasks
-    for task in with_handlers(future_tasks):
+    # A failure handler is a task too. That includes the handlers of the tasks that a schedule will create.
+    defined_tasks = [command.set_schedule.schedule.task] if command.HasField("set_schedule") else new_tasks
+    for task in with_handlers(defined_tasks):
         if task.HasField("on_failure") and task.on_failure.queue != task.queue:
             if error := refuse_writing_queue(table, who, task.on_failure.queue):
                 return error
@@ -177,9 +182,9 @@ def _refuse_affecting_worker(table: AuthTable, who: Identity, command: TaskComma
 
 
 def refuse_taking_tasks(table: AuthTable, who: Identity, queues: Iterable[str], ledger: Ledger) -> KvError | None:
-    """Require read access, and of a consumer also write access, since it takes other consumers' messages.
+    """Check the basic rule, and add two: job queues need root, and consumers need write access.
 
-    With the setting `workers_need_write`, every worker needs write access.
+    A consumer takes messages away from the others. With the setting `workers_need_write`, every worker needs it too.
     """
     distinct = list(dict.fromkeys(queues))
     if error := refuse_taking_tasks_basic(table, who, distinct, ledger):
@@ -225,6 +230,7 @@ def _changed_queues(command: TaskCommand, rows: TaskRows) -> list[str]:
     if kind == "delete_schedule" and command.delete_schedule.name:
         return _stored_schedule_queues(command.delete_schedule.name, rows)
 
+    # Of the remaining commands, only those about a subscription change a queue: the subscription's own.
     subscription_name = None
     if kind == "set_subscription":
         subscription_name = command.set_subscription.subscription.name

@@ -2,9 +2,9 @@
 
 Suppose that queue `a` has a schedule `daily`, and queue `b` then gets one too. The second has three names:
 
-    plain       "daily"                     what its user has called it; `asked_id` extracts it from the next form
-    qualified   qualified("b", "daily")     how a user of both queues selects it
-    stored      stored_name("daily", "b")   the name of its row, which ends with the queue
+    plain       daily                        what its user has called it
+    qualified   kvstore/id/HASH_OF_B/daily   how a user of both queues selects it
+    stored      daily SEPARATOR b            the name of its row
 
 The first schedule is stored under its plain name.
 """
@@ -30,7 +30,7 @@ class ScheduleNames:
         self._user = user
         self._access = QueueAccess(table, user)
 
-    def to_delete(self, name: str, owner: str) -> str:
+    def name_to_delete(self, name: str, owner: str) -> str:
         """Return a stored name. Prefer the schedules of the app `owner`, and then those that the user may change."""
         matches = self._matches(name)
         owned: Matches = {}
@@ -38,7 +38,7 @@ class ScheduleNames:
             owned = {queue: stored for queue, stored in matches.items() if self._read(stored).owner == owner}
         return single_match("schedule", name, owned or self._changeable(matches) or matches)
 
-    def to_set(self, name: str, queue: str) -> str:
+    def name_to_set(self, name: str, queue: str) -> str:
         """Return the stored name under which to write a schedule of this queue."""
         name_with_queue = stored_name(name, queue)
         if has_schedule(self._rows, name_with_queue):
@@ -75,13 +75,16 @@ class ScheduleNames:
 
     def _matches(self, name: str) -> Matches:
         """Return the stored names that the user can mean by a plain or a qualified name, by queue."""
-        matches = exact_match(self._access, name, self._queue_of)
-        plain_name = asked_id(name)
-        row_without_queue = SCHEDULES + stored_name(plain_name, queue="").encode()
+        matches = exact_match(self._access, name, self._queue_of)  # the schedule that is stored under its plain name
+
+        # The row keys of all others are `row_prefix` followed by their queue.
+        plain_name = asked_id(name)  # strips the qualifier, if there is one
+        row_prefix = SCHEDULES + stored_name(plain_name, queue="").encode()
         if name == plain_name:
-            queues = self._access.usable_queues(self._rows, row_without_queue, MATCHES_MAX)
+            queues = self._access.usable_queues(self._rows, row_prefix, MATCHES_MAX)  # enough to report an ambiguity
         else:
-            all_queues = self._access.usable_queues(self._rows, row_without_queue, SCHEDULES_MAX)
+            # A qualified name has only a hash of its queue, so every queue must be tried.
+            all_queues = self._access.usable_queues(self._rows, row_prefix, SCHEDULES_MAX)
             queues = [queue for queue in all_queues if name == qualified(queue, plain_name)]
         for queue in queues:
             matches[queue] = stored_name(plain_name, queue)

@@ -5,6 +5,9 @@ step that has run twice, from committing twice.
 
 A CHILD entry starts a child task. If another queue has taken the child's id, the child gets a *qualified* id instead,
 which is derived from its queue. The worker learns that id from the response, and on a replay from the entry.
+
+A refusal is raised as a KvError, and changes nothing. A KvError that is *returned* means that the request was applied,
+but that this member could not build the txn's response.
 """
 
 from typing import Final
@@ -59,8 +62,9 @@ async def apply_append(
     prepare_follow_ups(lifecycle, group, request)
     if request.checkpoint.entry.kind == JournalEntry.CHILD:
         _adopt_children(lifecycle, request, journal)
+    # The run continues, so no task completes. As with all follow-up tasks, the txn does not check their quotas.
     outcome = await run_txn(lifecycle, group, request, needs_response, completed_queue=None, tasks_to_admit=())
-    if outcome is None or outcome.succeeded:
+    if outcome is None or outcome.succeeded:  # None: the request has no txn
         response = append(lifecycle, attempt, journal, request, group.entry_time)
     else:
         response = TaskCompleteResponse(completed=False)
@@ -105,7 +109,7 @@ def append(
     checkpoint = request.checkpoint
     entry = checkpoint.entry
     if entry.kind == JournalEntry.CONTINUED:
-        journal.is_cancelled = False
+        journal.is_cancelled = False  # the run starts afresh, so it can be asked to stop again
     if lifecycle.level >= LEVEL_RUN_STATUS:
         journal.received_signals = checkpoint.received_signals
         if checkpoint.is_status:
@@ -120,9 +124,10 @@ def append(
             response.child_id = request.tasks[0].id
         response.duplicates.extend(create_follow_ups(lifecycle, request, now))
 
-    has_used_retries = attempt.excused != attempt.attempt - 1
+    earlier_attempts = attempt.attempt - 1
+    has_used_retries = attempt.excused != earlier_attempts  # an excused attempt does not count against the retries
     has_lost_workers = attempt.losses > 0
-    has_start_timer = attempt.task.late != NO_TIMER
+    has_start_timer = attempt.task.late != NO_TIMER  # `late` is the number of the start timeout's timer
     if has_used_retries or has_lost_workers or has_start_timer:
         _reset_failures(lifecycle, attempt)
     return response

@@ -2,6 +2,9 @@
 
 The ledger has a Delivery for each unfinished task. A worker names its attempt by the task's id and a fencing token. To
 end an attempt, a command unassigns the task from its worker, and then either finishes the task or enqueues it again.
+
+A refusal is raised as a KvError, and changes nothing. A KvError that is *returned* means that the request was applied,
+but that this member could not build the txn's response.
 """
 
 from collections.abc import Sequence
@@ -66,17 +69,19 @@ async def complete(
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
 
     prepare_follow_ups(lifecycle, group, request)
-    outcome = await run_txn(lifecycle, group, request, needs_response, attempt.queue, tasks_to_admit=())
-    succeeded = outcome is None or outcome.succeeded
+    txn_outcome = await run_txn(lifecycle, group, request, needs_response, attempt.queue, tasks_to_admit=())
+    succeeded = txn_outcome is None or txn_outcome.succeeded  # None: the request has no txn
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
-        response.unread_signals = finish(lifecycle, request, group.entry_time)
-        response.duplicates.extend(create_follow_ups(lifecycle, request, group.entry_time))
-    return conclude_txn(lifecycle, group, request, outcome, response)
+        unread_signals = finish(lifecycle, request, group.entry_time)
+        response.unread_signals = unread_signals
+        duplicates = create_follow_ups(lifecycle, request, group.entry_time)
+        response.duplicates.extend(duplicates)
+    return conclude_txn(lifecycle, group, request, txn_outcome, response)
 
 
 def finish(lifecycle: Lifecycle, request: TaskCompleteRequest, now: int) -> int:
-    """Complete a running attempt and store its result. Returns the number of signals that a run leaves unread."""
+    """The last step of a completion: mark the task as done. Returns how many signals a workflow run leaves unread."""
     unread = 0
     if request.HasField("received_signals") and lifecycle.level >= LEVEL_RUN_STATUS:
         journal = lifecycle.journals.head(request.id)
@@ -91,21 +96,21 @@ def finish(lifecycle: Lifecycle, request: TaskCompleteRequest, now: int) -> int:
 
 
 def acknowledge(
-    lifecycle: Lifecycle, group: WriteGroup, attempts: Sequence[TaskCompleteRequest], who: Identity
+    lifecycle: Lifecycle, group: WriteGroup, acks: Sequence[TaskCompleteRequest], who: Identity
 ) -> AppliedResult:
     """Complete attempts without a result. Acknowledged messages of a subscription are deleted at once."""
     now = group.entry_time
     ledger = lifecycle.ledger
     deliveries: dict[int, Delivery] = {}  # by token, without the stale attempts
-    for attempt in attempts:
-        current = current_attempt(lifecycle, attempt.id, attempt.token)
-        if current is not None:
-            deliveries[attempt.token] = current
+    for ack in acks:
+        attempt = current_attempt(lifecycle, ack.id, ack.token)
+        if attempt is not None:
+            deliveries[ack.token] = attempt
 
     if group.auth.table.enabled:
-        permission_error = refuse_taking_tasks if lifecycle.level >= LEVEL_ISOLATION else refuse_taking_tasks_basic
+        check_access = refuse_taking_tasks if lifecycle.level >= LEVEL_ISOLATION else refuse_taking_tasks_basic
         queues = [delivery.queue for delivery in deliveries.values()]
-        refused = permission_error(group.auth.table, who, queues, ledger)
+        refused = check_access(group.auth.table, who, queues, ledger)
         if refused is not None:
             raise refused.fresh()
 
@@ -118,6 +123,8 @@ def acknowledge(
         if not is_subscription(queue):
             lifecycle.finish(delivery, DONE, now)
             continue
+
+        # A message keeps no outcome. Delete its definition, and free all that it has counted towards the quota.
         if delivery.order:  # the message has an ordering key
             lifecycle.finished_with_ordering_key.append(delivery)
         definition_size = lifecycle.rows.delete_large(TASKS + id_.encode())
@@ -132,7 +139,7 @@ def fail(lifecycle: Lifecycle, request: TaskFailRequest, now: int) -> bytes:
     """End an attempt that has not completed its task. Returns the encoded response. Raises KvError."""
     if current_attempt(lifecycle, request.id, request.token) is None:
         raise STALE_ATTEMPT.fresh()
-    if request.is_leaving:  # the worker is shutting down, and must get no more tasks
+    if request.is_leaving:  # the worker is shutting down, so a capacity of 0 keeps further tasks from it
         worker_id = lifecycle.ledger.running[request.token].holder
         worker = lifecycle.ledger.workers[worker_id]
         register_worker(lifecycle.ledger, worker.id, worker.queues, capacity=0, stream=worker.row.stream)

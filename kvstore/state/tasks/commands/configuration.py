@@ -1,5 +1,7 @@
 """Applies the commands that configure a queue, and those that set or delete a schedule."""
 
+from typing import Final
+
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import (
     TaskDeleteScheduleRequest,
@@ -9,6 +11,10 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetScheduleResponse,
 )
 from kvstore.state.tasks.lifecycle import Lifecycle
+
+# Old log entries are replayed by the rules of their feature level.
+_LEVEL_CONDITIONS: Final = LEVEL_TRANSACTIONS  # from here on, a request's `owner` and `if_timer` are checked
+_LEVEL_DESCRIBES_REPLACEMENT: Final = LEVEL_TASK_INDEX
 
 
 def set_queue(lifecycle: Lifecycle, request: TaskSetQueueRequest, now: int) -> None:
@@ -29,21 +35,28 @@ def set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes
     the request conditional: a schedule's timer number changes with every write, and so serves as its version.
     """
     schedule = request.schedule
-    if request.if_timer and lifecycle.level >= LEVEL_TRANSACTIONS:
+    if request.if_timer and lifecycle.level >= _LEVEL_CONDITIONS:
         lifecycle.schedules.check_unchanged(schedule.name, request.if_timer)
-    if request.owner and lifecycle.level >= LEVEL_TRANSACTIONS:
-        declared = lifecycle.schedules.get_own(schedule.name, request.owner)
-        schedule.owner = request.owner
-        if declared is not None and declared.paused:
-            schedule.paused = True  # an app that restarts does not undo an operator's pause
+    if request.owner and lifecycle.level >= _LEVEL_CONDITIONS:
+        _claim_for_owner(lifecycle, schedule, request.owner)
 
     response = TaskSetScheduleResponse()
+    # Only a request without conditions can replace a schedule by accident, so it is told what it has changed.
     is_unconditional = not request.owner and not request.if_timer
-    if lifecycle.level >= LEVEL_TASK_INDEX and is_unconditional:
+    if lifecycle.level >= _LEVEL_DESCRIBES_REPLACEMENT and is_unconditional:
         response = _describe_replacement(lifecycle.schedules.get(schedule.name), schedule)
+
+    # A store without tasks and schedules has no old ones to add to the task index. Note that while it is still empty.
     lifecycle.mark_indexed_if_empty()
     lifecycle.schedules.set(schedule)
     return response.SerializeToString()
+
+
+def _claim_for_owner(lifecycle: Lifecycle, schedule: TaskSchedule, owner: str) -> None:
+    declared = lifecycle.schedules.get_own(schedule.name, owner)  # raises if it exists and is not this app's
+    schedule.owner = owner
+    if declared is not None and declared.paused:
+        schedule.paused = True  # an app that restarts does not undo an operator's pause
 
 
 def _describe_replacement(old: TaskSchedule | None, new: TaskSchedule) -> TaskSetScheduleResponse:
@@ -57,6 +70,6 @@ def _describe_replacement(old: TaskSchedule | None, new: TaskSchedule) -> TaskSe
 
 
 def delete_schedule(lifecycle: Lifecycle, request: TaskDeleteScheduleRequest) -> None:
-    if request.owner and lifecycle.level >= LEVEL_TRANSACTIONS:
+    if request.owner and lifecycle.level >= _LEVEL_CONDITIONS:
         lifecycle.schedules.get_own(request.name, request.owner)  # raises unless the app owns the schedule
     lifecycle.schedules.delete(request.name)

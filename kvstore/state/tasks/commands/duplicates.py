@@ -30,23 +30,25 @@ def new_tasks(lifecycle: Lifecycle, request: TaskSubmitRequest) -> Sequence[Task
             return []
         return request.tasks
 
-    new = unknown_tasks(lifecycle.is_duplicate, without_known_groups(lifecycle, request.tasks))
-    receipt = receipt_name(lifecycle, request)
+    # A *receipt* records that a request was applied, in case some of its tasks are deleted before a retry arrives.
+    receipt = receipt_name(lifecycle, request)  # None if the request needs no receipt
     was_applied = receipt is not None and has_receipt(lifecycle, receipt)
-    # If all of the request's tasks have been deleted, it counts as a new submission that reuses their ids.
+    # It is a retry only while one of its ids is still taken. After that, it is a new submission that reuses them.
     if was_applied and any(map(lifecycle.is_duplicate, request.tasks)):
         return []
-    return new
+
+    candidates = without_existing_groups(lifecycle, request.tasks)
+    return unknown_tasks(lifecycle.is_duplicate, candidates)  # those whose ids are free
 
 
-def without_known_groups(lifecycle: Lifecycle, submitted: Sequence[Task]) -> Sequence[Task]:
+def without_existing_groups(lifecycle: Lifecycle, submitted: Sequence[Task]) -> Sequence[Task]:
     """Drop the tasks of groups that already exist, so that they are not counted towards those groups' completion."""
     if lifecycle.level < LEVEL_DELIVERY:
         return submitted
-    known_groups = {task.id for task in submitted if task.waits_for and lifecycle.has_task(task.id)}
-    if not known_groups:
+    existing_groups = {task.id for task in submitted if task.waits_for and lifecycle.has_task(task.id)}
+    if not existing_groups:
         return submitted
-    return [task for task in submitted if task.then not in known_groups]
+    return [task for task in submitted if task.then not in existing_groups]
 
 
 def duplicate_positions(lifecycle: Lifecycle, submitted: Sequence[Task], new: Sequence[Task]) -> list[int]:
@@ -58,7 +60,10 @@ def duplicate_positions(lifecycle: Lifecycle, submitted: Sequence[Task], new: Se
 
 
 def deduplicated_ids(lifecycle: Lifecycle, submitted: Sequence[Task]) -> list[str]:
-    """Return each task's own id if that exists, or else the id of the request's first task with its unique key."""
+    """Return the ids for the response. Call this after the new tasks, if any, have been created.
+
+    A task that is stored reports its own id. Any other reports that of the request's first task with its unique key.
+    """
     first_ids = first_by_unique_key(submitted) if lifecycle.level >= LEVEL_DELIVERY else {}
     ids = []
     for task in submitted:
@@ -70,7 +75,7 @@ def deduplicated_ids(lifecycle: Lifecycle, submitted: Sequence[Task]) -> list[st
 
 
 def check_new_groups(lifecycle: Lifecycle, submitted: Sequence[Task], new: Sequence[Task]) -> None:
-    """Raise KvError if a new group would wait for a task that is not created, because its id is taken."""
+    """Raise KvError if a new group has a member whose id exists already, since it might wait for that forever."""
     new_groups = {task.id for task in new if task.waits_for}
     for task in submitted:
         if task.then in new_groups and lifecycle.has_task(task.id):

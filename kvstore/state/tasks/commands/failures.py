@@ -22,9 +22,9 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER, NO_TIMER
 def end_incomplete_attempt(
     lifecycle: Lifecycle, delivery: Delivery, request: TaskFailRequest, now: int
 ) -> "TaskState.ValueType":
-    """Fail, release or suspend a task, as its worker requests. Returns the task's new state."""
+    """Fail, cancel, suspend or release a task, as its worker requests. Returns the task's new state."""
     error = request.error[:ERROR_LENGTH_MAX]
-    delay_ms: int | None = None
+    delay_ms: int | None = None  # None leaves the default: the backoff after a failure, and no delay after a release
     if lifecycle.level >= LEVEL_DELIVERY and request.HasField("delay_ms"):
         delay_ms = min(request.delay_ms, DURATION_MS_MAX)
 
@@ -36,7 +36,8 @@ def end_incomplete_attempt(
     if journal is not None and request.is_cancelled:
         delivery.task.is_cancelled = True
 
-    if not request.is_released or delivery.task.is_cancelled:
+    has_failed = not request.is_released
+    if has_failed or delivery.task.is_cancelled:  # a cancelled task is finished, and never retried
         return retry_or_finish(lifecycle, delivery, error, now, is_final=request.is_final, delay_ms=delay_ms)
     if journal is not None and wants_suspension:
         _record_read_position(lifecycle, request.id, journal, request.suspension)
@@ -60,6 +61,8 @@ def _release(
     delivery.attempt -= 1
     delivery.at = NO_DELAY
     if delay_ms is not None:
+        # With a delay, even of 0, the task is put off on purpose, so it records why and how often. Without one, the
+        # worker merely hands it back.
         delivery.at = now + delay_ms * MILLISECOND
         set_error(lifecycle, delivery, error)
         delivery.task.releases = min(delivery.task.releases + 1, COUNT_MAX)
@@ -73,16 +76,16 @@ def _suspend(
     """Delay a workflow run until its wake time, or until its journal grows beyond the entry number `last_entry`."""
     # The run has reached a wait, so its earlier failures and its start timeout no longer count.
     delivery.attempt = 0
-    delivery.excused = 0
-    delivery.losses = 0
-    delivery.task.late = NO_TIMER
+    delivery.excused = 0  # the attempts that did not count against the retries
+    delivery.losses = 0  # how often its worker was lost
+    delivery.task.late = NO_TIMER  # the timer of the start timeout
     set_error(lifecycle, delivery, "")
 
     wake_time = NEVER
     if suspension.until_ms:
         wake_time = min(max(suspension.until_ms, 0) * MILLISECOND, NEVER)
-    # An entry that the worker has not read may be what the run waits for.
-    is_suspended = last_entry <= suspension.seen and wake_time > now
+    has_unread_entries = last_entry > suspension.seen  # one of them may be what the run waits for
+    is_suspended = not has_unread_entries and wake_time > now
     delivery.task.is_suspended = is_suspended
     if is_suspended:
         delivery.at = wake_time

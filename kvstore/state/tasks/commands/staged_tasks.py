@@ -1,7 +1,12 @@
 """Creates the tasks of a group that was submitted in parts (staging.py), one part at a time.
 
-The first task of the first part is the group's *final task*, which waits for all others. Once that part is processed,
-the StagedGroup has the final task's id in `id`, and the group's identity in `queue`.
+The first task of the first part is the group's *final task*, which waits for all others.
+
+    group_key      names the rows of the stored parts
+    staged.taken   how many tasks have been created or discarded, and so the offset of the next part
+    staged.id      the final task's id, or "" until the first part is processed
+    staged.queue   the final task's queue, such as "mail". Once that task exists, a serial number is appended. The
+                   result is the group's *identity*, which tells it from a later group with the same id.
 
 The remaining parts are discarded instead of created if
 
@@ -25,14 +30,14 @@ from kvstore.state.tasks.transitions.group_members import group_identity, is_wai
 
 
 def process_next_part(lifecycle: Lifecycle, group_key: str, staged: StagedGroup, qualifies_ids: bool, now: int) -> bool:
-    """Create or discard the tasks of the next part. Returns False if no part is left, or there are too many queues.
+    """Create or discard the tasks of the next part. Returns whether a part was processed.
 
     With `qualifies_ids`, a task whose id is taken in another queue gets an id that is derived from its own queue.
     """
     part = read_part(lifecycle, group_key, staged.taken)
     if part is None:
-        return False
-    lifecycle.rows.charge_work(STEP_BYTES * len(part.tasks))
+        return False  # no part is left
+    lifecycle.rows.charge_work(STEP_BYTES * len(part.tasks))  # towards the limit on one log entry's work
 
     if _is_orphaned(lifecycle, staged):
         staged.is_discarded = True
@@ -42,31 +47,30 @@ def process_next_part(lifecycle: Lifecycle, group_key: str, staged: StagedGroup,
             return False  # some tasks exist already, so the rest must wait for room
         staged.is_discarded = True
 
-    release_part(lifecycle, staged, part)
-    if not staged.is_discarded:
-        _settle_ids(lifecycle, staged, part.tasks, qualifies_ids)  # may discard the group
+    release_part(lifecycle, staged, part)  # from the quotas, in which the created tasks count instead
+    if qualifies_ids and not staged.is_discarded:
+        _qualify_ids(lifecycle, part.tasks)
+    begins_group = not staged.is_discarded and not _has_final_task(staged)
+    if begins_group:
+        staged.id = part.tasks[0].id
+        staged.is_discarded = lifecycle.has_task(staged.id)  # the group is a duplicate
     if not staged.is_discarded:
         _create_tasks(lifecycle, staged, part.tasks, now)
     delete_part(lifecycle, group_key, staged, part)
     return True
 
 
-def _settle_ids(lifecycle: Lifecycle, staged: StagedGroup, part: Sequence[Task], qualifies_ids: bool) -> None:
-    """Give the tasks the ids under which they will be stored, and discard the group if it is a duplicate."""
-    if qualifies_ids:
-        for task in part:
-            task.id = id_in_queue(lifecycle.rows, task.queue, task.id)
-    if not _has_final_task(staged):
-        staged.id = part[0].id
-        staged.is_discarded = lifecycle.has_task(staged.id)
+def _qualify_ids(lifecycle: Lifecycle, tasks: Sequence[Task]) -> None:
+    for task in tasks:
+        task.id = id_in_queue(lifecycle.rows, task.queue, task.id)
 
 
-def _create_tasks(lifecycle: Lifecycle, staged: StagedGroup, part: Sequence[Task], now: int) -> None:
-    for task in part:
-        # Every task but the final one names the final task.
-        task.then = "" if task.waits_for else staged.id
-    conflicting_ids = [task.id for task in part if lifecycle.has_task(task.id)]
-    lifecycle.create_all(part, now)
+def _create_tasks(lifecycle: Lifecycle, staged: StagedGroup, tasks: Sequence[Task], now: int) -> None:
+    for task in tasks:
+        is_final = task.waits_for > 0
+        task.then = "" if is_final else staged.id  # the members name their final task
+    conflicting_ids = [task.id for task in tasks if lifecycle.has_task(task.id)]
+    lifecycle.create_all(tasks, now)
     is_first_part = staged.taken == 0
     if is_first_part:
         _record_identity(lifecycle, staged)

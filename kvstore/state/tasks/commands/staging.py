@@ -8,6 +8,10 @@ For example, a group with a `size` of 2,500 tasks arrives in parts at the offset
 brings `stored` to 2,500 and creates the first part, so `taken` is 1,000. Two further steps create the other two parts.
 
 The first task of the first part is the group's *final task*, which waits for all others.
+
+A group is *discarded* if its remaining parts will not be created. If that happens before it has a final task, it is
+also *abandoned*: its submitter has stopped, or there are too many queues. Otherwise it is a duplicate, or its final
+task has been deleted.
 """
 
 from hashlib import blake2b
@@ -40,7 +44,8 @@ def submit_part(
     """Store a part of a group, or create the tasks of a committed group's next part.
 
     A request without tasks only asks for the next part to be created.
-    Returns the encoded response, or None if the part is not the first and no earlier part is stored.
+    Returns the encoded response, or None if the part is not the first and no earlier part is stored. The caller then
+    checks whether the group was begun at an older feature level, without staging.
     A refusal that has changed nothing is raised. NO_ROOM is returned instead, since it discards the group.
     """
     # The key includes the user, so that no user can add to another user's group.
@@ -84,6 +89,7 @@ def _advance(
     has_processed_part = False
     is_committed = staged.stored == staged.size
     if is_committed:
+        # This updates `staged`, and may discard it. It returns False if no part is left or the part must wait for room.
         has_processed_part = process_next_part(lifecycle, group_key, staged, qualifies_ids, write_group.entry_time)
     _save_with_timer(lifecycle, group_key, staged, has_processed_part, write_group.entry_time)
     if is_abandoned(staged):  # since `_check_order`, only the limit on queues can have caused this
@@ -124,7 +130,7 @@ def timer_fired(lifecycle: Lifecycle, group_key: str, now: int) -> None:
 
     if staged.stored < staged.size:
         staged.is_discarded = True  # the submitter has stopped before the last part
-    # A timer cannot refuse an id that another queue has taken meanwhile, so it always qualifies such ids.
+    # Another queue may have taken an id meanwhile. No client is there to get an error, so such ids are qualified.
     has_processed_part = process_next_part(lifecycle, group_key, staged, qualifies_ids=True, now=now)
     _save_with_timer(lifecycle, group_key, staged, has_processed_part, now)
 
@@ -137,5 +143,6 @@ def _save_with_timer(
         lifecycle.rows.drop(staged.timer)
     continues_at_once = has_processed_part and staged.taken < staged.stored
     time = now if continues_at_once else now + IDLE_SECONDS * SECOND
-    staged.timer = timer_row(time, lifecycle.set_timer(time, STAGED, group_key))
+    timer_number = lifecycle.set_timer(time, STAGED, group_key)
+    staged.timer = timer_row(time, timer_number)
     lifecycle.rows.put(STAGED_GROUPS + group_key.encode(), staged.SerializeToString())

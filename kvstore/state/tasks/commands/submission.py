@@ -4,6 +4,9 @@
 counts as a repeat, and its transaction does not run again. With `skip_duplicates`, the transaction runs even then.
 
 Old log entries must be replayed by the rules of their time, so some rules depend on the feature level.
+
+A refusal that changes nothing is raised as a KvError. A KvError is *returned* if the state has changed nonetheless: a
+staged group was discarded, or the txn has run but this member could not build its response.
 """
 
 from collections.abc import Sequence
@@ -22,7 +25,7 @@ from kvstore.state.tasks.commands.duplicates import (
     deduplicated_ids,
     duplicate_positions,
     new_tasks,
-    without_known_groups,
+    without_existing_groups,
 )
 from kvstore.state.tasks.commands.receipts import store_receipt
 from kvstore.state.tasks.commands.staging import PART_LOST, submit_part
@@ -40,20 +43,22 @@ async def submit(
         if part_response is not None:
             return part_response
 
-    if lifecycle.isolates_queues(write_group):
+    if lifecycle.isolates_queues(write_group):  # a task of another queue must not make this one a duplicate
         qualify_taken_ids(lifecycle.rows, request)
-    check_replaced(lifecycle, request.tasks)
+    check_replaced(lifecycle, request.tasks)  # limits how many large cancelled tasks the new ones replace
     new = new_tasks(lifecycle, request)
     response = TaskSubmitResponse(duplicates=duplicate_positions(lifecycle, request.tasks, new))
     skips_duplicates = lifecycle.level >= LEVEL_TRANSACTIONS and request.skip_duplicates
     if not skips_duplicates:
         if request.tasks and not new:
-            response.MergeFrom(TaskSubmitResponse(ids=deduplicated_ids(lifecycle, request.tasks), repeated=True))
+            response.ids.extend(deduplicated_ids(lifecycle, request.tasks))
+            response.repeated = True
             return response.SerializeToString()
         if txn_of(request) is not None and any(map(lifecycle.unique_key_owner, new)):
             # A task's unique key is taken, so that task will not be created. Skip the txn too: without the new task, a
             # retry of this request could not be detected and would run the txn again.
-            return response.SerializeToString() + txn_field(request, body=b"")  # reads as a txn that has not succeeded
+            unsuccessful_txn = txn_field(request, body=b"")  # an empty TxnResponse has `succeeded` false
+            return response.SerializeToString() + unsuccessful_txn  # appending an encoded field sets it
 
     tasks_to_admit = _tasks_to_admit(lifecycle, write_group, request, new)
     lifecycle.groups.check(new)
@@ -63,12 +68,13 @@ async def submit(
     outcome = await run_txn(
         lifecycle, write_group, request, needs_response, completed_queue=None, tasks_to_admit=tasks_to_admit
     )
-    succeeded = outcome is None or outcome.succeeded
+    succeeded = outcome is None or outcome.succeeded  # None: the request has no txn
     if succeeded:
-        response.ids.extend(_create(lifecycle, request.tasks, new, write_group.entry_time))
-    encoded_response = conclude_txn(lifecycle, write_group, request, outcome, response)
+        ids = _create(lifecycle, request.tasks, new, write_group.entry_time)
+        response.ids.extend(ids)
+    encoded_response = conclude_txn(lifecycle, write_group, request, outcome, response)  # also sends the txn's signals
     if succeeded and lifecycle.level >= LEVEL_DELIVERY:
-        store_receipt(lifecycle, request, write_group.entry_time)
+        store_receipt(lifecycle, request, write_group.entry_time)  # by which a retry is recognised
     return encoded_response
 
 
@@ -92,8 +98,8 @@ def _tasks_to_admit(
 ) -> list[Task]:
     """Return the tasks for which the quotas of their queues must have room.
 
-    A subscriber that submits tasks as it drains its backlog is exempt. At feature level 7, such a subscriber may still
-    be throttled, in which case this function raises KvError.
+    A subscriber that submits tasks as it drains its backlog is exempt. Only at LEVEL_TASK_INDEX (7) may it be throttled
+    instead, in which case this function raises KvError.
     """
     if write_group.quotas is None:
         return []
@@ -123,13 +129,15 @@ def _create(lifecycle: Lifecycle, submitted: Sequence[Task], new: Sequence[Task]
     created_ids = lifecycle.create_all(new, now)
     if len(new) == len(submitted):
         return created_ids
+    # A skipped task leads to the request's first task with its unique key, and that perhaps to an older owner of the
+    # key.
     stand_ins = {task.id: id_ for task, id_ in zip(new, created_ids, strict=True)}
     return [stand_ins.get(id_, id_) for id_ in deduplicated_ids(lifecycle, submitted)]
 
 
 def _create_at_old_level(lifecycle: Lifecycle, submitted: Sequence[Task], now: int) -> list[str]:
-    """Like `_create`, but in its example `b` is created if `a` exists already and no longer owns the unique key."""
-    tasks = without_known_groups(lifecycle, submitted)
+    """The old rule: try to create each task, even if an earlier task of the request has the same unique key."""
+    tasks = without_existing_groups(lifecycle, submitted)
     created_ids = lifecycle.create_all(tasks, now)
     if len(tasks) == len(submitted):
         return created_ids

@@ -1,6 +1,12 @@
 """Firing timers: delayed tasks, schedules, timeouts, and the deletion of finished tasks.
 
-Apply has no clock. The leader finds the timers that are due and proposes them (server/tasks/timers.py).
+Apply has no clock. The leader finds the timers that are due and proposes them (server/tasks/timers.py). Its
+command, TasksDue, lists four things:
+
+    timers   the timers that are due
+    early    timers that delete finished tasks, fired early because space is short
+    tokens   the attempts whose run timeouts have expired
+    queues   the queues that a limit no longer blocks
 
 A timer is a row. Its key has the due time and a unique number. Its value is one byte for the kind, followed
 by the id of a task or the name of whatever else the timer is for. A task stores the number of its current timer, so an
@@ -51,8 +57,9 @@ def fire(lifecycle: Lifecycle, write_group: WriteGroup, due: TasksDue) -> None:
     """Fire the timers that the leader has found due. Each is checked again, since the state may have changed."""
     now = write_group.entry_time
     work_limit = lifecycle.rows.work_bytes + DUE_BYTES_MAX  # `work_bytes` grows with each large read or write
+    limits_work = lifecycle.level >= LEVEL_ISOLATION
     for row in due.timers:
-        if lifecycle.level >= LEVEL_ISOLATION and lifecycle.rows.work_bytes >= work_limit:
+        if limits_work and lifecycle.rows.work_bytes >= work_limit:
             break
         value = lifecycle.rows.get(row)
         if value is None or timer_time(row) > now:
@@ -60,7 +67,8 @@ def fire(lifecycle: Lifecycle, write_group: WriteGroup, due: TasksDue) -> None:
         lifecycle.rows.drop(row)
         _fire_timer(lifecycle, write_group, row, value, due)
 
-    if LEVEL_DELIVERY <= lifecycle.level < LEVEL_TASK_INDEX:
+    expires_early = LEVEL_DELIVERY <= lifecycle.level < LEVEL_TASK_INDEX  # later levels have a command for pruning
+    if expires_early:
         _expire_early(lifecycle, due.early, work_limit, now)
     for token in due.tokens:  # run timeouts have no rows, so the leader names the attempts
         timeouts.enforce_run_timeout(lifecycle, token, now)
@@ -142,13 +150,14 @@ def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     return not is_needed_by_group(rows, task)
 
 
-def deletes_dead_letter(rows: TaskRows, row: bytes, value: bytes) -> bool:
-    if not value.startswith(timer_rows.DELETE):
+def deletes_dead_letter(rows: TaskRows, timer_key: bytes, timer_value: bytes) -> bool:
+    """Whether this timer ends the retention of a dead-lettered task."""
+    if not timer_value.startswith(timer_rows.DELETE):
         return False
-    outcome = read_unsuccessful_end(rows, _name_in(value))
+    outcome = read_unsuccessful_end(rows, _name_in(timer_value))
     if outcome is None:
         return False
-    return outcome.state == FAILED and outcome.timer == timer_number(row)
+    return outcome.state == FAILED and outcome.timer == timer_number(timer_key)
 
 
 # -- schedules ---------------------------------------------------------------------------------------
@@ -156,17 +165,21 @@ def deletes_dead_letter(rows: TaskRows, row: bytes, value: bytes) -> bool:
 
 def _run_schedule(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, name: str, due: TasksDue) -> None:
     """Create the task of a schedule that is due, or count the run as skipped."""
-    run = lifecycle.schedules.prepare_run(row, name, due.next[name])
+    following_run_time = due.next[name]  # from the leader, since apply does not evaluate cron expressions
+    run = lifecycle.schedules.prepare_run(row, name, following_run_time)
     if run is None:
         return
     schedule, task = run
-    if lifecycle.level >= LEVEL_ISOLATION:
+    qualifies_ids = lifecycle.level >= LEVEL_ISOLATION  # a task of another queue may have taken the id
+    if qualifies_ids:
         task.id = id_in_queue(lifecycle.rows, task.queue, task.id)
 
+    # A lagging member may propose the last run again. That run has had its task, even if it is deleted by now.
+    is_repeat = lifecycle.level >= LEVEL_ISOLATION and task.id == schedule.last_id
     if _lacks_space(lifecycle, write_group, task.queue, due):
         is_skipped = True
-    elif lifecycle.level >= LEVEL_ISOLATION and task.id == schedule.last_id:
-        is_skipped = False  # a lagging member has proposed the last run again, whose task may be deleted by now
+    elif is_repeat:
+        is_skipped = False
     else:
         # If the previous run is unfinished and runs may not overlap, this returns the id of the previous run.
         [resulting_id] = lifecycle.create_all([task], write_group.entry_time)
@@ -181,6 +194,9 @@ def _lacks_space(lifecycle: Lifecycle, write_group: WriteGroup, queue: str, due:
     return is_full and may_skip
 
 
+# -- changes of the time at which timers fire --------------------------------------------------------
+
+
 def change_time(lifecycle: Lifecycle, write_group: WriteGroup, command: TimeCommand) -> AppliedResult:
     """Correct the cluster's time, or move a schedule's next run."""
     if command.HasField("correct_to"):
@@ -188,7 +204,7 @@ def change_time(lifecycle: Lifecycle, write_group: WriteGroup, command: TimeComm
     else:
         moved = command.move_schedule
         schedule = lifecycle.schedules.get(moved.name)
-        if schedule is not None and schedule.timer == moved.timer:
+        if schedule is not None and schedule.timer == moved.timer:  # unchanged since the leader read it
             schedule.next_ms = moved.next_ms
             lifecycle.schedules.set(schedule)
     return AppliedResult(write_group.latest_revision, b"")

@@ -1,7 +1,9 @@
 """What happens on a worker's stream: the worker registers, sends heartbeats, and disconnects.
 
 A worker's id is its lease. When the lease expires or is revoked, the worker's attempts are lost (losses.py). A worker
-names each of its attempts by a fencing token.
+names each of its attempts by a fencing token, and the ledger's record of an attempt is a Delivery.
+
+`register_worker` also updates a worker that exists, and never changes an owner that it has.
 """
 
 from collections.abc import Sequence
@@ -20,15 +22,19 @@ from kvstore.state.tasks.lifecycle import Lifecycle
 async def work(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who: Identity) -> None:
     """Apply what has happened on a worker's stream: a heartbeat, its closing, or a registration."""
     if request.is_beat:
-        _store_progress(lifecycle, request.beats)
-        for token in request.starting:
-            record_start(lifecycle.ledger, token, group.entry_time)
-        if lifecycle.level >= LEVEL_TRANSACTIONS:
-            _stop_run_timeouts(lifecycle, request.stalled)
+        _heartbeat(lifecycle, request, group.entry_time)
     elif request.is_closed:
         await _stream_closed(lifecycle, group, request)
     else:
         _register(lifecycle, group, request, who)
+
+
+def _heartbeat(lifecycle: Lifecycle, request: TaskWorkRequest, now: int) -> None:
+    _store_progress(lifecycle, request.beats)
+    for token in request.starting:
+        record_start(lifecycle.ledger, token, now)
+    if lifecycle.level >= LEVEL_TRANSACTIONS:
+        _stop_run_timeouts(lifecycle, request.stalled)
 
 
 def _register(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who: Identity) -> None:
@@ -37,13 +43,14 @@ def _register(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest,
 
     queues = tuple(dict.fromkeys(request.queues))
     worker = lifecycle.ledger.workers.get(request.worker)
-    if worker is not None and not queues:
+    if worker is not None and not queues:  # an update that names no queues keeps them
         queues = worker.queues
-    owner = who.user if lifecycle.isolates_queues(group) else ""
+    owner = who.user if lifecycle.isolates_queues(group) else ""  # "" means no owner
     register_worker(lifecycle.ledger, request.worker, queues, request.capacity, request.stream, owner)
-    lifecycle.ledger.workers[request.worker].row.reports_starts = (
-        request.reports_starts and lifecycle.level >= LEVEL_DELIVERY
-    )
+
+    # A worker may promise to report when it starts an attempt. Only its own registration changes that promise.
+    reports_starts = request.reports_starts and lifecycle.level >= LEVEL_DELIVERY
+    lifecycle.ledger.workers[request.worker].row.reports_starts = reports_starts
 
 
 async def _stream_closed(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest) -> None:
@@ -51,7 +58,7 @@ async def _stream_closed(lifecycle: Lifecycle, group: WriteGroup, request: TaskW
     # Ignore the close if the worker has since registered on another stream, perhaps at another member.
     if worker is None or worker.row.stream != request.stream:
         return
-    # The worker may still reconnect. Until then it keeps its attempts, but gets no new ones.
+    # Unless its member has declared it gone, the worker may reconnect. It keeps its attempts, but gets no new ones.
     if not request.is_gone:
         register_worker(lifecycle.ledger, request.worker, worker.queues, capacity=0, stream=request.stream)
         return
@@ -74,12 +81,12 @@ def _stop_run_timeouts(lifecycle: Lifecycle, tokens: Sequence[int]) -> None:
     for token in tokens:
         delivery = lifecycle.ledger.running.get(token)
         if delivery is not None:
-            delivery.at = NO_TIMEOUT
+            delivery.at = NO_TIMEOUT  # `at` is the attempt's deadline
             lifecycle.ledger.write(delivery)
 
 
 async def end_lost_attempts(lifecycle: Lifecycle, group: WriteGroup, lease: int) -> None:
-    """End the attempts of a worker whose lease has expired or was revoked. Works in time slices."""
+    """Remove a worker that is gone or has lost its lease, and end its attempts. Works in time slices."""
     if lease in lifecycle.ledger.workers:
         budget = group.budget()
         reports_starts = lifecycle.ledger.workers[lease].row.reports_starts

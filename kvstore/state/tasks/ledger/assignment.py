@@ -8,8 +8,15 @@ A task waits in a queue until a worker of that queue has spare capacity. Each as
 only the newest token can end the attempt, so a worker that was presumed dead does no harm when it returns. After every
 request, `assign_waiting` assigns all tasks that can be assigned, so workers never poll.
 
-A Delivery is the record of one task. `item` is its id, `holder` its worker, and `at` the end of its delay or run
-timeout. `number` is drawn anew at each step, and serves as its rank, its timer's number, or its fencing token.
+A Delivery is the record of one task. `item` is its id, and `holder` its worker. Two fields depend on its state:
+
+              number                  at
+    delayed   its timer's number      the end of the delay
+    waiting   its rank in the queue   NO_DELAY
+    running   its fencing token       the end of the run timeout
+
+An index lists the tasks by state. `write_rows` adds a task to it (PRESENT) or removes it (ABSENT), at the position
+that the task's `listing` gives.
 
 Every member must make the same decisions, even after a restart, so none may depend on what happens to be cached.
 """
@@ -31,12 +38,15 @@ _UNBLOCKED_MAX: Final = 1000  # maximum number of queues that `unblocked_queues`
 
 @final
 class Ledger(LedgerState):
+    """The queues, workers and unfinished tasks, with the operations that move a task between the states above."""
+
     def __init__(self, rows: Rows) -> None:
-        self.starts_left = _NO_LIMIT
+        self.starts_left = _NO_LIMIT  # how many more tasks the current log entry may assign
         self._running_max = _NO_LIMIT
         super().__init__(rows)
 
     def load(self) -> None:
+        """Build the state in memory. The constructor calls this, and so does the installation of a snapshot."""
         super().load()
         self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
         # These two spare `unblocked_queues` from examining all queues.
@@ -64,13 +74,13 @@ class Ledger(LedgerState):
             return
 
         delivery.at = NO_DELAY
-        delivery.since = now
+        delivery.since = now  # when it began to wait for a worker
         if delivery.HasField("task") and delivery.task.is_suspended:  # a workflow run wakes up
             delivery.task.is_suspended = False
             delivery.task.progress = ""
-        if not queue.row.waiting:
+        if not queue.row.waiting:  # no task is ahead of it, so it may start at once
             worker = queue.next_worker(self.workers)
-            if worker is not None and self._request_start(queue, now):
+            if worker is not None and self._may_start(queue, now):
                 self._assign(delivery, queue, worker, now)
                 return
 
@@ -107,6 +117,7 @@ class Ledger(LedgerState):
 
     def assign_waiting(self, now: int) -> None:
         """Assign waiting tasks to workers with spare capacity. Call this at the end of each request."""
+        # First fill the workers that have gained capacity.
         for worker in self.freed_workers.values():
             while worker.has_room:
                 queue = self._next_queue(worker, now)
@@ -114,15 +125,18 @@ class Ledger(LedgerState):
                     break
                 self._assign_first(queue, worker, now)
 
+        # Then find workers for the queues that have changed.
         for name, queue in self.edited_queues.items():
             while queue.free_workers and queue.row.waiting:
                 free_worker = queue.next_worker(self.workers)
-                if free_worker is None or not self._request_start(queue, now):
+                if free_worker is None or not self._may_start(queue, now):
                     break
                 self._assign_first(queue, free_worker, now)
+
+            # The request may also have changed the queue's rate limit, or left the queue unused.
             if queue.row.rate:
                 self._rate_limited[name] = queue
-            elif self._rate_limited:
+            elif self._rate_limited:  # usually empty, which saves the call
                 self._rate_limited.pop(name, None)
             if not queue.worker_count and queue.is_unused:
                 del self.queues[name]
@@ -137,8 +151,8 @@ class Ledger(LedgerState):
             queue = self.queues[name]
             if not queue.row.waiting:
                 continue
-            is_earlier = best is None or queue.row.served < best.row.served
-            if is_earlier and self._request_start(queue, now):
+            is_earlier = best is None or queue.row.served < best.row.served  # `served` is its latest fencing token
+            if is_earlier and self._may_start(queue, now):
                 best = queue
         return best
 
@@ -169,7 +183,10 @@ class Ledger(LedgerState):
     def record_assignment(
         self, delivery: Delivery, encoded: bytes, task_id: bytes, token: int, queue: Queue, worker: Worker
     ) -> None:
-        """Record an assignment, in memory and in the rows. `encoded` is the serialized `delivery`."""
+        """Record an assignment, in memory and in the rows.
+
+        `encoded`, `task_id` and `token` all follow from `delivery`. The caller has them, and protobuf is slow to read.
+        """
         self.starts_left -= 1
         self.running[token] = delivery
         worker.attempts[token] = delivery
@@ -206,7 +223,7 @@ class Ledger(LedgerState):
     def is_within_running_limit(self, queue: Queue) -> bool:
         return len(self.running) < self._running_max or queue.running < SHARE
 
-    def _request_start(self, queue: Queue, now: int) -> bool:
+    def _may_start(self, queue: Queue, now: int) -> bool:
         """Whether the queue may assign a task now.
 
         If only a global limit prevents it, remember that, so that `unblocked_queues` examines all queues.
@@ -224,5 +241,5 @@ class Ledger(LedgerState):
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
         ready = [queue for queue in waiting if queue.next_worker(self.workers) is not None]
         if not ready:
-            self._may_have_hit_limit = False
+            self._may_have_hit_limit = False  # nothing is held back, so the next call may skip most queues
         return [queue.name for queue in ready if self.is_within_running_limit(queue)][:_UNBLOCKED_MAX]

@@ -1,4 +1,8 @@
-"""The in-memory state of one queue and of one worker. The ledger (state.py) loads and changes both."""
+"""The in-memory state of one queue and of one worker. The ledger (state.py) loads and changes both.
+
+`self.row` is the stored record of a queue or worker, and `rows` is the storage. A Delivery is the record of a task:
+`item` is its id, and while it waits, `number` gives the order of its arrival.
+"""
 
 from bisect import bisect_left, insort
 from heapq import heappop, heappush, heapreplace
@@ -70,7 +74,7 @@ class Queue:
         self.row.waiting += 1
         if self.uncached_from is None or row_key < self.uncached_from:
             insort(self.cached_waiting, (row_key, task_id))
-            if len(self.cached_waiting) > 2 * WINDOW:
+            if len(self.cached_waiting) > 2 * WINDOW:  # trim the cache, with slack so that this is rare
                 self.uncached_from, _ = self.cached_waiting[WINDOW]
                 del self.cached_waiting[WINDOW:]
 
@@ -103,8 +107,8 @@ class Queue:
         after_all_ranks = self.waiting_prefix + b"\xff" * (_RANK.size + 1)
         self.cached_waiting = rows.scan(self.uncached_from, after_all_ranks, WINDOW)
         if len(self.cached_waiting) == WINDOW:
-            last_row, _ = self.cached_waiting[-1]
-            self.uncached_from = last_row + b"\0"
+            last_row_key, _ = self.cached_waiting[-1]
+            self.uncached_from = last_row_key + b"\0"
         else:
             self.uncached_from = None
 
@@ -126,7 +130,7 @@ class Queue:
     def is_open(self, now: int) -> bool:
         """Whether another attempt may start: the queue is not paused, and is within its concurrency and rate limits."""
         row = self.row
-        if row.paused or row.clearing:
+        if row.paused or row.clearing:  # `clearing`: a subscription's old messages are being removed
             return False
         if row.concurrency and self.running >= row.concurrency:
             return False
@@ -143,18 +147,19 @@ class Queue:
 
     @property
     def unfinished_count(self) -> int:
+        # `behind` counts the tasks that wait for an earlier one with the same ordering key.
         return self.row.waiting + self.row.behind + self.row.delayed + self.running
 
     @property
     def is_unused(self) -> bool:
         """Whether the queue has no tasks, workers or settings, so that it can be removed."""
         row = self.row
-        if row.waiting or row.delayed or row.dead or self.running:
+        if row.waiting or row.delayed or row.dead or self.running:  # `dead` counts the dead letters
             return False
         if self.worker_count or row.clearing:
             return False
         has_settings = bool(row.paused or row.concurrency or row.rate)
-        return not has_settings and not row.HasField("source")
+        return not has_settings and not row.HasField("source")  # `source` is the subscription that fills the queue
 
 
 @final
@@ -173,7 +178,7 @@ class Worker:
         self.last_token = row.last  # the fencing token of the worker's latest assignment
 
     def join_free_lists(self, queues: dict[str, Queue]) -> None:
-        """If the worker has capacity, add it to the free list of its queues. `next_worker` drops stale entries."""
+        """If the worker has capacity, add it to `free_workers` of its queues. `next_worker` drops stale entries."""
         if self.has_room:
             for name in self.queues:
                 queue = queues[name]

@@ -7,8 +7,14 @@
     q QUEUE     -> LedgerQueue
     n           -> LedgerTotals
 
-Queues, workers and running tasks are also kept in memory. A request marks the queues and workers that it changes. At
-its end, assignment.py looks among those for tasks to assign. `flush` then writes their rows, once for many requests.
+Queues, workers and running tasks are also kept in memory. A change to them takes three steps:
+
+1. A request marks a queue as *edited*, or a worker as *freed*. A freed worker is also *dirty*: its row is out of date.
+2. At the request's end, assignment.py looks among those for tasks to assign, and marks the edited queues as dirty.
+3. `flush` writes the dirty rows, once for many requests.
+
+In a Delivery, `item` is the task's id. While the task runs, `holder` is its worker and `number` its fencing token. A
+queue's `source` is the subscription that fills it.
 """
 
 from struct import Struct
@@ -38,8 +44,8 @@ class LedgerState:
         """Build the state in memory from the rows. This runs again when a snapshot has replaced them."""
         totals = self.rows.get(TOTALS)
         self.totals = LedgerTotals() if totals is None else LedgerTotals.FromString(totals)
-        self.usage = Usage(self.rows)
-        self.finished = Usage(self.rows, FINISHED)
+        self.usage = Usage(self.rows)  # the stored bytes of each queue
+        self.finished = Usage(self.rows, FINISHED)  # the bytes of its completed and cancelled tasks
         self.schedule_counts = Usage(self.rows, SCHEDULE_COUNTS)
 
         self.queues: dict[str, Queue] = {}
@@ -48,6 +54,8 @@ class LedgerState:
         self.running: dict[int, Delivery] = {}  # by fencing token
         self._load_queues()
         self._load_workers()
+        self._load_running_tasks()
+        self._link_workers_to_queues()
 
         # Where the current request may have made an assignment possible.
         self.edited_queues: dict[str, Queue] = {}
@@ -74,16 +82,20 @@ class LedgerState:
         for row, value in all_rows(self.rows, _WORKERS):
             (id_,) = _ID.unpack(row.removeprefix(_WORKERS))
             self.workers[id_] = Worker(id_, LedgerHolder.FromString(value))
+
+    def _load_running_tasks(self) -> None:
         for row, _ in all_rows(self.rows, RUNNING_TASKS):
             delivery = self.read(self.rows, row.removeprefix(RUNNING_TASKS).decode())
             assert delivery is not None, f"a running task has no delivery: {row!r}"
             self.running[delivery.number] = delivery
             self.workers[delivery.holder].attempts[delivery.number] = delivery
             self._queue(delivery.queue).running += 1
+
+    def _link_workers_to_queues(self) -> None:
         for worker in self.workers.values():
             for name in worker.queues:
                 self._queue(name).worker_count += 1
-            worker.join_free_lists(self.queues)
+            worker.join_free_lists(self.queues)  # each queue lists its workers with spare capacity
 
     @property
     def is_changed(self) -> bool:
@@ -147,7 +159,7 @@ class LedgerState:
         return 0 if delivery is None else delivery.since
 
     def first_waiting(self, queue: Queue) -> Delivery:
-        """Return the task that will be assigned next. The queue must have a waiting task."""
+        """Return the delivery of the task that will be assigned next. The queue must have a waiting task."""
         delivery = self.read(self.rows, queue.first_waiting(self.rows))
         assert delivery is not None, f"a waiting task of {queue.name} has no delivery"
         return delivery
@@ -155,7 +167,7 @@ class LedgerState:
     # -- queues and workers --------------------------------------------------------------------------
 
     def _queue(self, name: str) -> Queue:
-        """Return a queue, creating it in memory if needed. Commands must use `edit_queue`, which persists it."""
+        """Return a queue, creating it in memory if needed. Commands must use `mark_edited`, which persists it."""
         queue = self.queues.get(name)
         if queue is None:
             queue = Queue(name, LedgerQueue())
@@ -163,12 +175,13 @@ class LedgerState:
         return queue
 
     def mark_edited(self, name: str) -> Queue:
-        queue = self.queues.get(name) or self._queue(name)
+        """Return a queue, creating it if needed, and have it examined and stored after the request."""
+        queue = self.queues.get(name) or self._queue(name)  # the first lookup usually saves a call
         self.edited_queues[name] = queue
         return queue
 
     def edit_queue(self, name: str) -> LedgerQueue:
-        """Mark a queue as changed, so that `assign_waiting` examines it, and return its row."""
+        """Like `mark_edited`, but returns the queue's stored row."""
         return self.mark_edited(name).row
 
     def set_subscription(self, name: str, subscription: Subscription | None) -> None:

@@ -1,7 +1,7 @@
 """Adding workers to the ledger, and removing them.
 
 A worker declares the queues from which it takes tasks, and its capacity: how many tasks it runs at once. With a
-capacity of 0, it keeps the tasks that it has, but gets no more.
+capacity of 0, it keeps the tasks that it has, but gets no more. A LedgerHolder is a worker's stored row.
 """
 
 from collections.abc import Iterable
@@ -21,36 +21,41 @@ def register_worker(
     """
     worker = ledger.workers.get(id_)
     if worker is None:
+        # Workers take turns by the number of their last assignment, so a fresh number puts this one at the back. The
+        # Worker keeps `last` itself, and so the new row below need not have it.
         worker = Worker(id_, LedgerHolder(last=ledger.next_number()))
         ledger.workers[id_] = worker
-    for name in worker.queues:
-        ledger.mark_edited(name).worker_count -= 1
+    _count_in_queues(ledger, worker, -1)
 
-    before = worker.row
+    old_row = worker.row
     worker.row = LedgerHolder(
         queues=queues,
         capacity=capacity,
         stream=stream,
-        user=before.user or user,
-        reports_starts=before.reports_starts,
+        user=old_row.user or user,
+        reports_starts=old_row.reports_starts,
     )
     worker.queues = tuple(worker.row.queues)
     worker.capacity = capacity
-    for name in worker.queues:
-        ledger.mark_edited(name).worker_count += 1
-    ledger.mark_freed(worker)
+    _count_in_queues(ledger, worker, 1)
+    ledger.mark_freed(worker)  # so that it is offered waiting tasks at the end of the request
 
 
 def remove_worker(ledger: Ledger, id_: int) -> list[Delivery]:
     """Remove a worker. Unassigns and returns the tasks that it was running."""
     worker = ledger.workers[id_]
     deliveries = [ledger.unassign(token) for token in sorted(worker.attempts)]
-    for name in worker.queues:
-        ledger.mark_edited(name).worker_count -= 1
+    _count_in_queues(ledger, worker, -1)
     del ledger.workers[id_]
     ledger.freed_workers.pop(id_, None)
-    ledger.dirty_workers.add(id_)
+    ledger.dirty_workers.add(id_)  # so that its row is deleted
     return deliveries
+
+
+def _count_in_queues(ledger: Ledger, worker: Worker, change: int) -> None:
+    for name in worker.queues:
+        queue = ledger.mark_edited(name)
+        queue.worker_count += change
 
 
 def record_start(ledger: Ledger, token: int, now: int) -> None:
@@ -58,5 +63,5 @@ def record_start(ledger: Ledger, token: int, now: int) -> None:
     delivery = ledger.running.get(token)
     if delivery is not None and delivery.awaits_start:
         delivery.awaits_start = False
-        delivery.at = run_deadline(delivery, now)
+        delivery.at = run_deadline(delivery, now)  # when the attempt times out
         ledger.write(delivery)

@@ -1,10 +1,11 @@
 """An index that finds a task by the id that its submitter chose, even if the task is stored under another id.
 
 Suppose that the queue `shop` has the task `report`, and that `report` is then submitted to `mail` too. The second task
-is stored under a *qualified* id, derived from "mail" and "report". The *plain* id `report` is its alias:
+is stored under a *qualified* id, derived from "mail" and "report". Its *plain* id `report` is then an *alias*: it
+leads to a task that is stored under another id. The index has two rows for it, where NUL is a zero byte:
 
-    A "report" 0 "mail"                  the queue `mail` has a task with this alias
-    A "report"          -> "1" 0 "shop"  a summary: one task has this alias, and `shop` has had the plain id
+    _ALIASES "report" NUL "mail"                     the queue `mail` has a task with this alias
+    _ALIASES "report"            -> "1" NUL "shop"   a summary: one task has this alias, and `shop` has had the plain id
 
 `shop` stays on record after its task is deleted. A user of both queues who cancels `report` may still mean that task,
 and must not hit the one in `mail` instead.
@@ -56,11 +57,11 @@ class _Summary:
 
 def read_aliases(rows: TaskRows, plain_id: str) -> AliasLookup:
     """Return what is needed to find the tasks that a plain id may mean."""
-    row = _ALIASES + plain_id.encode()
-    # No task has an id with a zero byte. The row of such an id would be a queue's, and not a summary.
-    value = None if "\0" in plain_id else rows.get(row)
-    queues = _Summary.decode(value).plain_id_queues if value else []
-    return AliasLookup(row + b"\0", queues)
+    summary_row = _ALIASES + plain_id.encode()
+    is_valid_id = "\0" not in plain_id  # with a zero byte, the lookup could hit a queue's row instead of a summary
+    value = rows.get(summary_row) if is_valid_id else None
+    queues = _Summary.decode(value).plain_id_queues if value else []  # most ids have no summary to build
+    return AliasLookup(summary_row + b"\0", queues)
 
 
 def add_task(rows: TaskRows, task: Task, submitted_at: int) -> None:
@@ -77,28 +78,33 @@ def remove_task(rows: TaskRows, task: Task) -> None:
 
 def _update_alias(rows: TaskRows, task: Task, *, exists: bool) -> None:
     """Record that a task with a qualified id now exists, or no longer does."""
-    plain_id = asked_id(task.id)
+    plain_id = asked_id(task.id)  # strips the qualifier
     # The ids of messages and failure handlers may look qualified, but they replace no id that a submitter chose.
     if is_subscription(task.queue) or task.id != qualified(task.queue, plain_id):
         return
 
-    row = _ALIASES + plain_id.encode()
-    rows.put(row + b"\0" + task.queue.encode(), b"" if exists else None)
-    summary = _Summary.decode(rows.get(row))
-    summary.task_count += 1 if exists else -1
+    summary_row = _ALIASES + plain_id.encode()
+    queue_row = summary_row + b"\0" + task.queue.encode()
+    summary = _Summary.decode(rows.get(summary_row))
+    if exists:
+        rows.put(queue_row, b"")
+        summary.task_count += 1
+    else:
+        rows.put(queue_row, None)  # None deletes
+        summary.task_count -= 1
+
     plain_id_queue = queue_of(rows, plain_id)
     if plain_id_queue is not None:
         summary.add_plain_id_queue(plain_id_queue)
-    rows.put(row, summary.encode() if summary.task_count else None)
+    rows.put(summary_row, summary.encode() if summary.task_count else None)
 
 
 def _record_plain_id(rows: TaskRows, task: Task) -> None:
     """Record which queue has a plain id, if that id is an alias of other tasks."""
     if is_subscription(task.queue):
         return
-    plain_id = asked_id(task.id)
-    row = _ALIASES + plain_id.encode()
-    if value := rows.get(row):
+    summary_row = _ALIASES + task.id.encode()
+    if value := rows.get(summary_row):
         summary = _Summary.decode(value)
         summary.add_plain_id_queue(task.queue)
-        rows.put(row, summary.encode())
+        rows.put(summary_row, summary.encode())

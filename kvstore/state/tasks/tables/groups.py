@@ -1,14 +1,15 @@
 """Task groups: the final task of a group starts when all its members have completed.
 
+The final task is created first, with the number of members in `waits_for`. Each member names it in `then`.
+
+If a member is dead-lettered or cancelled, the final task fails too. If that member is retried and completes, the final
+task starts after all. With `allow_failures`, it instead starts when all members have finished, in whatever state.
+
     g FINAL_TASK_ID   -> COUNT SERIAL    how many members the final task still waits for
     b MEMBER_ID       -> IDENTITY        the group to which a member belongs; from LEVEL_ISOLATION on
 
-A later group may reuse the id of a deleted final task. So each group draws a *serial* from the ledger's counter: a zero
-byte and a decimal number, or nothing below LEVEL_TRANSACTIONS. Its *identity* is the final task's queue and the serial.
-
-The final task is created first, so that the members can name it in `then`. If a member is dead-lettered or
-cancelled, the final task fails too. It starts automatically once that task has been retried and has completed.
-A final task with `allow_failures` instead starts when all its members have finished, in whatever state.
+A later group may reuse the id of a deleted final task. So each group has a unique *serial*, such as "<zero byte>42".
+Its *identity* is the final task's queue and the serial: "mail<zero byte>42". Below LEVEL_TRANSACTIONS, serials are "".
 """
 
 from collections.abc import Sequence
@@ -38,14 +39,16 @@ def is_in_group(task: Task) -> bool:
 
 @final
 class Groups:
+    """Reads and writes the rows above. Putting None deletes a row."""
+
     def __init__(self, rows: TaskRows) -> None:
         self._rows = rows
 
     def check(self, tasks: Sequence[Task]) -> None:
         """Raise KvError unless each task's `then` names the final task of a group that is new or still incomplete."""
-        new = {task.id for task in tasks if task.waits_for}
+        new_final_task_ids = {task.id for task in tasks if task.waits_for}
         for final_task_id in {task.then for task in tasks if task.then}:
-            if final_task_id not in new and self.pending_count(final_task_id) is None:
+            if final_task_id not in new_final_task_ids and self.pending_count(final_task_id) is None:
                 raise NO_GROUP.fresh()
 
     def open(self, final_task: Task, serial: str) -> None:
@@ -86,6 +89,7 @@ class Groups:
         self._rows.put(_MEMBERS + member_id.encode(), identity.encode())
 
     def bound_group(self, member_id: str) -> str | None:
+        """Return the identity that `bind` has recorded for a task, if any."""
         value = self._rows.get(_MEMBERS + member_id.encode())
         return None if value is None else value.decode()
 

@@ -1,8 +1,8 @@
 """The journals of workflow runs. A run is a task, and its journal is the list of what has happened to it.
 
     k ID                  -> JournalHead
-    j SERIAL NUMBER       -> JournalEntry
-    m SERIAL KEY          -> NUMBER            the last entry that a worker has written with this key
+    j SERIAL ENTRY_NUMBER -> JournalEntry
+    m SERIAL KEY          -> ENTRY_NUMBER      the last entry that a worker has written with this key
 
 Entries are stored under the run's serial number. So a new run may reuse the id of a deleted run while a timer is still
 deleting the old run's entries.
@@ -10,6 +10,10 @@ deleting the old run's entries.
 The head counts three sorts of entries. *Records* are written by the run's worker, *signals* are sent by clients, and
 *notices* are added by the cluster, such as the outcome of a child. `record_bytes` includes the notices. Entries are
 numbered from 1, and `head.last` is the newest number.
+
+Entries are deleted in two ways. A live run can `drop` those that it no longer needs. When a run is deleted, `close`
+removes its head, and a timer then calls `delete_some` until no entry is left. To bound the work of one call, both ways
+and all reads take at most one *page*: DROPPED_MAX entries, and for a deletion about DROPPED_BYTES_MAX.
 """
 
 from collections.abc import Iterable
@@ -38,7 +42,8 @@ HEADS: Final = b"k"  # row prefixes
 ENTRIES: Final = b"j"
 _LAST: Final = b"m"
 ENTRY_BYTES: Final = 100  # the size of an entry's rows, apart from the entry itself
-_SCAN_STEPS: Final = 32  # a scan in apply costs as much as deleting this many entries
+_SCAN_COST_IN_ENTRIES: Final = 32  # a scan in apply costs as much as deleting this many entries
+_CONTINUED_KEY: Final = "continued"  # the key that workers give to the entry by which a run continues as new
 
 _ENTRY: Final = Struct(">cQQ")  # an entry's row key: ENTRIES, the serial and the number
 
@@ -51,9 +56,10 @@ def read_head(rows: TaskRows, id_: str) -> JournalHead | None:
 
 def read_run_status(rows: TaskRows, head: JournalHead) -> bytes:
     """Return the status that a run has last published, or b"" if it never has."""
-    if not head.status:
+    entry_number = head.status
+    if not entry_number:
         return b""
-    return _read_data(rows, head.serial, head.status)
+    return _read_data(rows, head.serial, entry_number)
 
 
 def read_continued_payload(rows: TaskRows, id_: str) -> bytes:
@@ -61,7 +67,7 @@ def read_continued_payload(rows: TaskRows, id_: str) -> bytes:
     head = read_head(rows, id_)
     if head is None:
         return b""
-    number = rows.get(_last_row(head.serial, "continued"))
+    number = rows.get(_last_row(head.serial, _CONTINUED_KEY))
     if number is None:
         return b""
     return _read_data(rows, head.serial, unpack_u64(number))
@@ -123,7 +129,9 @@ class Journals:
 
     def append(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
         """Give the entry its number and its time, and store it."""
-        entry.number = head.last = head.last + 1
+        number = head.last + 1
+        head.last = number
+        entry.number = number
         entry.time_ms = now // MILLISECOND
         self._rows.put_large(_ENTRY.pack(ENTRIES, head.serial, entry.number), entry.SerializeToString())
         if is_record(entry):
@@ -139,7 +147,7 @@ class Journals:
             encoded = self._rows.get_large(_ENTRY.pack(ENTRIES, head.serial, number))
             if encoded is not None:
                 entry = JournalEntry.FromString(encoded)
-                self._delete(head.serial, entry)
+                self._delete_entry(head.serial, entry)
                 self._count(head, entry, sign=-1)
                 size += len(encoded)
                 if size >= DROPPED_BYTES_MAX:
@@ -152,11 +160,14 @@ class Journals:
         size = 0
         for entry in entries:
             size += entry.ByteSize()
-            self._delete(serial, entry)
-        self._rows.charge_work(size + STEP_BYTES * (len(entries) + _SCAN_STEPS))
+            self._delete_entry(serial, entry)
+
+        # The work of timers is limited, and measured in bytes. Each deletion has a fixed cost besides its size.
+        fixed_cost = STEP_BYTES * (len(entries) + _SCAN_COST_IN_ENTRIES)
+        self._rows.charge_work(size + fixed_cost)
         return len(entries) == DROPPED_MAX or size >= DROPPED_BYTES_MAX
 
-    def _delete(self, serial: int, entry: JournalEntry) -> None:
+    def _delete_entry(self, serial: int, entry: JournalEntry) -> None:
         size = self._rows.delete_large(_ENTRY.pack(ENTRIES, serial, entry.number), entry.ByteSize())
         self._ledger.totals.bytes -= size + ENTRY_BYTES
         if is_record(entry) and self._rows.get(_last_row(serial, entry.key)) == pack_u64(entry.number):
@@ -165,7 +176,7 @@ class Journals:
     def _count(self, head: JournalHead, entry: JournalEntry, sign: int) -> None:
         """Add an entry to the head's counters and to the queue's usage, or with a `sign` of -1 subtract it."""
         size = sign * entry.ByteSize()
-        entry_count = sign
+        overhead = sign * ENTRY_BYTES
         if entry.kind == JournalEntry.SIGNAL:
             head.signals += sign
             head.signal_bytes += size
@@ -179,9 +190,9 @@ class Journals:
             if head.queue and head.notices + sign >= 0:
                 head.notices += sign
             else:
-                entry_count = 0
+                overhead = 0  # the usage includes it only for counted entries
         if queue := head.queue:
-            self._ledger.usage.add(queue, size + entry_count * ENTRY_BYTES)
+            self._ledger.usage.add(queue, size + overhead)
 
     def write(self, id_: str, head: JournalHead) -> None:
         self._rows.put_large(HEADS + id_.encode(), head.SerializeToString())  # unlike `put`, this caches the row

@@ -1,9 +1,15 @@
 """Storing a new task, and passing it to the ledger, which assigns it to a worker.
 
 The ledger's record of a task is a Delivery. It carries a copy of the few options that are needed without reading the
-task's definition, and the task's listing, which locates its rows in the index of tasks.
+task's definition, and the task's listing, which locates its rows in the index of tasks. Only an indexed task has a
+listing and a `submitted` time. Some fields of a Delivery need a translation:
 
-The final task of a group is enqueued only after the group's members have finished. Until then it may have the row
+    item      the task's id          task            the copied options
+    hold_ms   the run timeout        task.late       the number of the start timeout's timer
+    at        the earliest start     task.deadline   the row key of the deadline's timer
+
+The *final task* of a group has `waits_for`, and the group's members name it in `then`. It is enqueued only after they
+have finished. Until then it may have the row
 
     R ID -> BYTES     the space that is reserved for its failure
 """
@@ -26,7 +32,10 @@ RESERVATIONS: Final = b"R"
 
 
 def store_definition(store: TaskStore, task: Task, queue: str, id_: str, now: int) -> None:
-    """Store a new task and count its bytes. A workflow run also gets its journal."""
+    """Store a new task and count its bytes. A workflow run also gets its journal.
+
+    `queue` and `id_` are the task's own. The caller has them already, and protobuf fields are slow to read.
+    """
     totals = store.ledger.totals
     is_indexed = store.level >= LEVEL_TASK_INDEX and not is_subscription(queue)
     if is_indexed:
@@ -44,7 +53,8 @@ def store_definition(store: TaskStore, task: Task, queue: str, id_: str, now: in
     if is_indexed:
         store.ledger.usage.add(queue, size)
     if task.is_workflow:
-        store.journals.open(id_, queue if is_indexed else "")
+        charged_queue = queue if is_indexed else ""  # with "", the journal counts in no queue's usage
+        store.journals.open(id_, charged_queue)
 
 
 def new_delivery(task: Task) -> Delivery:
@@ -77,7 +87,8 @@ def enqueue_after_delay(store: TaskStore, task: Task, now: int) -> None:
 def enqueue_task(store: TaskStore, task: Task, now: int, start_at: int) -> None:
     """Enqueue a task that may start at `start_at`, and set the timers of its start timeout and deadline."""
     delivery = new_delivery(task)
-    if not task.payload and delivery.listing:  # `read_options` may have left out a large payload
+    if not task.payload and delivery.listing:
+        # A listing includes the task's size, but the caller may have read the task without its large payload.
         delivery.listing = listing_of(task, definition_bytes(store.rows, task.id), task.submitted)
     if task.waits_for:
         stop_waiting_for_group(store, new_delivery(task))
@@ -90,6 +101,7 @@ def enqueue_task(store: TaskStore, task: Task, now: int, start_at: int) -> None:
         deadline = max(now, start_at) + task.deadline_ms * MILLISECOND
         timer_number = store.set_timer(deadline, DEADLINE, task.id)
         delivery.task.deadline = timer_row(deadline, timer_number)
+    # A failure cannot be refused for lack of space, so what it would store is counted in advance.
     if store.level >= LEVEL_FINISHED_LIMIT:
         reserved = failure_bytes(task)
         if reserved:
@@ -116,6 +128,7 @@ def wait_for_group(store: TaskStore, task: Task) -> None:
 
 
 def stop_waiting_for_group(store: TaskStore, delivery: Delivery) -> None:
+    """Undo `wait_for_group`."""
     write_rows(store.rows, delivery.listing, delivery.queue, delivery.item, BLOCKED, ABSENT)
     row = RESERVATIONS + delivery.item.encode()
     if (reserved := store.rows.get(row)) is not None:

@@ -3,6 +3,9 @@
 Bytes are counted for the whole cluster in `ledger.totals`. Those of an indexed task are also counted for its queue, in
 `ledger.usage`. A task is indexed if it has a *listing*, which locates its rows in the index. Its *prunable* bytes are
 those that the leader may free early when space is short.
+
+Outcomes are stored under the prefix ENDS. A task in the state FAILED is a *dead letter*, and its queue counts those in
+`dead`. TASK_BYTES is the fixed size of a task's rows, apart from what its client has provided.
 """
 
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX
@@ -49,7 +52,7 @@ def rewrite_outcome(store: TaskStore, id_: str, outcome: TaskEnd) -> None:
 def delete_outcome(store: TaskStore, task: Task, outcome: TaskEnd) -> None:
     """Delete the outcome of a finished task, so that the task can be retried or removed."""
     store.rows.delete_large(ENDS + task.id.encode(), outcome.ByteSize())
-    store.ledger.totals.bytes -= len(outcome.result) + outcome.error_size
+    store.ledger.totals.bytes -= len(outcome.result) + outcome.error_size  # `Lifecycle.finish` has added them
     unindex_outcome(store, task.queue, task.id, outcome)
     if outcome.state == FAILED:
         store.ledger.edit_queue(task.queue).dead -= 1
@@ -58,12 +61,13 @@ def delete_outcome(store: TaskStore, task: Task, outcome: TaskEnd) -> None:
 
 
 def _take_over_from_delivery(store: TaskStore, queue: str, id_: str, delivery: Delivery, outcome: TaskEnd) -> None:
-    """Copy a task's listing and start time to its outcome, and release the space that its delivery took."""
+    """Give the outcome its listing and start time, and release what the unfinished task held in the index and usage."""
     if listing := delivery.listing:
         was_enqueued = delivery.number != 0
         if not was_enqueued:  # a final task that was still waiting for its group
             stop_waiting_for_group(store, delivery)
-        if delivery.holder != NO_WORKER or is_run(listing):
+        was_running = delivery.holder != NO_WORKER
+        if was_running or is_run(listing):  # a workflow run keeps its start time between attempts
             outcome.started = delivery.started
         if delivery.error_bytes:
             store.ledger.usage.add(queue, -delivery.error_bytes)
@@ -73,8 +77,9 @@ def _take_over_from_delivery(store: TaskStore, queue: str, id_: str, delivery: D
 
 
 def index_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd, *, is_kept: bool = True) -> None:
-    """Add a finished task to the index, and its result to the usage. The caller stores `outcome`.
+    """Add a finished task to the index, and its result to the usage.
 
+    This sets `outcome.prunable_bytes`, so the caller must store the outcome afterwards.
     is_kept: the task must not be pruned.
     """
     listing = outcome.listing
@@ -83,7 +88,8 @@ def index_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd, *, i
     state = outcome.state
     size = _outcome_bytes(queue, outcome)
     prunable = 0
-    if state != FAILED and not is_kept:
+    may_be_pruned = state != FAILED and not is_kept
+    if may_be_pruned:
         prunable = size + prunable_definition_bytes(listing)
         if is_run(listing):
             journal = store.journals.head(id_)
@@ -103,6 +109,7 @@ def index_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd, *, i
 
 
 def unindex_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd) -> None:
+    """Undo `index_outcome`."""
     if listing := outcome.listing:
         index_state = outcome.state + PRUNABLE if outcome.prunable_bytes else int(outcome.state)
         write_rows(store.rows, listing, queue, id_, index_state, ABSENT)
