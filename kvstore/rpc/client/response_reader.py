@@ -128,6 +128,7 @@ class ResponseReader:
             session.reset(stream.stream_id, ErrorCode.NO_ERROR)  # also removes it from `session.streams`
         else:
             del session.streams[stream.stream_id]
+            session.forget(stream.stream_id)
 
         deframer = stream.deframer  # splits data into messages; None if the stream has not needed it
         has_truncated_message = deframer is not None and not deframer.is_between_messages

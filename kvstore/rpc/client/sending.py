@@ -57,12 +57,12 @@ class ClientSending(Session, Generic[S]):
         """Reset a stream. Data that still arrives on it is acknowledged immediately."""
         if self.streams.pop(stream_id, None) is None:
             return
-        self._forget(stream_id)
+        self.forget(stream_id)
         self._has_reset = True
         nghttp2.reset(self.connection, stream_id, code)
         self.schedule_flush()
 
-    def _forget(self, stream_id: int) -> None:
+    def forget(self, stream_id: int) -> None:
         self.blocked_writers.pop(stream_id, None)
         self._has_sent_request.discard(stream_id)
 

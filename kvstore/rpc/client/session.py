@@ -273,7 +273,7 @@ class ClientSession(ClientSending[Stream]):
 
     def _retry_or_fail(self, stream: Stream, failure: Status, *, is_unprocessed: bool) -> None:
         should_retry = is_unprocessed and stream.may_retry
-        self._forget(stream.stream_id)  # erases the record of sent requests, which `may_retry` reads
+        self.forget(stream.stream_id)  # erases the record of sent requests, which `may_retry` reads
         if should_retry:
             stream.retry()
         else:

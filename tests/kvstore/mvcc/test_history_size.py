@@ -7,7 +7,7 @@ import pytest
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
+from kvstore.mvcc.history.records import check_known, first_known, pruned_error, revision_at, revision_since, time_of
 from kvstore.mvcc.history.retention import SECOND_NS, daily_bytes, due_revision, history_bytes
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import HistoryCommand
@@ -53,6 +53,13 @@ async def test_age_limit_prunes_only_compacted_history(tmp_path: Path) -> None:
     assert due_revision(state.store, budget, state.time + 100 * DAY) == 91
     assert 2.3 * MB < daily_bytes(state.store, state.time) < 2.7 * MB
     state.close()
+
+
+async def test_pruned_error_shows_no_date_for_an_unknown_time(tmp_path: Path) -> None:
+    state = await filled(tmp_path / "s")
+    error = pruned_error(state.store, "revision 2", start=state.store.current_revision + 1)
+    state.close()
+    assert "made at an unknown time" in str(error)
 
 
 async def test_request_for_pruned_history_is_refused_with_the_first_known_revision(tmp_path: Path) -> None:

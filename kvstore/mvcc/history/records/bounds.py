@@ -73,8 +73,10 @@ def pruned_error(reader: EngineReader, requested: str, start: int = 0) -> KvErro
     """Return the error for a pruned revision or time. `start` is where the history of the requested keys begins."""
     start = max(start, reader.first_revision)
     subject = "the history" if start == reader.first_revision else "the history of some of these keys"
-    rounded_up = time_of(reader, start) + _SECOND_NS - 1  # so that a query for the second shown succeeds
-    made_at = shown_time(rounded_up)
+    time = time_of(reader, start)
+    if time != UNKNOWN_TIME:
+        time += _SECOND_NS - 1  # rounds up, so that a query for the second shown succeeds
+    made_at = shown_time(time)
     return KvError(
         Code.OUT_OF_RANGE, f"{subject} begins at revision {start}, made {made_at}: {requested} has been pruned"
     )
