@@ -43,11 +43,11 @@ class DelayMeter:
     def arrived(self, sender: NodeId) -> None:
         reports = self._reports.setdefault(sender, deque(maxlen=REMEMBERED_REPORTS))
         delay_ms = self._delay_after(reports)
-        reports.append(_Event(self._clock(), delay_ms, is_load=delay_ms <= FACTOR * self.load_ms()))
+        reports.append(_Event(self._clock(), delay_ms, is_load=delay_ms <= self.excused_ms()))
 
-    def load_ms(self) -> int:
-        """Return the delay that this node's own load has lately caused."""
-        return sum([poll.delay_ms for poll in (*self._polls, self._next_poll()) if poll.is_load])
+    def excused_ms(self) -> int:
+        """Return the longest delay or duration that this node's present load explains."""
+        return FACTOR * sum([poll.delay_ms for poll in (*self._polls, self._next_poll()) if poll.is_load])
 
     def repeated_ms(self) -> int:
         """Return the delay that counts against this node: two reports of every peer had it, or all recent polls."""

@@ -2,13 +2,16 @@
 
 from collections import deque
 from collections.abc import Coroutine
-from typing import Any, Final, final
+from typing import Any, Final, TypeAlias, final
 
 from raft.runtime import Clock
 
 RECENT: Final = 8  # the number of operations that are remembered
 REPEATS: Final = 3  # a duration counts once it has occurred this often, so that a hiccup does not
 MILLISECOND: Final = 1_000_000
+
+# When an operation stopped, its duration, and whether load explains that. A plain tuple, since each save makes one.
+_Operation: TypeAlias = tuple[int, int, bool]
 
 
 @final
@@ -17,10 +20,11 @@ class Stopwatch:
 
     def __init__(self, clock: Clock, memory_ms: int) -> None:
         self.last_ns = 0  # the duration of the last operation
+        self.excused_ms = 0  # the node's present load explains a duration up to this
         self._clock = clock
         self._started_at: int | None = None
         self._memory_ns = memory_ms * MILLISECOND
-        self._recent = deque([(0, 0)] * RECENT, maxlen=RECENT)  # when each operation stopped, and its duration
+        self._recent: deque[_Operation] = deque(maxlen=RECENT)
         self._longest_ns = 0  # since the last `take_longest_ms`
 
     def start(self) -> None:
@@ -30,7 +34,7 @@ class Stopwatch:
         assert self._started_at is not None
         stopped_at = self._clock()
         self.last_ns = stopped_at - self._started_at
-        self._recent.append((stopped_at, self.last_ns))
+        self._recent.append((stopped_at, self.last_ns, self.last_ns <= self.excused_ms * MILLISECOND))
         self._longest_ns = max(self._longest_ns, self.last_ns)
         self._started_at = None
 
@@ -40,19 +44,20 @@ class Stopwatch:
         return 0 if started_at is None else (self._clock() - started_at) // MILLISECOND
 
     def repeated_ms(self) -> int:
-        """Return the time that REPEATS recent operations have taken."""
-        return sorted(self._recent_ns())[-REPEATS] // MILLISECOND
+        """Return the time that REPEATS recent operations have taken, apart from those that load explains."""
+        durations = sorted([duration for _, duration, is_excused in self._unexpired() if not is_excused])
+        return durations[-REPEATS] // MILLISECOND if len(durations) >= REPEATS else 0
 
     def take_longest_ms(self) -> int:
         """Return the longest duration since the last call, including the recent operations and the one in progress."""
-        longest_ns = max(self._longest_ns, *self._recent_ns())
+        durations = [duration for _, duration, _ in self._unexpired()]
+        longest_ns = max([self._longest_ns, *durations])
         self._longest_ns = 0
         return max(longest_ns // MILLISECOND, self.running_ms())
 
-    def _recent_ns(self) -> list[int]:
-        """Return the durations of the last RECENT operations, with 0 for those that have expired."""
+    def _unexpired(self) -> list[_Operation]:
         oldest = self._clock() - self._memory_ns
-        return [duration if stopped_at >= oldest else 0 for stopped_at, duration in self._recent.copy()]
+        return [operation for operation in self._recent.copy() if operation[0] >= oldest]
 
 
 @final

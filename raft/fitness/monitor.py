@@ -92,6 +92,7 @@ class FitnessMonitor:
         self.start(raw)
         self._polls += 1
         self.delays.polled()
+        self.saves.excused_ms = self.applies.excused_ms = self.delays.excused_ms()
         self._delay_ms = self.delays.repeated_ms()
         before = self.fitness
         observation = self._observe(raw)
@@ -118,7 +119,6 @@ class FitnessMonitor:
             saving_ms=self.saves.running_ms(),
             applying_ms=self.applies.running_ms(),
             delay_ms=self._delay_ms,
-            load_ms=self.delays.load_ms(),
         )
 
     def _log_change(self) -> None:

@@ -64,7 +64,6 @@ class Observation:
     saving_ms: int = 0  # the age of the save in progress
     applying_ms: int = 0
     delay_ms: int = 0  # how late messages have repeatedly been, unless load explains it (delays.py)
-    load_ms: int = 0  # how much this member's own computing delays everything, including its saves and applies
 
 
 @final
@@ -176,9 +175,8 @@ class FitnessRule:
         # A peer has no leader for a moment during a handover. That neither adds to its lead nor ends it.
         step = 1 if vitals.is_fit else 0
         is_ahead = vitals.applied > own.applied and not has_moved
-        excused_ms = FACTOR * own.load_ms
-        saves_faster = own.save_ms >= max(SLOW_SAVE_PERIODS * self.period_ms, FACTOR * vitals.save_ms, excused_ms)
-        applies_faster = own.apply_ms >= max(SLOW_APPLY_PERIODS * self.period_ms, FACTOR * vitals.apply_ms, excused_ms)
+        saves_faster = own.save_ms >= max(SLOW_SAVE_PERIODS * self.period_ms, FACTOR * vitals.save_ms)
+        applies_faster = own.apply_ms >= max(SLOW_APPLY_PERIODS * self.period_ms, FACTOR * vitals.apply_ms)
         is_more_punctual = own.delay_ms >= max(SLOW_DELAY_PERIODS * self.period_ms, FACTOR * vitals.delay_ms)
         lead.contact = lead.contact + step if self._leaderless_ms > self.poll_ms else 0
         lead.progress = lead.progress + step if is_ahead else 0

@@ -42,8 +42,6 @@ def fitness_after(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | 
         (WELL._replace(hears_receiver=False), {}, "stalled: it does not reach the leader that the other members have"),
         (WELL._replace(is_fit=False), {"leader_id": NO_NODE}, "leaderless: it reaches no leader"),
         (WELL, {"save_ms": 99, "apply_ms": 499}, ""),
-        (WELL, {"save_ms": 100, "apply_ms": 2800, "load_ms": 600}, ""),
-        (WELL, {"save_ms": 620, "load_ms": 50}, "slow: fsync takes 620 ms"),
         (WELL._replace(save_ms=200), {"save_ms": 620}, ""),
         (AHEAD._replace(apply_ms=3000), {}, ""),
         (AHEAD._replace(is_fit=False), {}, ""),
@@ -89,6 +87,20 @@ def test_election_is_no_sickness() -> None:
 
 def test_member_among_older_releases_is_not_isolated() -> None:
     assert fitness_after([], 2.8, leader_id=NO_NODE) == Fitness()
+
+
+@pytest.mark.parametrize(("excused_ms", "expected"), [([1000] * 4, 0), ([0, 0, 1000, 0], 600)], ids=["load", "hiccup"])
+def test_stopwatch_excuses_an_operation_by_the_load_at_its_time(excused_ms: list[int], expected: int) -> None:
+    clock = HandClock()
+    stopwatch = Stopwatch(clock, memory_ms=30_000)
+    for excused in excused_ms:
+        stopwatch.excused_ms = excused
+        stopwatch.start()
+        clock.now += 600 * MILLISECOND
+        stopwatch.stop()
+    stopwatch.excused_ms = 0
+    assert stopwatch.repeated_ms() == expected
+    assert stopwatch.take_longest_ms() == 600
 
 
 def test_stopwatch_ignores_hiccups_and_forgets_when_idle() -> None:
