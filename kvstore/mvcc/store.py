@@ -158,7 +158,7 @@ class MvccStore(ViewedStore):
         """Reload the retention policy, the pruning and erasure state, and the first fully indexed revision."""
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
-        # Where each key's history begins: by the retention policy alone, and then also by the limits of topics.
+        # A read fails before `horizon`, and skips the events before `pruned` (history/records/bounds.py).
         self.horizon = Horizon.decode(self.history.horizon, min_revision=self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
 

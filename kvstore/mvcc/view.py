@@ -47,10 +47,10 @@ class ReadView(EngineReader):
         self.current_revision = store.current_revision
         self.compact_revision = store.compact_revision
         self.first_revision = store.first_revision
-        self.horizon = store.horizon  # where the history of each key begins
-        self.pruned = store.pruned  # the same, but also after the limits of topics
+        self.horizon = store.horizon  # a read of the history fails before this
+        self.pruned = store.pruned  # a read of the history skips the events before this
         self.indexed_revision = store.indexed_revision  # from here on, changes can be looked up by key
-        self.ended = store.ended  # revoked leases whose keys still have rows, which reads skip
+        self.ended = store.ended  # leases whose deleted keys still have rows, which reads skip
         self.stale_range = store.stale_range  # where such rows may be
         self.auth = store.auth
         self.erasures = store.erasures

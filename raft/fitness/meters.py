@@ -43,9 +43,11 @@ class Stopwatch:
         started_at = self._started_at
         return 0 if started_at is None else (self._clock() - started_at) // MILLISECOND
 
-    def repeated_ms(self) -> int:
-        """Return the time that REPEATS recent operations have taken, apart from those that load explains."""
-        durations = sorted([duration for _, duration, is_excused in self._unexpired() if not is_excused])
+    def repeated_ms(self, *, counts_excused: bool = False) -> int:
+        """Return the time that REPEATS recent operations have taken, by default without the excused ones."""
+        durations = sorted(
+            [duration for _, duration, is_excused in self._unexpired() if counts_excused or not is_excused]
+        )
         return durations[-REPEATS] // MILLISECOND if len(durations) >= REPEATS else 0
 
     def take_longest_ms(self) -> int:

@@ -96,7 +96,7 @@ class FitnessMonitor:
         self._delay_ms = self.delays.repeated_ms()
         before = self.fitness
         observation = self._observe(raw)
-        self._has_slow_disk = observation.save_ms > SLOW_SAVE_MS
+        self._has_slow_disk = self.saves.repeated_ms(counts_excused=True) > SLOW_SAVE_MS
         self.fitness = self.rule.poll(observation)
         if self.fitness.condition is not before.condition:
             self._log_change()

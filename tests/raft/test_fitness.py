@@ -100,7 +100,7 @@ def test_stopwatch_excuses_an_operation_by_the_load_at_its_time(excused_ms: list
         stopwatch.stop()
     stopwatch.excused_ms = 0
     assert stopwatch.repeated_ms() == expected
-    assert stopwatch.take_longest_ms() == 600
+    assert stopwatch.repeated_ms(counts_excused=True) == stopwatch.take_longest_ms() == 600
 
 
 def test_stopwatch_ignores_hiccups_and_forgets_when_idle() -> None:

@@ -9,7 +9,7 @@ History may be pruned during a read. Two boundaries matter, each of which has a 
     reader.pruned    the same, but later for topics with limits; earlier events are skipped silently
 
 For example, with a horizon of 40 and a topic that has dropped its messages before 70, a read from revision 30 fails,
-and a read from 50 returns the messages from 70 on.
+and a read of all keys from 50 returns the messages from 70 on. A read of that topic alone from 50 fails.
 
 An event's *row* is its key in the database. Rows sort by revision, and `event_from(revision)` is a revision's first.
 """

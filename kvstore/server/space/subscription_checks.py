@@ -126,7 +126,7 @@ async def _record_gap(replica: Replica, progress: Progress, first_kept: int) -> 
     # A message on which a consumer is working stays, unless the retention policy prunes it (`retention_floor`).
     candidates = removable_messages(messages, progress.retention_floor)
     lost = [message.delivery for message in candidates if message.revision < first_kept]
-    first_batch, *later_batches = _removal_batches(lost)
+    first_batch, *later_batches = _steps(lost)
 
     check = _new_check(progress, skip_to=max(progress.first_unread, first_kept))
     check.gap.CopyFrom(Gap(first_revision=progress.first_pending, last_revision=first_kept - 1))
@@ -139,7 +139,7 @@ async def _record_gap(replica: Replica, progress: Progress, first_kept: int) -> 
         await _propose(replica, [SubscriptionCheck(queue=check.queue, id=check.id, gaps=gap_count, pruned=task_ids)])
 
 
-def _removal_batches(lost: list[Delivery]) -> list[list[str]]:
+def _steps(lost: list[Delivery]) -> list[list[str]]:
     """Return the messages' task ids in one or more batches, each of which costs about ITEMS_MAX at most."""
     batches: list[list[str]] = [[]]
     batch_cost = 0

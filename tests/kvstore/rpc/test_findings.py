@@ -300,14 +300,6 @@ async def test_unread_stream_is_reset_at_its_queue_limit(raw: Raw) -> None:
         await client.until(lambda: client.has_ended(refused))
 
 
-async def test_small_messages_count_against_the_stream_queue_limit(raw: Raw) -> None:
-    front = await raw(stream_queue_bytes_max=100)
-    async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
-        stuck = client.ask(b"x" * 200, CHAT, end=False)
-        await client.until(lambda: client.of(ngh2.StreamReset, stuck))
-        await soon(front.opened[0].is_closed.wait())
-
-
 async def test_client_keeps_no_record_of_a_completed_stream(raw: Raw, own_ends: Ends) -> None:
     front = await raw()
     chat = method(own_ends.channel(port=front.port), "stream_stream", "Chat")()

@@ -61,8 +61,8 @@ def test_pruned_backlogs_are_removed_in_bounded_steps_one_busy_key_at_a_time() -
         for number in range(600)
         for key in range(8)
     ]
-    steps = subscription_checks._removal_batches(pruned)
+    steps = subscription_checks._steps(pruned)
     assert sorted([id_ for step in steps for id_ in step]) == sorted([one.item for one in pruned])
     assert max(map(len, steps)) == subscription_checks.ITEMS_MAX
     assert steps[-8:] == [[f"mail/1/10.{key}"] for key in range(8)]
-    assert subscription_checks._removal_batches([]) == [[]]
+    assert subscription_checks._steps([]) == [[]]

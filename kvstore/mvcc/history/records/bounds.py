@@ -7,7 +7,8 @@ It may begin after revision 1 because it was pruned, or because the cluster was 
     reader.pruned.highest(low, high)    changes of these keys may be missing before it, also through a topic's limits
 
 For example, all keys are pruned before revision 10, and those under "logs/" before 40. A topic has dropped its messages
-before 70. Then `first_revision` is 10. For "logs/", both other bounds are 40. For the topic, they are 10 and 70.
+before 70. Then `first_revision` is 10. For "logs/", both other bounds are 40. For the topic alone, both are 70.
+For the topic together with other keys, they are 10 and 70.
 
 The history usually goes back beyond `compact_revision`, except in a snapshot file, which lacks the compacted states.
 A *record* has the time and the authors of a run of revisions. One record covers all revisions of a snapshot file.

@@ -155,12 +155,13 @@ class FastPathStream(FastPathRpc):
             self._has_sent_headers = True
             outbox.send_headers(stream_id, RESPONSE)
         if len(messages) == 1 and len(messages[0]) < _JOINED_BYTES:
+            # The usual case skips the stream's queue limit for speed. The connection's limit still applies.
             outbox.send_data(stream_id, frame(messages[0]))
         else:
             self._send_many(session, messages)
-        is_backlogged = outbox.queued_bytes_of(stream_id) > session.shared.options.stream_queue_bytes_max
-        if is_backlogged:
-            session.connection.streams.reset(stream_id, Reason.ENHANCE_YOUR_CALM)
+            is_backlogged = outbox.queued_bytes_of(stream_id) > session.shared.options.stream_queue_bytes_max
+            if is_backlogged:
+                session.connection.streams.reset(stream_id, Reason.ENHANCE_YOUR_CALM)
         session.watch_queue(stream_id, self)  # the session calls `drained` when the queue is empty
         session.schedule_flush()
 

@@ -8,7 +8,7 @@ An *operation* is one call of a step, a child, a sleep or a wait, and its *recor
 - A cancellation raises `Cancelled` in the function, after which only its cleanup may call further steps.
 
 For example, the journal has `1 reserve, 2 ship`, and new code calls `audit` between them. `audit` writes entry 3,
-which every replay delivers before entry 2. A record is *unclaimed* until the replay has made its call again.
+which a replay may deliver before entry 2. A record is *unclaimed* until the replay has made its call again.
 
 `is_cancelled` says that `Cancelled` has been raised, and `is_root_cancelled` that the function was still running
 then.
