@@ -206,6 +206,16 @@ async def test_stream_gives_up_early_only_with_frequent_heartbeats_and_another_m
     assert [seconds_until_given_up(silence, heartbeat) for _ in range(2)] == [seconds, 2 * seconds]
 
 
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_reopened_stream_without_a_response_looks_for_a_balancer(has_failed):
+    pool = EndpointPool("a:1", None)
+    probe = pool.preferred.balancer.probe = Mock()
+    if has_failed:
+        pool.failed(pool.preferred)
+    assert not SilenceTimer(pool).poll()
+    assert probe.called == has_failed
+
+
 async def test_new_streams_get_only_a_moment_while_a_member_hangs_behind_a_balancer():
     pool = EndpointPool("a:1,b:1", None)
     pool.preferred.balancer.has_hung_member = lambda: True

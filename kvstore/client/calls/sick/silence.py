@@ -136,7 +136,8 @@ class SilenceTimer:
 
     def _probe_balancer(self) -> bool:
         """Probe the members behind a load balancer, and return whether earlier probes have found one that hangs."""
-        balancer = self._pool.preferred.balancer
-        if balancer.is_present:
-            balancer.probe()
-        return balancer.has_hung_member()
+        endpoint = self._pool.preferred
+        # A client that only has streams learns of a load balancer through the probes after its first failure.
+        if endpoint.balancer.is_present or endpoint.failures:
+            endpoint.balancer.probe()
+        return endpoint.balancer.has_hung_member()
