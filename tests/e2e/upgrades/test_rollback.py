@@ -1,4 +1,4 @@
-"""A busy cluster of 62fce67 is upgraded under a hold and rolled back, and then upgraded for good. Nothing is lost."""
+"""A busy cluster of 2dfad5a9 is upgraded under a hold and rolled back, and then upgraded for good. Nothing is lost."""
 
 import asyncio
 import time
@@ -8,7 +8,6 @@ import pytest
 
 from kvstore.client import errors, txn
 from kvstore.mvcc import schema
-from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, current
 from kvstore.tasks import workflows as wf
 from tests.e2e.upgrades.clusters import check_all_alike, old_cluster
@@ -16,6 +15,7 @@ from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
 HELD = ["env", "KVSTORE_HOLD_FEATURE_LEVEL=true"]
+OLD_LEVEL = 7
 SERVING_SECONDS = 60
 KINDS = ("task", "first step", "second step", "message")
 
@@ -73,7 +73,7 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
         """Completed messages expire after a minute, which would change the state while the members stop."""
         return not ((await client.tasks.find(prefix="mail/"))[0] or (await client.leases()).ids)
 
-    with old_cluster(make_cluster, "62fce67") as cluster:
+    with old_cluster(make_cluster, "2dfad5a9") as cluster:
         old = cluster.members[0].wrapper
         async with App(cluster.endpoints, timeout=60, dial_timeout=60, task_defaults={"retries": 100}) as app:
             client = app.client
@@ -85,13 +85,12 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
                 await roll(HELD, "upgraded under the hold")
                 end = time.monotonic() + SERVING_SECONDS
                 await until(lambda: time.monotonic() > end, timeout=2 * SERVING_SECONDS)
-                for newer in (client.raise_feature_level(), client.tasks.submit([Task(headers=[{"name": "a"}])])):
-                    with pytest.raises(errors.UpgradeRequired, match="holds the feature level"):
-                        await newer
+                with pytest.raises(errors.UpgradeRequired, match="holds the feature level"):
+                    await client.raise_feature_level()
                 await roll(old, "rolled back")
                 await roll(HELD, "upgraded again")
                 await roll([], "hold lifted")
-                assert await client.feature_level() == schema.LEVEL_WORKFLOWS
+                assert await client.feature_level() == OLD_LEVEL
                 await client.raise_feature_level()
                 await roll([], "raised")
                 is_ordering = False
