@@ -70,7 +70,7 @@ def test_members_that_prune_a_topic_at_different_times_have_the_same_state() -> 
 
 @pytest.mark.slow
 def test_all_features_mode_exercises_each_feature() -> None:
-    outcome = run(Plan.of(3, seconds=3, all_features=True).only(set()))
+    outcome = run(Plan.of(5, seconds=3, all_features=True).only(set()))
     assert outcome.ok, outcome.violation
     used = ("member_joined", "message_consumed", "pruned_under_faults", "compare_and_set_fast", "auth_changed")
     assert [mark for mark in used if not outcome.marks[mark]] == []

@@ -42,7 +42,7 @@ from kvstore.server.recovery import (
 )
 from kvstore.server.recovery.point_in_time import Target
 from kvstore.server.tasks.timers import TaskClock
-from kvstore.services.tasks import backup_job
+from kvstore.services.tasks import backup_job, backup_retention
 from tests.sim.backups.checks import AUDIT, KEEP, LATEST, PROMISE, Checker
 from tests.sim.backups.cluster import Cluster, Member
 from tests.sim.backups.store import CALLS, LATE_SECONDS
@@ -118,7 +118,7 @@ class World(Environment):
         await self._wait_until(
             lambda: max(SECONDS, checker.store.troubled_until(*CALLS)) + LATE_SECONDS + PROMISE + AUDIT
         )
-        if not self.complaints:
+        if not self.complaints and not self.loop.errors:
             checker.check_end()
 
     async def _wait_until(self, time: Callable[[], float]) -> None:
@@ -429,6 +429,7 @@ class World(Environment):
             unattended_restore: run | {"query_views": self._look},
             bootstrap: run | {"query_views": self._look, "serve_identity": self._serve_identity},
             backup_job: {"in_daemon_thread": self._job_step},
+            backup_retention: {"in_daemon_thread": self._job_step},
             part_reader: {"ThreadPoolExecutor": InlinePool},
             verify: {"ThreadPoolExecutor": InlinePool},
             Engine: {"flush": flush_and_merge},
