@@ -117,7 +117,7 @@ class AuthCalls:
         return Access.of(await self._calls.read(lambda e: e.peers.Access, AccessRequest(), timeout))
 
     async def set_access(self, *, workers_need_write: bool, timeout: float | None = None) -> Access:
-        """Change the cluster's access settings. Requires root and feature level 7. Not in etcd.
+        """Change the cluster's access settings. Requires root. Not in etcd.
 
         workers_need_write: taking and completing tasks needs `readwrite` on the queue, instead of only `read`.
         """

@@ -82,7 +82,7 @@ class ClusterCalls:
         return (await self._calls.mutate(lambda e: e.peers.CorrectTime, request, timeout)).corrected / 1e9
 
     async def feature_level(self, *, timeout: float | None = None) -> int:
-        """Return the cluster's feature level. Raises `Unimplemented` if the member predates level 3, or is etcd."""
+        """Return the cluster's feature level. Raises `Unimplemented` if the server reports none, as etcd does."""
         return (await self._calls.read(lambda e: e.peers.Features, peer_pb2.FeaturesRequest(), timeout)).level
 
     async def check_feature_level(self, level: int, *, timeout: float | None = None) -> None:

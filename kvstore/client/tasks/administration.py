@@ -23,7 +23,7 @@ class AdministrationCalls(TaskCallsBase):
     async def queues(self, *names: str, with_finished: bool = False, timeout: float | None = None) -> list[QueueInfo]:
         """Return the queues that the user may read, or those of `names` that exist, with their limits and task counts.
 
-        with_finished: from feature level 7 on, also return the queues that have only completed or cancelled tasks.
+        with_finished: also return the queues that have only completed or cancelled tasks.
         """
         request = pb.TaskQueuesRequest(names=names, with_finished=with_finished)
         response = await self._read(lambda e: e.tasks.Queues, request, timeout)

@@ -47,7 +47,7 @@ class DeletingCalls(FindingCalls):
         While the task's group is unfinished, a dead letter is marked as "cancelled" instead of being deleted.
 
         if_state: delete the task only if it is in this state. With "done", a completed task is deleted, unless its
-            group is unfinished. Needs feature level 7.
+            group is unfinished.
         exact: as for `cancel`.
         """
         request = pb.TaskCancelRequest(id=id_, dismiss=True, is_exact=exact, if_state=wire_state("if_state", if_state))
@@ -70,7 +70,7 @@ class DeletingCalls(FindingCalls):
 
         A workflow run takes its descendants with it, and the final task of a group takes the group's other tasks. If
         one of those is refused, the task stays too. Raises `PreconditionFailed` then, or if the task is unfinished or
-        its group still needs it, and `NotFound` if it does not exist. Needs feature level 7.
+        its group still needs it, and `NotFound` if it does not exist.
 
         dry_run: only report what would be deleted.
         partly: if the task stays for a descendant or for a task of its group, return the reasons instead of raising.

@@ -88,7 +88,7 @@ class FindingCalls(TaskCallsBase):
             "blocked", "running", "completed" or "done", "dead-lettered" or "failed", or "cancelled".
         prefix: return only tasks whose id starts with this text, as it was submitted or as it is stored.
         newest_first: order the tasks by the time of submission instead of by id. Of a subscription's messages, such a
-            list has only the dead letters. Raises `PreconditionFailed` below feature level 7, and until older tasks
+            list has only the dead letters. Raises `PreconditionFailed` after an upgrade, until the existing tasks
             have been indexed. The state "suspended" and each of the next filters imply this order.
         name: return only tasks of the function with this name.
         parent: return only the children of the workflow run with this id.

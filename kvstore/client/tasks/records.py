@@ -25,7 +25,7 @@ class Completed:
 
     completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
     txn: TxnResult | None
-    duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty after a retry or below feature level 4
+    duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty after a retry
     unread_signals: int = 0  # as in `TaskInfo`
 
 
@@ -53,7 +53,7 @@ class TaskInfo:
     has_compensated: bool = False  # a workflow run that is failed or cancelled has compensated, or its child has
     is_suspended: bool = False  # a workflow run is "delayed" because it sleeps or waits
     headers: dict[str, str] = field(default_factory=dict, hash=False)
-    submitted_ms: int = 0  # Unix time; 0 below feature level 7
+    submitted_ms: int = 0  # Unix time
     started_ms: int = 0  # Unix time at which the last attempt began, or a workflow run's first; 0 if none is known
     is_pruned: bool = False  # the payload, result and journal were deleted early for lack of space
     group_size: int = 0  # for the final task of a group, the number of the other tasks
@@ -163,7 +163,7 @@ class QueueInfo:
     running: int
     dead: int
     workers: int
-    stored_bytes: int = 0  # the size of its tasks, results, journals and schedules; 0 below feature level 7
+    stored_bytes: int = 0  # the size of its tasks, results, journals and schedules
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,6 @@ async def feature_level(
     """Show the cluster's feature level, or raise it after an upgrade.
 
     Below the newest level, it also says whether an older member or --hold-feature-level keeps the cluster there.
-    From level 3 on, kvctl and the Python client retry writes when a member fails, without applying any twice.
 
     Examples:
 

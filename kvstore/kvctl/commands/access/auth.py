@@ -78,7 +78,7 @@ async def auth_workers(
 ) -> None:
     """Print or set the permission on a queue that a worker needs to take and complete its tasks.
 
-    With read, the default, a read-only user can destroy work. Setting it requires root and feature level 7.
+    With read, the default, a read-only user can destroy work. Setting it requires root.
 
     Example:
 
