@@ -54,7 +54,11 @@ class Process:
     def clock(self) -> int:
         """Return the process's own clock in nanoseconds. While the process is busy, this is the end of that period."""
         true, own = self._base
-        return own + int((max(self._loop.now, self.busy_until) + self._loop.thread_busy - true) * self._rate)
+        return own + int((self._now() - true) * self._rate)
+
+    def _now(self) -> int:
+        """Return the simulation's time that this process has reached, which is ahead of the loop while it is busy."""
+        return max(self._loop.now, self.busy_until) + self._loop.thread_busy
 
     def true_time(self, own_time: int) -> int:
         true, own = self._base
@@ -62,7 +66,7 @@ class Process:
 
     def set_rate(self, rate: float) -> None:
         """Change the rate of the process's clock. Timers that are already set do not change."""
-        self._base = (self._loop.now, self.clock())
+        self._base = (self._now(), self.clock())
         self._rate = rate
 
     def kill(self) -> None:

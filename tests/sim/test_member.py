@@ -225,6 +225,14 @@ def test_clocks_run_at_their_own_rates_and_blocking_work_takes_time(loop: SimLoo
     assert done == [1 * SECOND, 4 * SECOND]
 
 
+@pytest.mark.parametrize("rate", [0.5, 1.0, 2.0])
+def test_clock_of_a_busy_process_does_not_jump_when_its_rate_changes(loop: SimLoop, rate: float) -> None:
+    process = Process(loop, "busy")
+    process.be_busy(3 * SECOND)
+    process.set_rate(rate)
+    assert process.clock() == 3 * SECOND
+
+
 def test_work_in_a_thread_takes_the_simulated_delay(loop: SimLoop) -> None:
     process = Process(loop, "one")
     process.thread_delay = lambda: 2 * SECOND
