@@ -55,23 +55,40 @@ def newest_tasks(client: SyncClient) -> object:
 def check_all_alike(cluster: Cluster) -> int:
     """Write through each member, stop them and compare their states. Return their store format."""
     with SyncClient(cluster.endpoints, timeout=60) as client:
-        if client.feature_level() >= schema.LEVEL_TASK_INDEX:  # indexing would go on while the members stop
+        if client.feature_level() >= schema.LEVEL_TASK_INDEX:  # stopped_state checks the complete index
             wait_for(partial(newest_tasks, client), "the index of tasks")
     for member in cluster.members:
         with SyncClient(member.client_url, timeout=60) as client:
             client.put("through", member.name)
-    for stub in cluster.each_kv():
-        stub.Range(pb.RangeRequest(key=b"through"), timeout=60)  # a linearizable read waits until all is applied
+    wait_until_applied(cluster)
     with SyncClient(cluster.endpoints, timeout=60) as client:
         assert len({client.hash_kv(endpoint=member.client_url).hash for member in cluster.members}) == 1
-    for member in cluster.members:
+    _, _, store_format = wait_for(partial(stop_at_one_index, cluster), "the members to stop at the same index", 120)
+    return store_format
+
+
+def wait_until_applied(cluster: Cluster) -> None:
+    for stub in cluster.each_kv():
+        stub.Range(pb.RangeRequest(key=b"through"), timeout=60)  # a linearizable read waits until all is applied
+
+
+def stop_at_one_index(cluster: Cluster) -> tuple[int, int, int] | None:
+    """Stop the members and return their common state. If their applied indexes differ, restart them and return None.
+
+    The leader proposes entries of its own, such as a task's timer, which a member that has already stopped misses.
+    """
+    leader = cluster.wait_leader()
+    followers = [member for member in cluster.members if member is not leader]
+    wait_until_applied(cluster)
+    for member in [*followers, leader]:  # the leader is last, because a successor would append an entry
         assert member.stop() == 0
-    # The members may stop at different indexes, because the feature level can still be raised after the first has
-    # stopped. That also raises the store format.
     states = {stopped_state(member) for member in cluster.members}
-    assert len({task_hash for _, task_hash, _ in states}) == 1
-    assert len({index for index, _, _ in states}) == len(states)
-    return max(states)[2]
+    indexes = {index for index, _, _ in states}
+    assert len(indexes) == len(states), f"members differ at the same index: {states}"
+    if len(states) == 1:
+        return states.pop()
+    cluster.start()
+    return None
 
 
 def upgrade(member: Member) -> None:

@@ -74,7 +74,6 @@ def test_log_entry_that_stopped_an_earlier_build_is_applied(make_cluster, size, 
         assert leader.wait_exit() != 0
         for member in cluster.members:
             member.kill()
-            member.log_path.write_text("")  # clear the log, which is checked for errors at the end
             member.wrapper = MEMORY
         cluster.start()
         for member in cluster.members:
@@ -197,6 +196,5 @@ def test_a_quota_of_format_13_keeps_its_rules_until_the_level_is_raised(make_clu
         client.raise_feature_level()
         wait_for(lambda: client.quotas().prefixes[0].finished_bytes or None, "the finished task to be counted")
         assert client.quotas().prefixes[0].backlog_bytes < 2000
-        client.remove_prefix_quota("kvstore/tasks/q")  # its reports would go on while the members stop
         assert len(client.tasks.get("a").result) == 40_000
         assert check_all_alike(cluster) == schema.FORMATS[-1]

@@ -312,8 +312,9 @@ async def test_member_that_joins_after_log_compaction_gets_a_snapshot(tmp_path: 
         await leader.cluster.MemberPromote(pb.MemberPromoteRequest(ID=new.id))
         await (await live.leader()).cluster.MemberRemove(pb.MemberRemoveRequest(ID=first.id))
         await put(new, b"after")
+        await until(lambda: leader.server.store.current_revision == new.server.store.current_revision)
         hashes = [await one.maintenance.HashKV(pb.HashKVRequest()) for one in (leader, new)]
-        assert len({answer.hash for answer in hashes if answer.header.revision == hashes[0].header.revision}) == 1
+        assert len({(answer.header.revision, answer.hash) for answer in hashes}) == 1
 
 
 async def test_wiped_and_unknown_members_are_refused_with_instructions(tmp_path: Path) -> None:
