@@ -354,7 +354,7 @@ class _Link:
         self._has_warned_of_outage = False
         self._call: Any = None  # the open stream, or None if this gRPC implementation has no `write_nowait`
         self._closed = False
-        self._lost = False  # the stream has closed, and we have not yet checked whether the peer has exited
+        self._lost = False  # the stream has closed, and we have not yet seen that the peer has exited
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     def send(self, messages: list[Message]) -> None:
@@ -423,7 +423,8 @@ class _Link:
     async def _probe_process(self, url: str) -> None:
         """After a stream has closed, check whether the peer has exited, in which case its host refuses connections.
 
-        This uses a plain socket, because gRPC does not distinguish a refusal from a timeout.
+        This uses a plain socket, because gRPC does not distinguish a refusal from a timeout. The check is repeated
+        after each failed attempt, since the port of an exiting process may close later than its streams.
         """
         on_unreachable = self._transport.on_unreachable
         if not self._lost or on_unreachable is None:
@@ -437,10 +438,10 @@ class _Link:
                     _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
             writer.close()
         except (ConnectionRefusedError, FileNotFoundError):
+            self._lost = False
             on_unreachable(self._node_id)
         except OSError:
-            return  # a timeout, for example; check again after the next attempt
-        self._lost = False
+            return  # a timeout, for example
 
     async def _converse(self, url: str) -> None:
         """Connect, and send until the stream closes. Raises the error that closed it."""

@@ -349,6 +349,25 @@ async def test_grpc_reconnects_immediately_when_the_peer_connects_first() -> Non
     await one.stop()
 
 
+@pytest.mark.parametrize("world", [GrpcWorld], indirect=True)
+async def test_grpc_reports_an_exited_peer_whose_port_outlived_its_stream(world, monkeypatch) -> None:
+    await world.connect(1, 2)
+    unreachable = []
+    world.transports[1].on_unreachable = unreachable.append
+    open_connection = asyncio.open_connection
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+
+        async def connect_once(host, port):
+            monkeypatch.undo()
+            return await open_connection(*listener.getsockname())
+
+        monkeypatch.setattr(asyncio, "open_connection", connect_once)
+        await world.stop(2)
+        await until(lambda: unreachable == [2])
+    assert asyncio.open_connection is open_connection  # the first probe went to the open port
+
+
 async def test_grpc_warns_once_of_each_outage_with_its_cause_and_advice(caplog: pytest.LogCaptureFixture) -> None:
     seconds = 0.0
     transport = GrpcTransport(identity(1), [], runtime=Runtime(clock=lambda: int(seconds * 1e9)))
