@@ -24,5 +24,8 @@ TASK_INDEX: Final = 7
 # Level 8: the quota of a queue limits only its backlog, and holds back no work that is under way. Finished tasks are
 # counted separately, and have a limit of their own. Room is reserved for failure handlers.
 FINISHED_LIMIT: Final = 8
+# Level 9: data is deleted for lack of space only by a limit that the cluster has agreed on, and more kinds of requests
+# honour idempotency keys.
+AGREED_LIMITS: Final = 9
 
-NEWEST: Final = FINISHED_LIMIT
+NEWEST: Final = AGREED_LIMITS

@@ -32,7 +32,8 @@ FORMAT_WORKFLOWS: Final = 11  # the feature level LEVEL_WORKFLOWS
 FORMAT_RUN_STATUS: Final = 12  # the feature level LEVEL_RUN_STATUS
 FORMAT_TASK_INDEX: Final = 13  # the feature level LEVEL_TASK_INDEX
 FORMAT_FINISHED_LIMIT: Final = 14  # the feature level LEVEL_FINISHED_LIMIT
-FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_FINISHED_LIMIT + 1))  # the formats that this version can open
+FORMAT_AGREED_LIMITS: Final = 15  # the feature level LEVEL_AGREED_LIMITS
+FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_AGREED_LIMITS + 1))  # the formats that this version can open
 
 # The format that each feature level needs, indexed by level. From level 1 on, each level has a format of its own.
 LEVEL_FORMATS: Final = (
@@ -45,6 +46,7 @@ LEVEL_FORMATS: Final = (
     FORMAT_RUN_STATUS,
     FORMAT_TASK_INDEX,
     FORMAT_FINISHED_LIMIT,
+    FORMAT_AGREED_LIMITS,
 )
 LEVEL_ISOLATION: Final = levels.ISOLATION
 LEVEL_DELIVERY: Final = levels.DELIVERY
@@ -54,6 +56,7 @@ LEVEL_WORKFLOWS: Final = levels.WORKFLOWS
 LEVEL_RUN_STATUS: Final = levels.RUN_STATUS
 LEVEL_TASK_INDEX: Final = levels.TASK_INDEX
 LEVEL_FINISHED_LIMIT: Final = levels.FINISHED_LIMIT
+LEVEL_AGREED_LIMITS: Final = levels.AGREED_LIMITS
 LEVEL_NEWEST: Final = levels.NEWEST
 
 REVISION_MAX: Final = 2**63 - 1
