@@ -25,19 +25,6 @@ KEY_OUT_OF_TIME: Final = KvError(
     "this attempt was not applied, but an earlier one may have been",
 )
 
-_METHODS: Final = {
-    "etcdserverpb.KV": "Put DeleteRange Txn Compact",
-    "etcdserverpb.Lease": "LeaseGrant LeaseRevoke",
-    "etcdserverpb.Auth": "AuthEnable AuthDisable UserAdd UserDelete UserChangePassword UserGrantRole UserRevokeRole "
-    "RoleAdd RoleDelete RoleGrantPermission RoleRevokePermission",
-    "kvstore.v1.Tasks": "Submit Complete Fail Cancel Retry SetQueue SetSchedule DeleteSchedule",
-    "kvstore.v1.History": "Erase",
-    "kvstore.v1.Quotas": "Set Remove",
-    "kvstore.v1.Keys": "Put Increment Expire Txn",
-}
-# The RPCs that honour an idempotency key. All other RPCs ignore the key.
-KEYED_METHODS: Final = frozenset(f"/{service}/{name}" for service, names in _METHODS.items() for name in names.split())
-
 
 def timed_key(log_time_ms: int, unique: str) -> str:
     return f"@{log_time_ms:012x}.{unique}"

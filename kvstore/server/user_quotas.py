@@ -14,6 +14,7 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common.rpcs import Trait, with_trait
 from kvstore.errors import KvError, quota_exceeded
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.quota_pb2 import UserQuota
@@ -25,30 +26,14 @@ from kvstore.state.quota_commands import EVERYONE
 
 log = structlog.get_logger(__name__)
 
-# Methods without a rate limit, so that an operator can always lift a limit and health probes are never refused.
-UNLIMITED_METHODS: Final = frozenset(
-    (
-        "/kvstore.v1.Quotas/Set",
-        "/kvstore.v1.Quotas/Remove",
-        "/grpc.health.v1.Health/Check",
-        "/grpc.health.v1.Health/List",
-        "/grpc.health.v1.Health/Watch",
-    )
-)
+UNLIMITED_METHODS: Final = with_trait(Trait.UNLIMITED)
 # A client's limit on stream messages per second is its request rate, plus this number, plus RENEWALS_PER_SECOND for
 # each lease.
 MESSAGES_PER_SECOND: Final = 1000
 RENEWALS_PER_SECOND: Final = 2
 LOG_SECONDS: Final = 60.0
 # Streams that do not count towards the watch quota. Every other stream counts as one watch.
-UNCOUNTED_STREAMS: Final = frozenset(
-    (
-        "/etcdserverpb.Watch/Watch",  # its watches are counted instead
-        "/v3electionpb.Election/Observe",  # its watch is counted instead
-        "/etcdserverpb.Lease/LeaseKeepAlive",  # a refusal would cost the client its leases and locks
-        "/grpc.health.v1.Health/Watch",
-    )
-)
+UNCOUNTED_STREAMS: Final = with_trait(Trait.UNCOUNTED)
 
 
 @final

@@ -4,6 +4,7 @@ from functools import partial
 from typing import Any, final
 
 from kvstore.auth.methods import METHODS
+from kvstore.common.rpcs import Trait, with_trait
 from kvstore.errors import NOT_APPLIED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, v3election_pb2_grpc, v3lock_pb2_grpc
 from kvstore.pb.quota_pb2_grpc import add_QuotasServicer_to_server
@@ -102,14 +103,9 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     return services
 
 
-# The methods that report a member's own status. They are served even before the member has caught up.
-STATUS_METHODS = frozenset(("/etcdserverpb.Maintenance/Status", "/kvstore.v1.Peers/Features", "/kvstore.v1.Peers/List"))
+STATUS_METHODS = with_trait(Trait.OWN_STATUS)
 # The methods that a learner serves. The Range handler also checks that the read is allowed to be stale.
-LEARNER_METHODS = STATUS_METHODS | {
-    "/etcdserverpb.KV/Range",
-    "/etcdserverpb.Maintenance/Snapshot",
-    "/kvstore.v1.Peers/Backup",
-}
+LEARNER_METHODS = with_trait(Trait.OWN_STATUS | Trait.LEARNER)
 NOT_CAUGHT_UP = KvError(Code.UNAVAILABLE, NOT_APPLIED + "this member is new and has not caught up yet")
 
 

@@ -21,6 +21,7 @@ from google.protobuf import message_factory
 from google.protobuf.message import DecodeError
 
 from kvstore.common.reserved import FAILOVER
+from kvstore.common.rpcs import Trait, with_trait
 from kvstore.errors import DIVERTED, GO_DIVERTED, NO_LEADER, Code, KvError
 from kvstore.pb import POOL
 from kvstore.pb.rpc_pb2 import TxnRequest
@@ -36,24 +37,8 @@ GO_CLIENT: Final = "client-api-version"  # etcd's Go client sends this with each
 
 RANGE: Final = "/etcdserverpb.KV/Range"
 
-# Prefixes of the methods with which an operator inspects and repairs a member. These calls are never diverted. The Auth
-# service is not among them, because a login needs the cluster.
-OPERATOR_METHODS: Final = (
-    "/etcdserverpb.Cluster/",
-    "/etcdserverpb.Maintenance/",
-    "/kvstore.v1.Peers/",
-    "/grpc.",
-)
-# The streams that wait for events. All other streams can finish without the cluster, so they are left open.
-ENDLESS_STREAMS: Final = frozenset(
-    (
-        "/etcdserverpb.Watch/Watch",
-        "/etcdserverpb.Lease/LeaseKeepAlive",
-        "/v3electionpb.Election/Observe",
-        "/kvstore.v1.History/Follow",
-        "/kvstore.v1.Tasks/Work",
-    )
-)
+OPERATOR_METHODS: Final = with_trait(Trait.OPERATOR)  # these calls are never diverted
+ENDLESS_STREAMS: Final = with_trait(Trait.ENDLESS)  # all other streams can finish without the cluster
 
 Close = Callable[[KvError], None]
 
@@ -122,7 +107,7 @@ class FitnessDiversion:
         return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {server.node.fitness.problem}")
 
     def _is_always_served(self, method: str, caller: Caller, request: bytes) -> bool:
-        if method.startswith(OPERATOR_METHODS) or caller.text(SELF_CALL):
+        if method in OPERATOR_METHODS or caller.text(SELF_CALL):
             return True
         if _accepts_stale_data(method, request):
             return True

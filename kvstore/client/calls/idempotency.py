@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple, final
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.statuses import has_no_route, rpc_error, to_client_error
 from kvstore.client.errors import Overloaded, Unavailable
-from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
+from kvstore.common.idempotency import KEY_LENGTH_MAX, timed_key
+from kvstore.common.rpcs import KEYED_METHODS
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
 # How long a member's features and time are cached. Refreshing them detects an upgrade and limits clock drift.

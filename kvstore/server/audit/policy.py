@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final, final
 
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS
+from kvstore.common.rpcs import Trait, with_trait
 from kvstore.server.audit.methods import kind_of, request_type
 from kvstore.settings.audit import AuditRule
 
@@ -17,21 +18,9 @@ HEAD_BYTES: Final = 64
 _PUT: Final = "/etcdserverpb.KV/Put"
 _WORK: Final = "/kvstore.v1.Tasks/Work"
 _COMPLETE_MANY: Final = "/kvstore.v1.Tasks/CompleteMany"
-_MAY_START_BACKUP: Final = ("/kvstore.v1.Tasks/Submit", "/kvstore.v1.Tasks/SetSchedule")
-_RARE_WITH_TASK_IDS: Final = (
-    "/kvstore.v1.Tasks/Cancel",
-    "/kvstore.v1.Tasks/Retry",
-    "/kvstore.v1.Tasks/Get",
-    "/kvstore.v1.Tasks/Journal",
-)
-_FREQUENT_WITH_TASK_IDS: Final = (
-    "/kvstore.v1.Tasks/Complete",
-    _COMPLETE_MANY,
-    "/kvstore.v1.Tasks/Fail",
-    # These two may carry signals, which name a workflow run by its task id.
-    "/kvstore.v1.Tasks/Submit",
-    "/kvstore.v1.Keys/Txn",
-)
+_MAY_START_BACKUP: Final = with_trait(Trait.STARTS_JOBS)
+_RARE_WITH_TASK_IDS: Final = with_trait(Trait.TASK_IDS)
+_FREQUENT_WITH_TASK_IDS: Final = with_trait(Trait.HOT_TASK_IDS)
 
 
 @final

@@ -8,7 +8,7 @@ import grpc
 import grpc.aio
 
 from kvstore import rpc
-from kvstore.common.idempotency import KEYED_METHODS
+from kvstore.common.rpcs import KEYED_METHODS
 
 
 class LossyChannel:

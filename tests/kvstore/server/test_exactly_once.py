@@ -9,12 +9,12 @@ import grpc.aio
 import pytest
 
 from kvstore import errors
-from kvstore.common.idempotency import BAD_KEY, KEY_REUSED, KEYED_METHODS, RETENTION_MS
+from kvstore.common.idempotency import BAD_KEY, KEY_REUSED, RETENTION_MS
 from kvstore.errors import Code
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.mvcc import schema
-from kvstore.pb import POOL, history_pb2, keys_pb2, quota_pb2, tasks_pb2, v3lock_pb2
+from kvstore.pb import history_pb2, keys_pb2, quota_pb2, tasks_pb2, v3lock_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
@@ -52,11 +52,6 @@ async def member(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterato
     async with RunningMember(tmp_path / "state", request.param) as running:
         await running.server.features.require_level("this test")
         yield running
-
-
-def test_every_method_listed_as_accepting_idempotency_keys_exists() -> None:
-    for path in KEYED_METHODS:
-        assert POOL.FindMethodByName(path[1:].replace("/", "."))
 
 
 async def test_idempotency_keys_work_on_both_grpc_servers_and_over_http(member: RunningMember) -> None:

@@ -14,7 +14,8 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvstore.common.idempotency import KEYED_METHODS, timed_key
+from kvstore.common.idempotency import timed_key
+from kvstore.common.rpcs import KEYED_METHODS
 from kvstore.errors import KvError
 from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.pb import rpc_pb2 as pb

@@ -1,0 +1,41 @@
+"""Tests that the table of RPCs is complete and consistent."""
+
+import re
+from pathlib import Path
+
+from kvstore.common.rpcs import RPCS, Idempotency, Rpc
+
+PROTO = Path(__file__).parents[2] / "proto"
+# Only members call these, on the peer port, which has no users, audit log or JSON gateway.
+PEER_SERVICES = ("/kvstore.v1.Leader/", "/raft.v1.Peer/")
+
+
+def paths_in(source: str) -> set[str]:
+    paths = set()
+    names = {}
+    for keyword, name in re.findall(r"^\s*(package|service|rpc)\s+([\w.]+)", source, re.MULTILINE):
+        names[keyword] = name
+        if keyword == "rpc":
+            paths.add("/{package}.{service}/{rpc}".format(**names))
+    return paths
+
+
+def test_table_declares_exactly_the_rpcs_of_the_proto_files() -> None:
+    defined = {path for file in PROTO.rglob("*.proto") for path in paths_in(file.read_text())}
+    declared = {path for path in RPCS if not path.startswith("/grpc.")}
+    assert declared == {path for path in defined if not path.startswith(PEER_SERVICES)}
+
+
+def test_no_column_has_a_default() -> None:
+    assert not Rpc._field_defaults
+
+
+def test_no_two_rpcs_share_a_route() -> None:
+    routes = [route for rpc in RPCS.values() for route in rpc.routes]
+    assert len(routes) == len(set(routes))
+
+
+def test_audit_kind_and_idempotency_agree_on_what_is_a_read() -> None:
+    for path, rpc in RPCS.items():
+        if rpc.audit != "admin":
+            assert (rpc.audit in ("read", "status")) == (rpc.idempotency is Idempotency.READ), path
