@@ -166,7 +166,10 @@ class SimLoop(BaseEventLoop):
         self, when: float, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.TimerHandle:
         """Schedule a callback at `when`, which is a time on the calling process's clock."""
-        return self.at(self.current.true_time(int(when * SECOND)), callback, *args, context=context)
+        time = self.current.true_time(int(when * SECOND))
+        if when > self.time():  # rounding must not stop the time for a callback that finds itself early and waits again
+            time = max(time, self.current._now() + 1)
+        return self.at(time, callback, *args, context=context)
 
     def at(
         self, time: int, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None

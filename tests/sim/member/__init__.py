@@ -18,7 +18,8 @@ The simulated system, which runs on the virtual time and processes of raft/testi
     member.py       one member, with its processes and its data directory
     network.py      the network between members
     joins.py        how new members reach the others
-    front.py        the connections between clients and members
+    front.py        the calls of simulated clients, which reach a member without HTTP/2
+    tcp.py          the connections of the real client
     engine.py       the in-memory replacement for RocksDB
 
 Faults:

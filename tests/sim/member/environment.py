@@ -13,6 +13,7 @@ from raft.testing.loop import MILLISECOND, SimLoop
 from tests.sim.member.marks import ALL_MARKS
 from tests.sim.member.network import Network
 from tests.sim.member.options import Options
+from tests.sim.member.tcp import Tcp
 
 _ONLY_SHOWN: Final = frozenset({"client", "log", "raft"})  # these events are part of the trace, but not of the hash
 
@@ -30,6 +31,7 @@ class Environment:
         self.calm = False  # True once the fault phase is over
         self.complaints: list[str] = []
         self.network = Network(options, self.loop, self.injected)
+        self.tcp = Tcp(options, self.loop)
 
     def note(self, event: str, detail: str = "", *, member: str = "-", term: str = "-", log: str = "") -> None:
         """Add an event to the trace and the hash. `Member.note` supplies the `member`, `term` and `log` columns."""

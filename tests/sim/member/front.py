@@ -7,13 +7,15 @@ delivered as one list, as in the real RPC server.
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
+from kvstore.rpc.options import ServerOptions
+from kvstore.rpc.server.acceptor import Acceptor
 from kvstore.rpc.server.base import Call, CallHandler, Stream, StreamHandler, StreamHandlerFactory
 from kvstore.rpc.server.gate import Gate, Rules, StreamAdmission
-from kvstore.rpc.server.interface import RpcServer
-from kvstore.rpc.server.local import LocalMethods
+from kvstore.rpc.server.native import NativeServer
 from raft.testing.loop import SECOND, Process
 from tests.sim.member.environment import Environment
 
@@ -323,22 +325,23 @@ class _Context:
 
 
 @final
-class SimRpc(RpcServer):
-    """The simulated RPC server of one process of a member."""
+class SimRpc(NativeServer):  # type: ignore[misc]
+    """The real RPC server of one process of a member, whose handlers a `Link` can also call directly."""
 
     def __init__(self, env: Environment) -> None:
-        super().__init__()
+        super().__init__(ServerOptions())
         self.factories: dict[str, StreamHandlerFactory] = {}
-        self.local = LocalMethods()  # stays unused: the simulation takes no locks
         self._env = env
         self._calls: dict[str, CallHandler] = {}
         self._methods: dict[str, Any] = {}  # grpc's RpcMethodHandler for each method of a generated servicer
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def add_calls(self, method: str, handler: CallHandler) -> None:
+        super().add_calls(method, handler)
         self._calls[method] = handler
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
+        super().add_stream(method, factory)
         self.factories[method] = StreamAdmission(self._gate(method), factory).open
 
     def _gate(self, method: str) -> Gate:
@@ -359,6 +362,7 @@ class SimRpc(RpcServer):
         return admitted
 
     def add_servicer(self, add_to_server: Callable[[Any, Any], None], servicer: object) -> None:
+        super().add_servicer(add_to_server, servicer)
         add_to_server(servicer, self)
 
     def add_generic_rpc_handlers(self, handlers: Any) -> None:
@@ -396,8 +400,5 @@ class SimRpc(RpcServer):
         except Exception as error:  # report it here: nobody awaits this task, so the call would only time out
             self._env.complain(f"{call.method} raised {error!r}")
 
-    async def start(self, urls: list[str]) -> list[str]:
-        return urls
-
-    async def stop(self, grace: float) -> None:
-        pass
+    def listen(self, address: str) -> None:
+        self._env.tcp.listen(address, partial(Acceptor, self._shared))

@@ -65,6 +65,7 @@ class Member:
         self._on_end = on_end
         self.name = f"m{number}"
         self.url = f"http://{self.name}:2380"
+        self.address = f"{self.name}:2379"  # for clients
         self.boots = 0
         self.process: Process | None = None  # None while the member is down
         self.server: KvServer | None = None
@@ -92,7 +93,7 @@ class Member:
             data_dir=self._path,
             listen_peer_urls=(self.url,),
             initial_advertise_peer_urls=(self.url,),
-            advertise_client_urls=(f"http://{self.name}:2379",),
+            advertise_client_urls=(f"http://{self.address}",),
             initial_cluster=tuple((name, (f"http://{name}:2380",)) for name in names),
             initial_cluster_given=True,
             initial_cluster_state="new" if joins is None else "existing",
@@ -173,6 +174,7 @@ class Member:
             await server.start()
             assert self.link is not None
             self.link.rpc = rpc
+            rpc.listen(self.address)
             self.serves = True
             self.note("serves", f"applied {server.store.applied_index}")
         except (StorageError, PowerCut) as error:
@@ -209,6 +211,7 @@ class Member:
         assert self.process is not None
         self.env.network.died(self.process, self.id, power)
         self.link.died()
+        self.env.tcp.died(self.process, power)
         if self._open is not None:
             with contextlib.suppress(OSError):
                 self._open.release()
@@ -231,9 +234,12 @@ class Member:
         assert self.link is not None
         await server.hand_over()
         self.serves = False
+        rpc = self.link.rpc
         self.link.rpc = None
         for stream in list(self.link.streams):
             stream.close()
+        if rpc is not None:  # None after an earlier SIGTERM
+            await rpc.stop(grace=1)
         await services.stop()
         await server.stop()
         opened.store.close()

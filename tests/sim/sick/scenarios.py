@@ -5,7 +5,7 @@ import logging
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -22,6 +22,7 @@ from raft.testing.loop import MILLISECOND, SECOND
 from raft.types import Role
 from tests.sim.member.member import Member
 from tests.sim.member.options import draw
+from tests.sim.member.programs.machine import simulated_machine
 from tests.sim.member.world import World
 from tests.sim.sick import faults
 from tests.sim.sick.clients import KEY, RANGE, Clients
@@ -64,10 +65,14 @@ def condition_of(member: Member) -> Condition:
     return member.server.node.fitness.condition
 
 
-async def start(world: World, timeout: float) -> Clients:
+async def start_members(world: World) -> None:
     for member in world.members:
         member.start()
     await until(lambda: all(member.serves and member.server.published.is_set() for member in world.members), "start")
+
+
+async def start(world: World, timeout: float) -> Clients:
+    await start_members(world)
     clients = Clients(world, timeout)
     clients.start()
     await asyncio.sleep(1 + world.rng.random())
@@ -258,20 +263,28 @@ def make_world(seed: int, size: int, path: Path, trace: list[str] | None = None)
 def run(seed: int, trace: list[str] | None = None) -> Outcome:
     turn, position = divmod(seed - 1, len(MARKS))
     name = MARKS[position]
-    outcome = Outcome(seed, marks=Counter([name]))
     size = 5 if turn % 2 else 3
     if SCENARIOS[name] is only_member_has_a_hung_fsync:
         size = 1
+    return simulate(name, SCENARIOS[name], seed, size, trace)
+
+
+def simulate(
+    name: str, scenario: Callable[[World], Awaitable[None]], seed: int, size: int, trace: list[str] | None
+) -> Outcome:
+    outcome = Outcome(seed, marks=Counter([name]))
     began = time.perf_counter()
     with (
         tempfile.TemporaryDirectory() as path,
         capture_logs(),
         mock.patch.object(logging.getLogger("raft.fitness"), "disabled", True),
+        ExitStack() as stack,
     ):
         world = make_world(seed, size, Path(path), trace)
+        stack.enter_context(simulated_machine(world))
         asyncio.set_event_loop(world.loop)
         try:
-            world.loop.run_until_complete(SCENARIOS[name](world))
+            world.loop.run_until_complete(scenario(world))
             assert not world.complaints, world.complaints
             assert not world.loop.errors, world.loop.errors
         except Exception as error:  # every exception is a finding

@@ -1,0 +1,65 @@
+"""Replaces what the real client takes from its machine: connections, clocks and random numbers."""
+
+import gc
+import logging
+import random
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from kvstore.rpc.client.connector import Connector
+from raft.testing.loop import SECOND
+from tests.sim.member.clocks import WALL
+from tests.sim.member.environment import Environment
+
+
+@contextmanager
+def simulated_machine(env: Environment) -> Iterator[None]:
+    """Enclose a whole run, including `SimLoop.bury`."""
+    loop = env.loop
+    rng = random.Random(env.options.seed)
+    with (
+        patch("kvstore.rpc._chosen", ["native"]),
+        patch("kvstore.rpc.client.dialer.connect", env.tcp.connect),
+        patch("time.monotonic", loop.time),
+        patch("time.time_ns", lambda: WALL + loop.now),
+        patch("time.time", lambda: (WALL + loop.now) / SECOND),
+        patch("os.urandom", rng.randbytes),
+        patch.multiple(random, _urandom=rng.randbytes, uniform=rng.uniform, random=rng.random),
+        patch.multiple(logging.getLogger("kvstore"), propagate=False, handlers=[logging.NullHandler()]),
+        _without_garbage_collection(),
+    ):
+        yield
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Collecting a call cancels it, which must not happen at an arbitrary time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")  # the cleanup of buried programs
+        try:
+            yield
+        finally:
+            gc.collect()
+            if was_enabled:
+                gc.enable()
+
+
+@contextmanager
+def observed_requests(observe: Callable[[str, Any], None]) -> Iterator[None]:
+    """Call `observe` with the path and the message of each request that a stub sends, in the sender's process."""
+    make_method = Connector.make_method
+
+    def make_observed(connector: Connector, path: str, serialize: Any, deserialize: Any) -> Any:
+        def observed(request: Any) -> bytes:
+            observe(path, request)
+            return serialize(request)
+
+        return make_method(connector, path, observed if serialize else None, deserialize)
+
+    with patch.object(Connector, "make_method", make_observed):
+        yield

@@ -1,0 +1,141 @@
+"""Simulated TCP, over which the real client talks to the real RPC servers of the members.
+
+Each direction of a connection delivers its bytes in order. It may be held up, as when packets are lost and sent again,
+and a connection may be reset. A paused process still accepts connections, because its kernel does.
+"""
+
+import asyncio
+import errno
+import socket
+from collections.abc import Callable
+from typing import Any, NamedTuple, final
+
+from raft.testing.loop import Process, SimLoop
+from tests.sim.member.options import Options
+
+ProtocolFactory = Callable[[], Any]
+
+
+class _Port(NamedTuple):
+    process: Process
+    accept: ProtocolFactory
+
+
+class _NoSocket:
+    """A socket about which the kernel has no statistics."""
+
+    family = socket.AF_UNIX
+
+    def fileno(self) -> int:
+        raise OSError(errno.EBADF, "the socket is simulated")
+
+
+@final
+class Tcp:
+    def __init__(self, options: Options, loop: SimLoop) -> None:
+        self.loop = loop
+        self.ends: dict[End, None] = {}  # the open ones
+        self._ports: dict[str, _Port] = {}
+        self._mean_delay = options.client_delay
+        self._rng = options.stream("tcp")
+
+    def delay(self) -> int:
+        return int(self._mean_delay * (0.5 + self._rng.random()))
+
+    def listen(self, address: str, accept: ProtocolFactory) -> None:
+        """Accept connections for as long as the calling process lives."""
+        self._ports[address] = _Port(self.loop.current, accept)
+
+    async def connect(self, address: str, make_protocol: ProtocolFactory, first_index: int = 0) -> None:
+        """Stands in for `kvstore.rpc.address.connect`."""
+        await asyncio.sleep(2 * self.delay() / 1e9)
+        port = self._ports.get(address)
+        if port is None or not port.process.alive:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, address)
+        near = End(self, self.loop.current, make_protocol())
+        far = End(self, port.process, port.accept())
+        near.peer = far
+        far.peer = near
+        near.read()
+        port.process.call_soon(far.read)
+
+    def died(self, process: Process, power: bool) -> None:
+        """Close the connections of a dead process. After a power cut, their other ends are not notified."""
+        for end in [end for end in self.ends if end.process is process]:
+            if power:
+                del self.ends[end]
+            else:
+                end.close()
+
+
+@final
+class End(asyncio.Transport):
+    """One end of a connection."""
+
+    peer: "End"
+
+    def __init__(self, tcp: Tcp, process: Process, protocol: Any) -> None:
+        super().__init__({"socket": _NoSocket()})
+        self.process = process
+        self._tcp = tcp
+        self._protocol = protocol
+        self._is_announced = False
+        self._unread = b""
+        self._has_peer_closed = False
+        self._last_arrival = 0  # when the bytes that this end wrote last will arrive
+        tcp.ends[self] = None
+
+    def hold_up(self, until: int) -> None:
+        """Let nothing that this end writes from now on arrive before `until`."""
+        self._last_arrival = max(self._last_arrival, until)
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self.process.alive and not self.is_closing():
+            self._send(bytes(data))
+
+    def close(self) -> None:
+        if not self.is_closing():
+            del self._tcp.ends[self]
+            self._send(None)
+            self.process.call_soon(self._protocol.connection_lost, None)
+
+    abort = close
+
+    def is_closing(self) -> bool:
+        return self not in self._tcp.ends
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = protocol
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def _send(self, data: bytes | None) -> None:
+        """Send bytes, or None for the end of the connection."""
+        loop = self._tcp.loop
+        self.hold_up(max(loop.now, self.process.busy_until) + self._tcp.delay())
+        loop.at(self._last_arrival, self.peer._arrive, data, context=loop.root.context)
+
+    def _arrive(self, data: bytes | None) -> None:
+        if data is None:
+            self._has_peer_closed = True
+        else:
+            self._unread += data
+        self.process.call_soon(self.read)
+
+    def read(self) -> None:
+        """Tell the protocol what has happened since the process last ran."""
+        if self.is_closing():
+            return
+        if not self._is_announced:
+            self._is_announced = True
+            self._protocol.connection_made(self)
+        data = self._unread
+        self._unread = b""
+        if data and not self.is_closing():
+            self._protocol.data_received(data)
+        if self._has_peer_closed:
+            self.close()
