@@ -37,33 +37,19 @@ class ElectionService(ElectionServicer):
         """
         queue = Queue(self._waiters, self._inner_client(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
-            contender, join_txn = await queue.join(request.lease, request.value)
-            # If the lease has a key in this election already, the txn has read that key instead of creating it. Its
-            # value is then updated.
-            existing_kvs = join_txn.responses[0].response_range.kvs
-            if not join_txn.succeeded and existing_kvs[0].value != request.value:
-                try:
-                    await self._proclaim(contender, request.value)
-                except KvError:
-                    await contender.delete()  # etcd also resigns here, so the next contender can lead
-                    raise
-
-            # Check that the key still exists, since its lease may have expired during the wait. etcd omits this check,
-            # and tells the caller that it leads.
-            own_key = await queue.wait_first(contender)
-            if not own_key.kvs:
+            joined = await queue.join(request.lease, request.value)
+            # The lease may have expired during the wait. etcd does not check that, and tells the caller that it leads.
+            if await queue.wait_first(joined) is None:
                 raise NOT_LEADER.fresh()
+        contender = joined.contender
         leader = pb.LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)
-        return pb.CampaignResponse(header=join_txn.header, leader=leader)
+        return pb.CampaignResponse(header=joined.header, leader=leader)
 
     async def Proclaim(self, request: pb.ProclaimRequest, context: Any) -> pb.ProclaimResponse:
         contender = _contender(self._inner_client(context), request)
         if not contender.lease:
             contender.lease = await new_lease(self._inner_client(context))
-        return await self._proclaim(contender, request.value)
-
-    async def _proclaim(self, contender: Contender, value: bytes) -> pb.ProclaimResponse:
-        put = await contender.put(value)
+        put = await contender.put(request.value)
         if not put.succeeded:
             raise NOT_LEADER.fresh()
         return pb.ProclaimResponse(header=put.header)

@@ -28,15 +28,11 @@ class LockService(LockServicer):
         """Wait without a time limit until the caller has the lock. Returns at once if the lease holds it already."""
         queue = Queue(self._waiters, self._inner_client(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
-            contender, join_txn = await queue.join(request.lease, value=b"")
-            # The txn's second operation has read the oldest key of the queue, whose creator holds the lock.
-            oldest = join_txn.responses[1].response_range.kvs
-            if not oldest or oldest[0].create_revision == contender.revision:
-                return LockResponse(header=join_txn.header, key=contender.key)
-            own_key = await queue.wait_first(contender)
-        if not own_key.kvs:
+            joined = await queue.join(request.lease, value=None)
+            header = await queue.wait_first(joined)
+        if header is None:
             raise SESSION_EXPIRED.fresh()
-        return LockResponse(header=own_key.header, key=contender.key)
+        return LockResponse(header=header, key=joined.contender.key)
 
     async def Unlock(self, request: UnlockRequest, context: Any) -> UnlockResponse:
         deleted = await self._inner_client(context).delete_range(DeleteRangeRequest(key=request.key))

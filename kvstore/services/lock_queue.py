@@ -5,20 +5,24 @@
 A contender waits until no key is older than its own. It watches only the newest of the older keys, so a deletion wakes
 one contender and not all of them.
 
-The Python client has the same queue (client/recipes/lock_queue.py). There, every step is retried until a member
-responds or the session is lost. Here, a call that fails or is cancelled deletes its contender's key, even
-if the key was still being created. The key is left to expire with its lease only if the whole process exits.
+A call that fails or is cancelled withdraws its key. All calls with one lease share that key, and a withdrawal may reach
+the log at any later time, so two rules fence it:
+
+1. A call that finds the key adopts it by writing it again. A call withdraws only a key that it was the last to write.
+2. A call never withdraws an adopted key that holds the lock, because another call may have returned that lock.
+
+The Python client has the same queue (client/recipes/lock_queue.py).
 """
 
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 import structlog
 
 from kvstore.common.slots import Slots
-from kvstore.errors import TOO_MANY_REQUESTS, KvError
+from kvstore.errors import LEASE_NOT_FOUND, TOO_MANY_REQUESTS, KvError
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -90,7 +94,7 @@ class Contender:
 
     async def delete(self) -> TxnResponse:
         """Leave the queue. Does nothing if the contender's key was deleted or recreated meanwhile."""
-        return await self._if_key_unchanged(RequestOp(request_delete_range=DeleteRangeRequest(key=self.key)))
+        return await self._if_key_unchanged(_deletion(self.key))
 
     async def get(self) -> RangeResponse:
         return await self._inner.range(RangeRequest(key=self.key))
@@ -98,6 +102,15 @@ class Contender:
     async def _if_key_unchanged(self, op: RequestOp) -> TxnResponse:
         compare = Compare(key=self.key, target=Compare.CREATE, create_revision=self.revision)
         return await self._inner.txn(TxnRequest(compare=[compare], success=[op]))
+
+
+class Joined(NamedTuple):
+    """One call's place in the queue."""
+
+    contender: Contender
+    header: ResponseHeader  # of the txn that created or found the key
+    is_first: bool
+    written_at: int  # the revision at which this call wrote the key, or 0 if it did not
 
 
 @final
@@ -108,49 +121,103 @@ class Queue:
         self._waiters = waiters
         self._inner = inner
         self._prefix = name + b"/"
+        self._range_end = name + b"0"  # the character after "/"
 
-    async def join(self, lease: int, value: bytes) -> tuple[Contender, TxnResponse]:
-        """Join the queue by creating a key for the lease, unless that key already exists.
-
-        The response's `succeeded` is true if the key was created. Its second result is the oldest key in the queue.
-        """
+    async def join(self, lease: int, value: bytes | None) -> Joined:
+        """Create the lease's key, or adopt it with its position in the queue. None leaves the key's value as it is."""
         if not lease:
             lease = await new_lease(self._inner)
-        contender = Contender(self._inner, b"%b%x" % (self._prefix, lease), revision=0, lease=lease)
-        get_oldest = RequestOp(request_range=self._oldest_key_request())
-        request = TxnRequest(
-            compare=[Compare(key=contender.key, target=Compare.CREATE, create_revision=0)],
-            success=[RequestOp(request_put=PutRequest(key=contender.key, value=value, lease=lease)), get_oldest],
-            failure=[RequestOp(request_range=RangeRequest(key=contender.key)), get_oldest],
-        )
+        put = PutRequest(key=b"%b%x" % (self._prefix, lease), value=value or b"", lease=lease)
+        rewrite = PutRequest(key=put.key, ignore_value=True, ignore_lease=True)
 
-        joining = asyncio.ensure_future(self._inner.txn(request))
+        # Adopting is a second txn, so that a txn that outlives its call cannot take the key from a later call.
+        while True:
+            creation = await self._put_if_unchanged(put, mod_revision=0)
+            own, oldest = _own_and_oldest(creation)
+            contender = Contender(self._inner, own.key, own.create_revision, lease)
+            is_first = oldest.create_revision == own.create_revision
+            if creation.succeeded:
+                return Joined(contender, creation.header, is_first, written_at=own.mod_revision)
+
+            keeps_value = value is None or value == own.value
+            is_fenced = is_first and own.version > 1  # no call can withdraw such a key
+            if keeps_value and is_fenced:
+                return Joined(contender, creation.header, is_first, written_at=0)
+
+            try:
+                adoption = await self._put_if_unchanged(rewrite if keeps_value else put, own.mod_revision)
+            except KvError as error:
+                if error == unknown(LEASE_NOT_FOUND):  # as in etcd, a key that has outlived its lease makes way
+                    await self._if_last_written_at(own.key, own.mod_revision, _deletion(own.key))
+                raise
+            if adoption.succeeded:
+                return Joined(contender, creation.header, is_first, written_at=adoption.header.revision)
+
+    async def _put_if_unchanged(self, put: PutRequest, mod_revision: int) -> TxnResponse:
+        """Write the key if it has this revision, and read it and the oldest key. Withdraws the key if cancelled."""
+        reads = [
+            RequestOp(request_range=RangeRequest(key=put.key)),
+            RequestOp(request_range=self._oldest_key_request()),
+        ]
+        request = TxnRequest(
+            compare=[Compare(key=put.key, target=Compare.MOD, mod_revision=mod_revision)],
+            success=[RequestOp(request_put=put), *reads],
+            failure=reads,
+        )
+        writing = asyncio.ensure_future(self._inner.txn(request))
         try:
-            response = await asyncio.shield(joining)
+            return await asyncio.shield(writing)
         except asyncio.CancelledError:
-            self._waiters.tidy(_abandon(contender, joining))
+            self._waiters.tidy(self._withdraw_once_written(writing))
             raise
 
-        # If the key existed, the failure branch has read it, and the contender keeps its earlier position.
-        existing = response.responses[0].response_range.kvs
-        contender.revision = response.header.revision if response.succeeded else existing[0].create_revision
-        return contender, response
+    async def _withdraw_once_written(self, writing: "asyncio.Future[TxnResponse]") -> None:
+        response = await writing
+        if response.succeeded:
+            own, _ = _own_and_oldest(response)
+            await self._withdraw(own.key, own.create_revision, own.mod_revision)
+
+    async def _withdraw(self, key: bytes, created_at: int, written_at: int) -> None:
+        """Delete the key of an abandoned call, unless one of the module's two rules protects it."""
+        delete = _deletion(key)
+        is_adopted = written_at != created_at
+        if is_adopted:
+            no_key_is_older = Compare(
+                key=self._prefix,
+                range_end=self._range_end,
+                target=Compare.CREATE,
+                result=Compare.GREATER,
+                create_revision=created_at - 1,
+            )
+            delete = RequestOp(request_txn=TxnRequest(compare=[no_key_is_older], failure=[delete]))
+        await self._if_last_written_at(key, written_at, delete)
+
+    async def _if_last_written_at(self, key: bytes, revision: int, op: RequestOp) -> None:
+        compare = Compare(key=key, target=Compare.MOD, mod_revision=revision)
+        await self._inner.txn(TxnRequest(compare=[compare], success=[op]))
 
     async def first(self) -> RangeResponse:
         """Read the oldest key, whose creator holds the lock or leads."""
         return await self._inner.range(self._oldest_key_request())
 
-    async def wait_first(self, contender: Contender) -> RangeResponse:
-        """Wait until the contender's key is the oldest, and read it. The result is empty if the lease has expired.
+    async def wait_first(self, joined: Joined) -> ResponseHeader | None:
+        """Wait until the call's key is the oldest, and return the header of the response that confirms it.
 
-        If this call fails or is cancelled, the contender's key is deleted.
+        Returns None if the key was deleted meanwhile. If the wait fails or is cancelled, the key is withdrawn.
         """
+        if joined.is_first:
+            return joined.header
+        contender = joined.contender
         try:
             await self._wait_for_older_keys(contender.revision)
-            return await contender.get()
+            own = await contender.get()
         except BaseException:
-            self._waiters.tidy(contender.delete())
+            self._waiters.tidy(self._withdraw(contender.key, contender.revision, joined.written_at))
             raise
+
+        # A key that another call has created again is further back in the queue.
+        is_same_key = bool(own.kvs) and own.kvs[0].create_revision == contender.revision
+        return own.header if is_same_key else None
 
     async def _wait_for_older_keys(self, revision: int) -> None:
         predecessor = self._one_key_request(sort_order=RangeRequest.DESCEND, max_create_revision=revision - 1)
@@ -212,8 +279,9 @@ class Queue:
         return self._one_key_request(sort_order=RangeRequest.ASCEND)
 
     def _one_key_request(self, **options: Any) -> RangeRequest:
-        end = self._prefix[:-1] + b"0"  # the character after "/"
-        return RangeRequest(key=self._prefix, range_end=end, limit=1, sort_target=RangeRequest.CREATE, **options)
+        return RangeRequest(
+            key=self._prefix, range_end=self._range_end, limit=1, sort_target=RangeRequest.CREATE, **options
+        )
 
 
 async def new_lease(inner: InnerClient) -> int:
@@ -221,9 +289,11 @@ async def new_lease(inner: InnerClient) -> int:
     return granted.ID
 
 
-async def _abandon(contender: Contender, joining: "asyncio.Future[TxnResponse]") -> None:
-    """Delete the key that `join` was creating when its call was cancelled. A key that existed before is kept."""
-    response = await joining
-    if response.succeeded:
-        contender.revision = response.header.revision
-        await contender.delete()
+def _deletion(key: bytes) -> RequestOp:
+    return RequestOp(request_delete_range=DeleteRangeRequest(key=key))
+
+
+def _own_and_oldest(response: TxnResponse) -> tuple[KeyValue, KeyValue]:
+    """Return the two keys that `_put_if_unchanged` has read. The contender's key must exist."""
+    *_, own, oldest = response.responses
+    return own.response_range.kvs[0], oldest.response_range.kvs[0]

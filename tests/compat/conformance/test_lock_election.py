@@ -1,8 +1,8 @@
 """Sends the same Lock and Election calls to etcd 3.5.1 and to kvstore, and compares every response field.
 
 Server-chosen IDs (cluster, member, term and leases) are named in order of appearance. kvstore has three members, and
-the calls go to a follower. There is one known difference: if a candidate's lease expires while it waits, kvstore says
-that it is not the leader, whereas etcd makes it the leader with a deleted key.
+the calls go to a follower. There are two known differences. If a candidate's lease expires while it waits, kvstore says
+that it is not the leader, whereas etcd makes it the leader with a deleted key. The other is in `Side.adopt`.
 """
 
 import asyncio
@@ -88,6 +88,12 @@ class Side:
     async def revoke(self, lease: int) -> None:
         await self.lease.LeaseRevoke(pb.LeaseRevokeRequest(ID=lease))
 
+    async def adopt(self, key: bytes) -> None:
+        """Make on etcd the write with which a repeated call has adopted its key on kvstore."""
+        is_unchanged = pb.Compare(key=key, target=pb.Compare.VERSION, version=1)
+        rewrite = pb.RequestOp(request_put=pb.PutRequest(key=key, ignore_value=True, ignore_lease=True))
+        await self.kv.Txn(pb.TxnRequest(compare=[is_unchanged], success=[rewrite]))
+
     async def keys(self, prefix: bytes) -> pb.RangeResponse:
         return await self.kv.Range(pb.RangeRequest(key=prefix, range_end=prefix[:-1] + bytes([prefix[-1] + 1])))
 
@@ -113,6 +119,8 @@ async def locks(side: Side) -> None:
     await side.grant(0x10, 0x11, 0x12, 0x13, 0x14, -5)
     await side.say("free", lock(0x10))
     await side.say("again", lock(0x10))
+    await side.adopt(b"a/10")
+    await side.say("a third time", lock(0x10))
     await side.say("keys", side.keys(b"a/"))
     second = later(lock(0x11))
     await side.until(b"a/11")
@@ -166,6 +174,8 @@ async def elections(side: Side) -> None:
     await side.say("observed", observed.read())
     await side.say("leader", election.Leader(LeaderRequest(name=b"e")))
     await side.say("again", campaign(0x20, b"one"))
+    await side.adopt(b"e/20")
+    await side.say("observed", observed.read())
     await side.say("again, another value", campaign(0x20, b"uno"))
     await side.say("observed", observed.read())
     await side.say("proclaim", election.Proclaim(ProclaimRequest(leader=first.leader, value=b"eins")))

@@ -392,6 +392,11 @@ KNOWN: Final = {
         "Returns `not leader`",
         fits=lambda seen: seen.ours == "UNKNOWN: election: not leader" and seen.etcd.startswith("CampaignResponse"),
     ),
+    "repeated lock": Known(
+        "A lock or campaign whose lease already has the key, with the same value",
+        "Writes nothing, so the cleanup of the earlier call can release the lock",
+        "Writes the key again, unless it holds the lock and has been rewritten before (not sent)",
+    ),
     "unix urls": Known(
         "A peer URL without a host, or with unix:// in a cluster on TCP",
         "Accepts it",

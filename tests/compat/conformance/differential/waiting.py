@@ -42,7 +42,7 @@ class Waiting:
         message: Any = step.message
         prefix = message.name + b"/"
         before = [{pair.key: pair for pair in side.pairs(prefix)} for side in play.sides]
-        if _waits_unseen(play.names[0].sent(message), before[0]):
+        if _only_adopts(play.names[0].sent(message), before[0]):
             return
         futures = [side.start(step, names) for side, names in zip(play.sides, play.names, strict=True)]
         revisions = [0, 0]
@@ -123,15 +123,12 @@ class Waiting:
             self.settle()
 
 
-def _waits_unseen(message: Any, before: dict[bytes, KeyValue]) -> bool:
-    """Return whether the call would block without changing any key, so that the test cannot see it start waiting.
-
-    That happens if its key already exists, has the same value, and is queued behind other keys.
-    """
+def _only_adopts(message: Any, before: dict[bytes, KeyValue]) -> bool:
+    """Return whether the call would write its unchanged key on kvstore alone ("repeated lock" in known.py)."""
     own = before.get(b"%b/%x" % (message.name, getattr(message, "lease", 0)))
     if own is None or getattr(message, "value", own.value) != own.value:
         return False
-    return any(pair.create_revision < own.create_revision for pair in before.values())
+    return own.version == 1 or any(pair.create_revision < own.create_revision for pair in before.values())
 
 
 def learn_lock(step: Step, key: bytes, names: Names) -> None:
