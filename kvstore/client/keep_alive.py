@@ -17,7 +17,7 @@ from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
 RENEWALS_PER_TTL: Final = 3
-RESPONSE_SECONDS_MAX: Final = 2.0  # maximum time to wait for a response before trying another member
+RESPONSE_SECONDS_MAX: Final = 2.0  # maximum time to wait for a response before also trying another member
 
 
 class KeepAlive:
@@ -38,7 +38,7 @@ class KeepAlive:
         self._is_closed = False
         # Whether a full TTL without a response counts as a loss. A `Session` that outlasts outages turns this off.
         self._expires_locally = True
-        self._sent_at: float | None = None  # when the pending renewal was sent
+        self._is_renewal_pending = False
         self._changed = asyncio.Event()  # set by a renewal, by the loss of the lease, and by `close`
         self._lost = asyncio.Event()
         self._error: ClientError | None = None
@@ -109,19 +109,19 @@ class KeepAlive:
     # ---- called by LeaseHub ----
 
     def send_renewal(self) -> None:
-        self._sent_at = _now()
+        self._is_renewal_pending = True
         self._hub.send(self.lease)
 
-    def on_response(self, message: rpc_pb2.LeaseKeepAliveResponse) -> None:
+    def on_response(self, message: rpc_pb2.LeaseKeepAliveResponse, sent_at: float | None = None) -> None:
         ttl = message.TTL
         if not ttl:  # a TTL of 0 means that the lease does not exist
             self.lose(NotFound(LEASE_NOT_FOUND.message))
             return
 
-        # No renewal is pending here if the response is to another `KeepAlive` of the same lease.
-        sent_at = self._sent_at or _now()
-        self._sent_at = None
+        self._is_renewal_pending = False
         loop = asyncio.get_running_loop()
+        if sent_at is None:
+            sent_at = loop.time()
         self._cancel_timers()
         self._renewal_timer = loop.call_at(sent_at + ttl / RENEWALS_PER_TTL, self.send_renewal)
         if self._expires_locally:
@@ -140,7 +140,7 @@ class KeepAlive:
 
     @property
     def is_renewal_pending(self) -> bool:
-        return self._sent_at is not None
+        return self._is_renewal_pending
 
     @property
     def response_timeout(self) -> float:
@@ -154,7 +154,3 @@ class KeepAlive:
     answered = on_response
     waits = is_renewal_pending
     patience = response_timeout
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

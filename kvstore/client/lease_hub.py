@@ -1,16 +1,17 @@
 """Sends the renewals of all leases of a client over one stream.
 
-If the stream breaks, or the member is unreachable or has no leader, the client immediately renews all leases on the
-next member, which forwards renewals to the leader. A lease therefore survives a leader change if any member responds
-within its TTL.
+If the stream breaks, or its member has no leader, the client renews all leases on the next member, which forwards
+renewals to the leader. If a response is merely late, the stream is hedged like a call: it stays open, and the leases
+are renewed on a further stream too. The first stream that gets a response stays, and the others are closed.
 
-One task runs the stream. The first `add` starts that task, and the last `remove` cancels it.
+Each stream has a task. The first `add` starts one, and the last `remove` cancels them all.
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from functools import partial
 from typing import Any, Final, Protocol, final
 
 from kvstore.client.calls.endpoint import Endpoint
@@ -20,6 +21,7 @@ from kvstore.client.errors import ClientError, Unavailable
 from kvstore.pb import rpc_pb2
 
 POLL_SECONDS: Final = 0.25
+STREAMS_MAX: Final = 4  # beyond this many streams without a response, the oldest is closed
 
 
 class Renewer(Protocol):
@@ -28,62 +30,58 @@ class Renewer(Protocol):
     lease: int
 
     @property
-    def is_renewal_pending(self) -> bool: ...
-    @property
     def response_timeout(self) -> float: ...
     def send_renewal(self) -> None: ...
-    def on_response(self, message: rpc_pb2.LeaseKeepAliveResponse) -> None: ...
+    def on_response(self, message: rpc_pb2.LeaseKeepAliveResponse, sent_at: float) -> None: ...
     def lose(self, error: ClientError) -> None:
         """Give the lease up, and call `LeaseHub.remove`."""
 
 
 @final
-class _ResponseTimer:
-    """Measures how long a stream has had pending renewals and no response.
-
-    A response for any lease restarts the timer, so the client stays with a member that is merely busy. The timer counts
-    polls, because a clock would also count the time during which the program blocks its own event loop.
-    """
+class _Renewals:
+    """The renewals that are pending on one stream."""
 
     def __init__(self) -> None:
+        self.sent_at: dict[int, list[float]] = {}  # by lease, the oldest first
+        # The wait is counted in polls, because a clock would also count the time during which the program blocks its
+        # own event loop. A response for any lease ends it.
         self.waited_seconds = 0.0
-        self._has_new_response = False  # since the last tick
+        self._outbox: asyncio.Queue[int] = asyncio.Queue()
 
-    def note_response(self) -> None:
-        self._has_new_response = True
+    def send(self, lease: int) -> None:
+        self.sent_at.setdefault(lease, []).append(asyncio.get_running_loop().time())
+        self._outbox.put_nowait(lease)
 
-    def tick(self, renewers: Iterable[Renewer]) -> None:
-        if not self._has_new_response and any(renewer.is_renewal_pending for renewer in renewers):
-            self.waited_seconds += POLL_SECONDS
-        else:
-            self.waited_seconds = 0.0
-        self._has_new_response = False
+    async def requests(self) -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:
+        while True:
+            yield rpc_pb2.LeaseKeepAliveRequest(ID=await self._outbox.get())
+
+    def note_response(self, lease: int) -> float:
+        """Return when the request was sent. The lease's TTL cannot have restarted before that time."""
+        self.waited_seconds = 0.0
+        oldest, *later = self.sent_at.pop(lease)
+        if later:
+            self.sent_at[lease] = later
+        return oldest
 
 
 class LeaseHub:
-    """Renews all leases of a client over one stream."""
+    """Renews all leases of a client."""
 
     def __init__(self, pool: EndpointPool, dial_timeout: float) -> None:
         self._pool = pool
         self._dial_timeout = dial_timeout
         self._by_lease: dict[int, list[Renewer]] = defaultdict(list)
-        self._outbox: asyncio.Queue[int] | None = None  # the leases to renew; None while there is no stream
-        self._task: asyncio.Task[None] | None = None
-        self._has_abandoned_stream = False  # a stream has been given up since the last response
-        self.resumption = Resumption(pool, is_urgent=True)  # chooses the member, and reopens a broken stream
+        # A `Resumption` chooses a stream's member, and reopens the stream if it breaks.
+        self._tasks: dict[Resumption, asyncio.Task[None]] = {}  # the oldest first
+        self._open_streams: list[_Renewals] = []
+        self.resumption = Resumption(pool)  # that of the newest stream
 
     def add(self, renewer: Renewer) -> None:
         self._by_lease[renewer.lease].append(renewer)
-        if self._outbox is not None:
-            renewer.send_renewal()
-        if self._task is None:
-            self._start_task()
-
-    def _start_task(self) -> None:
-        self._has_abandoned_stream = False
-        self.resumption = Resumption(self._pool, is_urgent=True)
-        self._task = asyncio.create_task(self._run(), name="lease stream")
-        self._task.add_done_callback(self._report_crash)
+        renewer.send_renewal()
+        if not self._tasks:
+            self._start(Resumption(self._pool, is_urgent=True))
 
     def remove(self, renewer: Renewer) -> None:
         same_lease = self._by_lease.get(renewer.lease, [])
@@ -91,96 +89,91 @@ class LeaseHub:
             same_lease.remove(renewer)
         if not same_lease:
             self._by_lease.pop(renewer.lease, None)
-        if not self._by_lease and self._task is not None:
-            self._task.cancel()
-            self._task = self._outbox = None
+        if not self._by_lease:
+            self._cancel_tasks()
 
     def send(self, lease: int) -> None:
-        if self._outbox is not None:
-            self._outbox.put_nowait(lease)
+        for renewals in self._open_streams:
+            renewals.send(lease)
 
     async def close(self) -> None:
-        task = self._task
-        for renewer in self._renewers():
-            renewer.lose(Unavailable("the client was closed"))  # the last one's `remove` cancels the task
-        if task is not None:
-            with suppress(asyncio.CancelledError):
-                await task
-
-    def _renewers(self) -> list[Renewer]:
-        return [renewer for same_lease in self._by_lease.values() for renewer in same_lease]
-
-    def _report_crash(self, task: asyncio.Task[None]) -> None:
-        if task.cancelled():
-            return
-        error = task.exception()
-        if error is not None:
-            self._fail_all(ClientError(f"lease stream: {error}"))
+        tasks = list(self._tasks.values())
+        self._fail_all(Unavailable("the client was closed"))
+        if tasks:
+            await asyncio.wait(tasks)
 
     def _fail_all(self, error: ClientError) -> None:
-        self._task = None  # it is ending by itself, so `remove` must not cancel it
-        for renewer in self._renewers():
-            renewer.lose(error)
+        renewers = [renewer for same_lease in self._by_lease.values() for renewer in same_lease]
+        for renewer in renewers:
+            renewer.lose(error)  # the last one's `remove` cancels the tasks
 
-    async def _run(self) -> None:
-        permanent_error = await self.resumption.run(self._run_stream, self._dial_timeout)
-        self._fail_all(permanent_error)
+    def _start(self, resumption: Resumption) -> None:
+        self.resumption = resumption
+        self._tasks[resumption] = asyncio.create_task(self._run(resumption), name="lease stream")
 
-    async def _run_stream(self, endpoint: Endpoint) -> None:
-        """Keep all leases alive on one stream until it ends."""
-        outbox = self._outbox = asyncio.Queue()
-        for renewer in self._renewers():
-            renewer.send_renewal()
+    def _cancel_tasks(self, keep: Resumption | None = None) -> None:
+        for resumption in list(self._tasks):
+            if resumption is not keep:
+                self._tasks.pop(resumption).cancel()
 
-        call = endpoint.lease.LeaseKeepAlive(_requests(outbox), metadata=self.resumption.metadata)
-        timer = _ResponseTimer()
-        reading = asyncio.create_task(self._read(call, timer))
+    async def _run(self, resumption: Resumption) -> None:
         try:
-            await self._raise_when_broken(endpoint, reading, timer)
+            permanent_error = await resumption.run(partial(self._run_stream, resumption), self._dial_timeout)
+        except Exception as error:  # the holders of the leases must learn that nothing renews them
+            permanent_error = ClientError(f"lease stream: {error}")
+        self._tasks.pop(resumption, None)
+        if self._tasks:  # another stream may still get a response
+            self.resumption = next(reversed(self._tasks))
+        else:
+            self._fail_all(permanent_error)
+
+    async def _run_stream(self, resumption: Resumption, endpoint: Endpoint) -> None:
+        """Keep all leases alive on one stream until it ends."""
+        renewals = _Renewals()
+        for lease in self._by_lease:
+            renewals.send(lease)
+
+        call = endpoint.lease.LeaseKeepAlive(renewals.requests(), metadata=resumption.metadata)
+        polling = asyncio.create_task(self._hedge_when_late(resumption, endpoint, renewals))
+        self._open_streams.append(renewals)
+        try:
+            await self._read(resumption, call, renewals)
         finally:
-            reading.cancel()
-            call.cancel()
-            if self._outbox is outbox:  # after `remove` and `add`, a new task may already have its own outbox
-                self._outbox = None
+            self._open_streams.remove(renewals)
+            polling.cancel()
 
-    async def _raise_when_broken(self, endpoint: Endpoint, reading: asyncio.Task[None], timer: _ResponseTimer) -> None:
-        """Poll until the stream has ended or a renewal is overdue, and then raise ClientError."""
-        while True:
-            await asyncio.wait([reading], timeout=POLL_SECONDS)
-            if reading.done():
-                reading.result()  # raises the stream's error, if any
-                raise Unavailable(f"{endpoint.url} closed the lease stream")
-            timer.tick(self._renewers())
-            if self._is_overdue(timer):
-                self._has_abandoned_stream = True
-                self.resumption.avoid(endpoint)
-                raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
-
-    async def _read(self, call: Any, timer: _ResponseTimer) -> None:
-        async with aclosing(self.resumption.messages(call)) as messages:
+    async def _read(self, resumption: Resumption, call: Any, renewals: _Renewals) -> None:
+        async with aclosing(resumption.messages(call)) as messages:
             async for message in messages:
-                timer.note_response()
-                self._has_abandoned_stream = False
-                self.resumption.succeeded()
+                if message.ID not in renewals.sent_at:
+                    continue  # a response without a request does not tell when the TTL has restarted
+                sent_at = renewals.note_response(message.ID)
+                resumption.succeeded()
+                self.resumption = resumption
+                self._cancel_tasks(keep=resumption)
                 for renewer in list(self._by_lease.get(message.ID, ())):
-                    renewer.on_response(message)
+                    renewer.on_response(message, sent_at)
 
-    def _is_overdue(self, timer: _ResponseTimer) -> bool:
-        """Return whether the most urgent of the pending renewals has waited too long."""
-        if not timer.waited_seconds:
-            return False
-        # The timer runs only while a renewal is pending, so this list is not empty.
-        pending = [renewer for renewer in self._renewers() if renewer.is_renewal_pending]
-        timeout = min(renewer.response_timeout for renewer in pending)
+    async def _hedge_when_late(self, resumption: Resumption, endpoint: Endpoint, renewals: _Renewals) -> None:
+        """Start a further stream whenever this one is the newest, and its most urgent renewal is late."""
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            pending = [renewer for lease in renewals.sent_at for renewer in self._by_lease.get(lease, ())]
+            if not pending or resumption is not self.resumption:
+                continue
+            renewals.waited_seconds += POLL_SECONDS
+            if renewals.waited_seconds > min(renewer.response_timeout for renewer in pending):
+                renewals.waited_seconds = 0.0
+                self._hedge(endpoint)
 
-        # If the previous member was too slow, and this member is alive but slow too, the whole cluster may be
-        # overloaded. Wait longer then, because a client that keeps changing members would never get a renewal.
-        may_be_overload = self._has_abandoned_stream and self.resumption.has_responded
-        if may_be_overload:
-            timeout *= 2
-        return timer.waited_seconds >= timeout
+    def _hedge(self, slow: Endpoint) -> None:
+        if len(self._tasks) == STREAMS_MAX:
+            oldest = next(iter(self._tasks))
+            self._tasks.pop(oldest).cancel()
 
-
-async def _requests(outbox: asyncio.Queue[int]) -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:
-    while True:
-        yield rpc_pb2.LeaseKeepAliveRequest(ID=await outbox.get())
+        self._pool.failed(slow)
+        # The slow stream counts towards the user's quota of streams, so there may be no room for another yet.
+        resumption = Resumption(self._pool, waits_for_quota=True, is_urgent=True)
+        resumption.last_failure = Unavailable(f"{slow.url} is not responding to keep-alives")
+        resumption.avoid(slow)
+        self._start(resumption)
