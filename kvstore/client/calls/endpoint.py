@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from kvstore.client.calls.credentials import Credentials, TokenChannel
 from kvstore.client.calls.sick.balancer import Balancer
+from kvstore.client.calls.sick.budget import HedgeBudget
 from kvstore.client.calls.sick.hangs import HangDetector
-from kvstore.client.calls.sick.hedge_limit import HedgeLimit
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
@@ -60,7 +60,7 @@ class Endpoint:
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # loop time at which the batching of puts resumes, after a batch was refused
 
-        self.hedge_limit = HedgeLimit()  # how many slow calls may also be sent to another member
+        self.hedge_budget = HedgeBudget()  # how many slow calls may also be sent to another member
         self.hang_detector = HangDetector()
         self.balancer = Balancer(self.probe_quorum, self.hang_detector)  # finds out whether the URL is a load balancer
 

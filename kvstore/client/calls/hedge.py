@@ -53,7 +53,6 @@ def hedge_delay(pool: EndpointPool, timeout: float, is_cheap_to_copy: bool, earl
 class Hedged(Protocol):
     """The part of a call that `Hedge` uses."""
 
-    timeout: float
     is_idempotent: bool
     is_prompt: bool  # a healthy member responds at once
     poll_seconds: float  # how often to check whether a second attempt would help
@@ -103,16 +102,23 @@ class Hedge:
                 self._second_attempt.cancel()
 
     def expire(self) -> None:
-        """Start the second attempt, or check again later. The pool's timers call this when the delay is over."""
+        """Start the second attempt, or check again later. The pool's timers and the endpoint's budget call this."""
+        self._unschedule()
         if not self._would_help():
             next_check_at = self._caller.get_loop().time() + self._call.poll_seconds
             self._timer_key = self._pool.timers.add(self, next_check_at)
+            if self._call.is_prompt:
+                self._endpoint.hedge_budget.notify_of_room(self)
             return
 
         self._second_attempt = self._call.start_hedge(self._endpoint)
         if self._call.is_prompt:
-            self._endpoint.hedge_limit.add(self._second_attempt, self._is_final)
+            self._endpoint.hedge_budget.charge(self._second_attempt)
         self._second_attempt.add_done_callback(self._on_second_attempt_done)
+
+    def _unschedule(self) -> None:
+        self._pool.timers.remove(self, self._timer_key)
+        self._endpoint.hedge_budget.withdraw(self)
 
     def _would_help(self) -> bool:
         """Return whether to start the second attempt now.
@@ -124,7 +130,7 @@ class Hedge:
         if other_endpoints:
             if len(self._call.busy_endpoints) >= other_endpoints:
                 return False
-            if self._call.is_prompt and self._endpoint.hedge_limit.allows_another(self._call.timeout):
+            if self._call.is_prompt and self._endpoint.hedge_budget.has_room:
                 return True
         return self._pool.probe_for_hang(self._endpoint, self._call.probe_seconds)
 
@@ -147,7 +153,7 @@ class Hedge:
         Returns True if this hedge has cancelled the caller's task, and nothing else has cancelled it as well.
         """
         self._is_waiting = False
-        self._pool.timers.remove(self, self._timer_key)
+        self._unschedule()
         if not self._has_cancelled_caller:
             return False
 

@@ -1,11 +1,8 @@
 """Reads the messages of a gRPC stream, while a timer regularly asks whether to give up waiting.
 
-    reader = PolledReader(call)
-    with reader.polling(0.25, should_give_up):
-        message = await reader.read()  # raises TimeoutError once `should_give_up()` returns True
-
-The callers measure silence by counting polls. A clock would also count the time during which the program blocks its
-own event loop and cannot receive anything.
+reader = PolledReader(call)
+with reader.polling(0.25, should_give_up):
+    message = await reader.read()  # raises TimeoutError once `should_give_up()` returns True
 """
 
 import asyncio
@@ -22,9 +19,9 @@ class PolledReader:
         self._call = call
         self._read_timeout: asyncio.Timeout | None = None  # set while a read waits
 
-    async def read(self, deadline: float | None = None) -> Any:
-        """Return the next message, or gRPC's EOF marker, which is falsy. `deadline` is in the loop's time."""
-        self._read_timeout = asyncio.Timeout(deadline)
+    async def read(self) -> Any:
+        """Return the next message, or gRPC's EOF marker, which is falsy."""
+        self._read_timeout = asyncio.Timeout(None)
         try:
             async with self._read_timeout:
                 return await self._call.read()

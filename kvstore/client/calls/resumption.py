@@ -121,7 +121,7 @@ class Resumption:
         """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""
         endpoint = self._endpoint
         reader = PolledReader(call)
-        self._silence.begin(endpoint)
+        self._silence.begin()
         try:
             with reader.polling(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, should_give_up=self._silence.poll):
                 while message := await reader.read():

@@ -8,7 +8,7 @@ from typing import final
 
 from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoints import wait_for_quota
-from kvstore.client.calls.sick.silence import LATE_SECONDS, SILENT_SECONDS
+from kvstore.client.calls.sick.silence import SILENT_SECONDS
 from kvstore.client.errors import DeadlineExceeded, QuotaExceeded, RevisionError, Unavailable
 from kvstore.client.logs import warn
 from kvstore.client.types import Change
@@ -50,8 +50,7 @@ async def follow_lists(
 class _Follower:
     """Reads the responses to a request, and opens a new stream whenever one breaks or falls silent.
 
-    A healthy member responds each second. After LATE_SECONDS of silence, the client probes the member, and leaves it if
-    it hangs. After SILENT_SECONDS, the client leaves it in any case, provided that there may be another member.
+    A healthy member responds each second. After SILENT_SECONDS, the client leaves it if there may be another member.
     """
 
     def __init__(self, calls: Calls, request: pb.FollowRequest, timeout: float) -> None:
@@ -59,8 +58,8 @@ class _Follower:
         self._request = request
         self._timeout = timeout
         self._retry_until: float | None = None  # None before the first response, when a failure to open is final
-        # Multiplies LATE_SECONDS and SILENT_SECONDS, because a large message may need longer on a slow link. It doubles
-        # with each timeout, and returns to 1 once a stream keeps working.
+        # Multiplies SILENT_SECONDS, because a large message may need longer on a slow link. It doubles with each
+        # timeout, and returns to 1 once a stream keeps working.
         self._limit_factor = 1
 
     def resume_after(self, revision: int) -> None:
@@ -100,20 +99,18 @@ class _Follower:
     async def _read(self, stream: Stream) -> AsyncGenerator[pb.FollowResponse, None]:
         """Yield the messages of one stream. Raises DeadlineExceeded if it falls silent."""
         opened_at = _now()
-        probe_after_seconds = self._limit_factor * LATE_SECONDS
         silence_limit = self._timeout  # without another member, leaving early would not help
         if self._calls.may_have_alternative:
             silence_limit = self._limit_factor * SILENT_SECONDS
         leave_after_seconds = min(silence_limit, self._timeout)
 
-        with stream.timing_out_if_hung(probe_after_seconds):
-            async with aclosing(stream.messages(leave_after_seconds)) as messages:
-                async for message in messages:
-                    now = _now()
-                    self._retry_until = now + self._timeout
-                    if now > opened_at + silence_limit:
-                        self._limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
-                    yield message
+        async with aclosing(stream.messages(leave_after_seconds)) as messages:
+            async for message in messages:
+                now = _now()
+                self._retry_until = now + self._timeout
+                if now > opened_at + silence_limit:
+                    self._limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
+                yield message
 
 
 @final

@@ -11,11 +11,10 @@ import pytest
 from kvstore.client import Client, errors
 from kvstore.client.calls import hedge
 from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.sick.budget import HEDGED_CALLS_MAX
 from kvstore.client.calls.sick.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
-from kvstore.client.calls.sick.hedge_limit import TRIALS_MAX
-from kvstore.client.calls.sick.silence import EARLY_GIVE_UPS_MAX, LATE_SECONDS, POLL_SECONDS, SilenceTimer
+from kvstore.client.calls.sick.silence import EARLY_GIVE_UPS_MAX, POLL_SECONDS, SilenceTimer
 from kvstore.client.calls.statuses import to_client_error
-from kvstore.client.calls.stream import Stream
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.common.reserved import FREQUENT_HEARTBEAT
 from kvstore.errors import DIVERTED, NOT_SUPPORTED_FOR_LEARNER, REASON
@@ -189,7 +188,7 @@ async def test_wait_for_a_task_may_use_its_whole_timeout_at_a_healthy_member(mon
 
 
 def seconds_until_given_up(silence, heartbeat=None):
-    silence.begin(Mock())
+    silence.begin()
     if heartbeat is not None:
         silence.note_heartbeat(rpc_pb2.WatchResponse.FromString(heartbeat))
     return POLL_SECONDS * next(polls for polls in count(1) if silence.poll())
@@ -242,27 +241,7 @@ def test_end_of_a_stream(code, text, reason, expected):
     assert type(to_client_error(failure, "a:1", mutation=False, is_stream=True)) is expected
 
 
-@pytest.mark.parametrize("was_late", [False, True])
-def test_stream_leaves_a_hung_member_that_still_sends_late_heartbeats(was_late):
-    pool = Mock(probe_for_hang=Mock(return_value=False))
-    heartbeat = rpc_pb2.WatchResponse.FromString(FREQUENT_HEARTBEAT)
-    silence = SilenceTimer(pool)
-    silence.note_heartbeat(heartbeat)
-    for _ in range(int(LATE_SECONDS / POLL_SECONDS) + was_late):
-        assert not silence.poll()
-    silence.note_heartbeat(heartbeat)
-    pool.probe_for_hang.return_value = True
-    assert silence.poll() is was_late
-
-
-async def test_streamed_read_leaves_a_hung_member_before_its_timeout():
-    pool = Mock(probe_for_hang=Mock(return_value=True))
-    stream = Stream(Mock(read=asyncio.Event().wait), Mock(), pool)
-    with stream.timing_out_if_hung(late_seconds=0), pytest.raises(errors.DeadlineExceeded):
-        await stream.fetch(3600)
-
-
-async def test_only_a_few_slow_calls_are_hedged_until_one_hedge_wins(monkeypatch):
+async def test_only_a_few_slow_calls_are_hedged_at_a_time(monkeypatch):
     async def respond_later(*call):
         await may_respond.wait()
         return await answer(*call)
@@ -275,10 +254,13 @@ async def test_only_a_few_slow_calls_are_hedged_until_one_hedge_wins(monkeypatch
         Client([first.url, second.url], **PATIENT) as client,
     ):
         client._pool.probe_for_hang = Mock(return_value=False)
-        reads = asyncio.gather(*[client.get("key") for _ in range(3 * TRIALS_MAX)])
+        reads = asyncio.gather(*[client.get("key") for _ in range(3 * HEDGED_CALLS_MAX)])
         await until(
-            lambda: client._pool.probe_for_hang.call_count > 4 * TRIALS_MAX and len(second.arrived) >= TRIALS_MAX
+            lambda: (
+                client._pool.probe_for_hang.call_count > 4 * HEDGED_CALLS_MAX
+                and len(second.arrived) >= HEDGED_CALLS_MAX
+            )
         )
-        assert len(second.arrived) == TRIALS_MAX
+        assert len(second.arrived) == HEDGED_CALLS_MAX
         may_respond.set()
         await reads

@@ -7,17 +7,15 @@ HEARTBEAT_SECONDS. etcd sends no heartbeats, so its streams may stay silent afte
 Silence is measured by counting the calls of `poll`, which a timer makes every POLL_SECONDS. A clock would also count
 the time during which the program blocks its own event loop and cannot receive anything.
 
-A stream is given up in any of these cases:
+A stream is given up in two cases:
 
 1. It has had no message at all, and a member is known to hang behind the load balancer.
 2. It has been silent for SILENT_SECONDS. With slow heartbeats or no other member, MISSED_HEARTBEATS sets the limit.
-3. A heartbeat was recently late, and probes (cheap queries) show that its member hangs while another member works.
 """
 
 from dataclasses import dataclass
 from typing import Any, Final, final
 
-from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.common.reserved import HEARTBEAT_SECONDS
 
@@ -29,38 +27,12 @@ MISSED_HEARTBEATS: Final = 3  # in all other cases, the allowed silence is this 
 # happens to at most this many consecutive streams.
 EARLY_GIVE_UPS_MAX: Final = 8
 LATE_SECONDS: Final = 1.25  # a frequent heartbeat is late after this much silence
-PROBING_POLLS: Final = 6  # how many polls check for a hang after a late message; probes need that long
-PROBE_INTERVAL_SECONDS: Final = 1.0
-
-
-@final
-class HangProbe:
-    """Probes a stream's member after a late message.
-
-    A member that gets hardly any CPU time still sends a heartbeat now and then, but it takes long to notice its own
-    condition and to close its streams. Its silence never reaches the limit, so only probes reveal it.
-    """
-
-    def __init__(self, pool: EndpointPool, endpoint: Endpoint) -> None:
-        self._pool = pool
-        self._endpoint = endpoint
-        self._polls_left = 0
-
-    def poll(self, is_late: bool) -> bool:
-        """Return whether a message was recently late, and the member hangs while another works."""
-        if is_late:
-            self._polls_left = PROBING_POLLS
-        if not self._polls_left:
-            return False
-        self._polls_left -= 1
-        return self._pool.probe_for_hang(self._endpoint, PROBE_INTERVAL_SECONDS)
 
 
 @dataclass(slots=True)
 class _StreamState:
     """What is known about the current stream."""
 
-    hang_probe: HangProbe
     silent_seconds: float = 0.0
     has_responded: bool = False
     has_heartbeats: bool = False
@@ -78,15 +50,15 @@ class SilenceTimer:
         self._silence_divisor = 1
         self._early_give_ups = 0  # the streams in a row that were given up early because of a hung member
 
-        self._stream = _StreamState(HangProbe(pool, pool.preferred))
+        self._stream = _StreamState()
 
     @property
     def has_responded(self) -> bool:
         return self._stream.has_responded
 
-    def begin(self, endpoint: Endpoint) -> None:
+    def begin(self) -> None:
         """Begin to time a new stream."""
-        self._stream = _StreamState(HangProbe(self._pool, endpoint))
+        self._stream = _StreamState()
 
     def note_message(self) -> None:
         """Note that a message of any kind has arrived."""
@@ -125,11 +97,6 @@ class SilenceTimer:
         can_move = is_late and self._pool.probe_for_alternative()  # probes cost requests, so only a late stream asks
         allowed_silence = SILENT_SECONDS if can_move else MISSED_HEARTBEATS * HEARTBEAT_SECONDS
         if scaled_silence >= allowed_silence:
-            self._silence_divisor *= 2
-            return True
-
-        # Case 3: the member hangs.
-        if stream.hang_probe.poll(is_late):
             self._silence_divisor *= 2
             return True
         return False
