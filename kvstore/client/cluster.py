@@ -96,7 +96,7 @@ class ClusterCalls:
         unreachable until the timeout.
         """
         request = peer_pb2.RaiseFeatureLevelRequest()
-        return (await self._calls.repeat_without_key(lambda e: e.peers.RaiseFeatureLevel, request, timeout)).level
+        return (await self._calls.repeat(lambda e: e.peers.RaiseFeatureLevel, request, timeout)).level
 
     async def member_invite(self, ttl: int = 3600, *, timeout: float | None = None) -> str:
         """Return a token that lets one new member join with `kvstore serve --join ADDRESS --join-token TOKEN`.

@@ -36,6 +36,11 @@ RENAMES = {
         "topics.dispatch import fed": "topics.window import queue_length as fed",
     },
     "kvstore/services/tasks/old_levels.py": {"tasks import checks, lists": "tasks import old_levels as checks, lists"},
+    "kvstore/client/calls/sick/budget.py": {
+        "sick.hedge_limit import TRIALS_MAX": "sick.budget import HEDGED_CALLS_MAX as TRIALS_MAX",
+        "silence.begin(Mock())": "silence.begin()",
+        "tasks._write_without_key(": "tasks._write(",
+    },
 }
 
 

@@ -70,10 +70,11 @@ class Call(Generic[Q, R]):
     # What kind of request this is
     is_write = False
     is_idempotent = True  # applying it twice has the same effect as applying it once
+    may_be_hedged = True  # a copy that arrives after the call has returned has no effect
     is_cheap_to_copy = False  # several copies at once do not burden the cluster
 
     # How the call spends its time
-    saves_time_for_retry = True  # a repeatable attempt leaves half of the remaining time for the next member
+    saves_time_for_retry = True  # even a hedged attempt leaves half of the remaining time for the next member
     waits_for_login = True  # a failed login is retried until the deadline, and not just for `dial_timeout`
 
     # What `Hedge` reads while an attempt is slow
@@ -148,15 +149,18 @@ class Call(Generic[Q, R]):
         await endpoint.connect(dial_seconds, login_seconds)
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
-        if self.is_idempotent:
+        if self.may_be_hedged:
             return self._hedged_round_trip(endpoint)
+        if self.is_idempotent:
+            return self._round_trip(endpoint, self._time_for_member(self._seconds_left))
         return self._round_trip(endpoint, self._seconds_left)
 
     def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
         """Wait for an attempt that was sent before this object existed, and count the deadline from its start."""
         self._dialing_since = first_attempt.sent_at
         self._deadline = first_attempt.sent_at + self.timeout
-        if first_attempt.may_be_hedged:
+        self.may_be_hedged = first_attempt.may_be_hedged
+        if self.may_be_hedged:
             return self._hedged_round_trip(first_attempt.endpoint, first_attempt)
         return self._round_trip(first_attempt.endpoint, self._seconds_left, first_attempt)
 
@@ -207,7 +211,7 @@ class Call(Generic[Q, R]):
 
     def _send(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         """Send the request. While a member hangs behind a load balancer, send two copies, so that one gets past it."""
-        if self._is_repeatable and endpoint.balancer.has_hung_member():
+        if self.may_be_hedged and endpoint.balancer.has_hung_member():
             send_copy = partial(self._send_once, endpoint, seconds)
             return send_pair(send_copy, on_uncertain=partial(self._note_unanswered_attempt, endpoint))
         return self._send_once(endpoint, seconds)
@@ -276,11 +280,6 @@ class Call(Generic[Q, R]):
         return isinstance(error, Unavailable) or is_refused_by_learner(error, self._pool)
 
     # Hooks for writes, which must know whether an attempt may have been applied
-
-    @property
-    def _is_repeatable(self) -> bool:
-        """Whether the request may be sent twice: it is idempotent by itself or, in `KeyedWrite`, has a key."""
-        return self.is_idempotent
 
     def _note_unanswered_attempt(self, endpoint: Endpoint) -> None:
         """Note that the call may end without the response to one of its attempts."""

@@ -4,8 +4,8 @@ Nearly every call succeeds at its first attempt. On a connected *native* channel
 to grpcio), that attempt allocates only a stream and a future. A `Call`, which holds the state for retries, takes over
 only if the attempt fails, or is so slow that it should be *hedged*: sent to a second member as well.
 
-Only a *repeatable* request can be hedged. It is either *idempotent* by itself, like a read, or carries an idempotency
-key, by which the cluster recognises a second copy.
+A write is hedged only if it carries an idempotency key. A write that is *idempotent* by itself is safe to repeat, but
+not to reorder: a copy that arrives after the call has returned could undo a later call.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from kvstore.client.calls.attempts import Call, FirstAttempt
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import hedge_delay
-from kvstore.client.calls.idempotency import KeySource, takes_key
+from kvstore.client.calls.idempotency import KeySource, key_level
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.kinds import Write
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
@@ -58,9 +58,10 @@ class Dispatcher:
         self._dial_timeout = dial_timeout
         self.retry_writes = retry_writes
 
-    def write_class(self, request: Any) -> type[Write[Any, Any]]:
-        """Return the class of call for a write: with an idempotency key if possible."""
-        if self.retry_writes and takes_key(request.__class__):
+    def write_class(self, request: Any, is_idempotent: bool) -> type[Write[Any, Any]]:
+        """Return the class of call for a write. If it may be sent twice, it gets an idempotency key if possible."""
+        may_be_sent_twice = self.retry_writes or is_idempotent
+        if may_be_sent_twice and key_level(request.__class__):
             return KeyedWrite
         return Write
 
@@ -86,19 +87,21 @@ class Dispatcher:
 
         # 2. Make the idempotency key. Step 5 needs its cluster and user, which may change during the wait.
         idempotency_key = ""  # no key
-        is_repeatable = is_idempotent
+        may_be_hedged = not call_class.is_write
         if wants_key and key_source.is_supported:
-            idempotency_key = key_source.new_key()
-            is_repeatable = True
+            may_be_hedged = key_source.is_honoured_by_all(request)
+            if may_be_hedged or is_idempotent:  # as in `KeyedWrite._choose_key`
+                idempotency_key = key_source.new_key()
         cluster_id = key_source.cluster_id
         has_user = pool.credentials is not None and pool.credentials.token != ""
 
         # 3. Decide when the attempt times out, and when it is hedged, if ever.
         attempt_timeout = timeout
-        if is_idempotent and call_class.saves_time_for_retry and len(pool.endpoints) > 1:
-            attempt_timeout /= 2  # leaves time for another member; a keyed write relies on its hedge instead
+        saves_time_for_retry = call_class.saves_time_for_retry if may_be_hedged else is_idempotent
+        if saves_time_for_retry and len(pool.endpoints) > 1:
+            attempt_timeout /= 2  # leaves time for another member
         hedge_after_seconds = None
-        if is_repeatable:
+        if may_be_hedged:
             hedge_after_seconds = hedge_delay(pool, timeout, call_class.is_cheap_to_copy)
 
         # 4. Send the request, and wait until the attempt has ended or should be hedged.
@@ -124,7 +127,7 @@ class Dispatcher:
             endpoint=endpoint,
             response=rpc.call_of(stream),  # an awaitable for the outcome of the stream
             sent_at=sent_at,
-            may_be_hedged=hedge_after_seconds is not None,
+            may_be_hedged=may_be_hedged,
             idempotency_key=idempotency_key,
             cluster_id=cluster_id,
             has_user=has_user,

@@ -14,8 +14,9 @@ from typing import Any, Final, NamedTuple, final
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.statuses import has_no_route, rpc_error, to_client_error
 from kvstore.client.errors import Overloaded, Unavailable
+from kvstore.common import levels
 from kvstore.common.idempotency import KEY_LENGTH_MAX, timed_key
-from kvstore.common.rpcs import KEYED_METHODS
+from kvstore.common.rpcs import RPCS
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
 # How long a member's features and time are cached. Refreshing them detects an upgrade and limits clock drift.
@@ -73,6 +74,11 @@ class KeySource:
     def is_fresh(self) -> bool:
         return time.monotonic() < self._fresh_until
 
+    def is_honoured_by_all(self, request: Any) -> bool:
+        """Return whether every member honours a key on this request. Some RPCs need a later level than the others."""
+        level = key_level(request.__class__)
+        return self.is_supported and (level <= levels.WRITES or level <= self.level)
+
     def forget(self) -> None:
         self._fresh_until = float("-inf")
         self.level = 0
@@ -117,15 +123,15 @@ class KeySource:
 
 
 @functools.cache
-def takes_key(request_type: Any) -> bool:
-    """Return whether the RPC with this request type supports idempotency keys."""
+def key_level(request_type: Any) -> int:
+    """Return the feature level from which the RPC with this request type honours a key, or 0 if it takes none."""
     message = request_type.DESCRIPTOR
     for service in message.file.services_by_name.values():
         for method in service.methods:
-            path = f"/{service.full_name}/{method.name}"
-            if method.input_type is message and path in KEYED_METHODS:
-                return True
-    return False
+            rpc = RPCS.get(f"/{service.full_name}/{method.name}")  # the RPCs between members have no row
+            if rpc is not None and method.input_type is message:
+                return rpc.key_level or 0
+    return 0
 
 
 def check_key(key: str) -> None:

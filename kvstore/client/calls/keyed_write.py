@@ -81,10 +81,6 @@ class KeyedWrite(Write[Q, R]):
 
     # Overrides of `Call` and `Write` that keep this state up to date
 
-    @property
-    def _is_repeatable(self) -> bool:
-        return self.is_idempotent or self._key is not None
-
     def _note_unknown_outcome(self, error: ClientError) -> None:
         super()._note_unknown_outcome(error)
         self._retry_relies_on_key = not self.is_idempotent
@@ -139,14 +135,13 @@ class KeyedWrite(Write[Q, R]):
             # This member may only be lagging, so the call goes on to the next one.
             raise Unavailable(f"{endpoint.url} does not support idempotency keys")
         if not self._may_have_been_applied:
+            self.may_be_hedged = self._key_source.is_honoured_by_all(self._request)
             self._key = self._choose_key()
-
-        if self._key is None:
-            return super()._attempt(endpoint)
-        return self._hedged_round_trip(endpoint)
+        return super()._attempt(endpoint)
 
     def _choose_key(self) -> str | None:
-        if self._key_source.is_supported:
+        # An idempotent write is retried in any case, so it gets a key even if only some members may honour it.
+        if self.may_be_hedged or (self.is_idempotent and self._key_source.is_supported):
             return self._own_key or self._key_source.new_key()
         if self._own_key:
             raise Unimplemented(NOT_SUPPORTED)
@@ -211,6 +206,6 @@ class KeyedWrite(Write[Q, R]):
 
     def _error_to_raise(self, error: ClientError) -> ClientError:
         """With a key, a final error is the result of all attempts, so the outcome is no longer unknown."""
-        if self._key is not None and is_final_error(error, self.is_idempotent):
+        if self.may_be_hedged and is_final_error(error, self.is_idempotent):
             return error
         return super()._error_to_raise(error)

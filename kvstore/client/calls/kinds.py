@@ -2,7 +2,7 @@
 
 SmallRead   a get of one key             also goes to a second member as soon as it is slow
 LongPoll    a wait for a task's result   is expected to be slow
-Write       a put to etcd                is not sent again if it may have been applied, unless it is idempotent
+Write       a put to etcd                is never hedged; after an unknown outcome, it is retried only if idempotent
 """
 
 from typing import TYPE_CHECKING, final
@@ -43,6 +43,7 @@ class Write(Call[Q, R]):
 
     is_write = True
     is_idempotent = False  # the caller sets it for a request that has the same effect when it is applied twice
+    may_be_hedged = False  # that takes an idempotency key
     is_cheap_to_copy = True
     _may_have_been_applied = False  # an attempt has an unknown outcome
     _uncertain_failure: ClientError  # the error of the last such attempt

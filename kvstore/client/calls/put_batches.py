@@ -163,7 +163,7 @@ class PutBatcher:
                 self._batch = None  # frees its values
 
     def _send_alone(self, request: PutRequest, timeout: float) -> Awaitable[PutResponse]:
-        write_class = self._dispatcher.write_class(request)
+        write_class = self._dispatcher.write_class(request, is_idempotent=False)
         return self._dispatcher.call(write_class, lambda e: e.kv.Put, request, timeout, is_idempotent=False)
 
     async def _continue_alone(

@@ -6,7 +6,7 @@ The method decides how the request is retried:
 
     read, read_small, long_poll   reads, which any member may get again
     mutate                        a write that must be applied at most once
-    repeat, repeat_without_key    idempotent writes, which are safe to repeat
+    repeat                        an idempotent write, which is retried even if the cluster ignores its key
     open                          a read whose response is a stream
 """
 
@@ -20,7 +20,7 @@ from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.idempotency import KeySource, Limits, check_key
 from kvstore.client.calls.keyed_write import KeyedWrite
-from kvstore.client.calls.kinds import LongPoll, SmallRead, Write
+from kvstore.client.calls.kinds import LongPoll, SmallRead
 from kvstore.client.calls.methods import Headers, Method, Q, R
 from kvstore.client.calls.put_batches import PutBatcher
 from kvstore.client.calls.stream import Stream
@@ -47,10 +47,6 @@ class Calls:
     def may_have_alternative(self) -> bool:
         """False if every attempt is known to reach the same member."""
         return self._pool.may_have_alternative
-
-    def has_hung_member_behind_balancer(self) -> bool:
-        """Return whether a load balancer may give the next request to a member that hangs."""
-        return self._pool.preferred.balancer.has_hung_member()
 
     @property
     def limits(self) -> Limits:
@@ -112,7 +108,7 @@ class Calls:
         """Send a write that is applied at most once. `own_key` is the program's idempotency key, if it has one."""
         timeout = timeout or self.timeout
         if own_key is None:
-            write_class = self._dispatcher.write_class(request)
+            write_class = self._dispatcher.write_class(request, is_idempotent=False)
             return self._dispatcher.call(write_class, method, request, timeout, is_idempotent=False)
         check_key(own_key)
         return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._features, own_key).run()
@@ -121,21 +117,8 @@ class Calls:
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
-        write_class = self._dispatcher.write_class(request)
+        write_class = self._dispatcher.write_class(request, is_idempotent=True)
         return self._dispatcher.call(write_class, method, request, timeout or self.timeout, is_idempotent=True)
-
-    def repeat_without_key(
-        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
-    ) -> Coroutine[Any, Any, R]:
-        """Send an idempotent write with retries but without an idempotency key.
-
-        Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
-        """
-        # While a member hangs behind a load balancer, each request is sent twice. The write then needs an idempotency
-        # key after all, so that both copies get the same response.
-        if self.has_hung_member_behind_balancer():
-            return self.repeat(method, request, timeout)
-        return self._dispatcher.call(Write, method, request, timeout or self.timeout, is_idempotent=True)
 
     async def open(
         self,

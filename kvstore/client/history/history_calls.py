@@ -180,7 +180,9 @@ class HistoryCalls:
 
     async def history_retention(self, *, timeout: float | None = None) -> HistoryRetention:
         """Return the history's retention policy, size and oldest revision. Not in etcd."""
-        return await self._retention(pb.HistoryBudgetRequest(), timeout)
+        return HistoryRetention.of(
+            await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)
+        )
 
     async def set_history_retention(
         self,

@@ -16,7 +16,6 @@ class TaskCallsBase:
         self._calls = calls
         self._read = calls.read
         self._write = calls.repeat
-        self._write_without_key = calls.repeat_without_key
 
     async def _txn_field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
         """Return the keyword argument that puts `txn` into a request, after checking that the cluster supports it."""

@@ -1,12 +1,13 @@
 """Batches the completions of attempts, so that a busy worker needs few requests."""
 
 import asyncio
+import copy
 from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Final, final
 
 from kvstore.client.calls import Calls
-from kvstore.client.errors import Unavailable, from_status
+from kvstore.client.errors import ClientError, Unavailable, from_status
 from kvstore.errors import Code, Reason, reason_of
 from kvstore.pb import tasks_pb2 as pb
 
@@ -19,16 +20,13 @@ class CompletionBatcher:
     """Sends the completions of one event loop iteration in a single request."""
 
     def __init__(self, calls: Calls) -> None:
-        self._calls = calls
-        self._write = calls.repeat_without_key  # no idempotency key is needed: the fencing token identifies a retry
+        self._write = calls.repeat
         self._waiting: list[_Completion] = []
         self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
 
     def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> Awaitable[pb.TaskCompleteResponse]:
         fits_batch = timeout is None and request.ByteSize() <= COMPLETION_BYTES_MAX
-        # While a member hangs behind a load balancer, each request is sent twice and so needs an idempotency key.
-        # CompleteMany does not support such keys.
-        if not fits_batch or self._calls.has_hung_member_behind_balancer():
+        if not fits_batch:
             return self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()
         if not self._waiting:
@@ -53,12 +51,8 @@ class CompletionBatcher:
         request = pb.TaskCompleteManyRequest(attempts=[completion.request for completion in batch])
         try:
             response = await self._write(lambda e: e.tasks.CompleteMany, request, timeout=None)
-        except Unavailable as error:
-            for completion in batch:
-                # Each caller gets its own copy, since raising an error changes its traceback.
-                completion.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
-        except Exception:  # one request is malformed, or the member predates CompleteMany
-            await asyncio.gather(*[self._send_one(completion) for completion in batch])
+        except Exception as error:
+            await self._after_failed_batch(batch, error)
         else:
             refused = []
             for completion, outcome in zip(batch, response.attempts, strict=True):
@@ -70,6 +64,14 @@ class CompletionBatcher:
                     refused.append(completion)  # resend it alone; it may succeed after a retry or a new login
             if refused:
                 await asyncio.gather(*[self._send_one(completion) for completion in refused])
+
+    async def _after_failed_batch(self, batch: "list[_Completion]", error: Exception) -> None:
+        # A completion that is resent alone has a new idempotency key, so the batch must not be able to land later.
+        if isinstance(error, ClientError) and (error.outcome_unknown or isinstance(error, Unavailable)):
+            for completion in batch:
+                completion.fail(copy.copy(error))  # raising an error changes its traceback
+        else:  # one request is malformed, or the member predates CompleteMany
+            await asyncio.gather(*[self._send_one(completion) for completion in batch])
 
     async def _send_one(self, completion: "_Completion") -> None:
         try:

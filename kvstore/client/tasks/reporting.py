@@ -68,8 +68,8 @@ class ReportingCalls(TaskCallsBase):
         # If the program stores the id of a task that is skipped for its unique key, the cluster must resolve that id.
         request.stores_ids = mentions_skippable_task_id(request)
 
-        # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
-        # retry would still be accepted, and would run the branch again.
+        # A failure branch does not complete the attempt, so only the idempotency key keeps a retry from running it
+        # again. Older members ignore the key of a batch.
         with tracing.sending(request, self._calls):
             if txn is not None and txn.failure:
                 response = await self._write(lambda e: e.tasks.Complete, request, timeout)
@@ -91,7 +91,7 @@ class ReportingCalls(TaskCallsBase):
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)
         try:
-            response = await self._write_without_key(lambda e: e.tasks.CompleteMany, request, timeout=None)
+            response = await self._write(lambda e: e.tasks.CompleteMany, request, timeout=None)
         except Unimplemented:  # the member predates CompleteMany
             refused = attempts
         else:
@@ -142,7 +142,7 @@ class ReportingCalls(TaskCallsBase):
         if request.checkpoint.is_status:
             await self._calls.require_level(levels.RUN_STATUS, "set_status", timeout=None)
         if request.checkpoint.drop:  # this checkpoint only deletes journal entries
-            return await self._write_without_key(lambda e: e.tasks.Complete, request, timeout=None)
+            return await self._write(lambda e: e.tasks.Complete, request, timeout=None)
         if request.tasks:
             await require_features(self._calls, request.tasks, request=None, timeout=None)
             request.stores_ids = mentions_skippable_task_id(request)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from kvstore.client import tracing
 from kvstore.client.commits import require_features, txn_result
 from kvstore.client.durations import InvalidOption
-from kvstore.client.task_ids import is_generated, new_id
+from kvstore.client.task_ids import new_id
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.groups import PART_TASKS, submit_in_parts
 from kvstore.client.tasks.records import Submitted
@@ -31,22 +31,14 @@ class SubmittingCalls(TaskCallsBase):
         """
         await require_features(self._calls, tasks, txn, timeout)
 
-        # The cluster normally recognises a retry by the tasks' ids, which saves an idempotency key.
-        needs_idempotency_key = txn is not None
-        for task in tasks:  # one pass without helper functions, because every submission runs through here
+        for task in tasks:
             if not task.id:
                 task.id = new_id()
-
-            if task.keep_ms:
-                needs_idempotency_key = True  # the cluster may have forgotten the id by the time of a retry
-            elif task.unique_key or not is_generated(task.id):
-                needs_idempotency_key = True  # a retry could not be told from another program's duplicate
-        write = self._write if needs_idempotency_key else self._write_without_key
 
         txn_field = await self._txn_field(txn, timeout)  # raises if the cluster does not support the transaction
         request = pb.TaskSubmitRequest(tasks=tasks, **txn_field)
         with tracing.sending(request, self._calls):
-            response = await write(lambda e: e.tasks.Submit, request, timeout)
+            response = await self._write(lambda e: e.tasks.Submit, request, timeout)
 
         ids = tuple(response.ids[:])  # slicing a protobuf list is faster than iterating over it
         txn_outcome = None

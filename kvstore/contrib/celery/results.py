@@ -49,8 +49,8 @@ async def replace(client: Client, key: bytes, value: bytes | str, ttl: float | N
     # `txn.put` returns etcd's message or kvstore's, depending on the TTL. Either encoding fits this field.
     request.success.add().request_put.MergeFromString(txn.put(key, value, ttl=ttl).SerializeToString())
     request.failure.add().request_range.key = key
-    # The comparison makes the request idempotent. `Client.txn` would make every member store an idempotency key too.
-    response = await client._calls.repeat_without_key(lambda endpoint: endpoint.keys.Txn, request, timeout=None)
+    # The comparison makes the request idempotent.
+    response = await client._calls.repeat(lambda endpoint: endpoint.keys.Txn, request, timeout=None)
     if response.succeeded:
         return None
     return GetResult.of(response.responses[0].response_range).kvs[0]

@@ -11,6 +11,7 @@ from kvstore.client import errors
 from kvstore.client.calls import hedge, keyed_write
 from kvstore.common.idempotency import KEY_OUT_OF_TIME
 from kvstore.errors import KvError
+from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.client.fake import Script, answer, die, hang
 from tests.kvstore.client.keyed_member import LEADER_CHANGED, Member, connect, fail
 from tests.support.clock import skip_ahead
@@ -63,6 +64,33 @@ async def test_write_on_an_established_connection_keeps_its_key_on_failover(
         await client.put("k", "w", timeout=3600)
         await until(lambda: len(first.keys) == 2 and not first.open_calls, "the end of the first attempt")
         assert first.keys[0] != first.keys[1] == second.keys[-1]
+
+
+@pytest.mark.parametrize("retry_writes", [False, True])
+@pytest.mark.parametrize("script", [LEADER_CHANGED, hang], ids=["leader changed", "paused"])
+@pytest.mark.usefixtures("quick_hedges")
+async def test_idempotent_write_has_a_key_from_its_first_attempt(script: Script, retry_writes: bool) -> None:
+    async with Member(script) as first, Member(script, answer) as second, Member() as third:
+        async with connect(first, second, third, retry_writes=retry_writes) as client:
+            await client.tasks.submit([Task(name="job")])
+        [key] = {*first.keys, *second.keys, *third.keys}
+        assert key is not None
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+async def test_idempotent_write_without_a_key_is_not_hedged(is_connected: bool) -> None:
+    first = Member(*[answer] * is_connected, hang, level=2)
+    async with first, Member(level=2) as second, connect(first, second, timeout=1000) as client:
+        client._pool.probe_for_hang = lambda *_: True
+        if is_connected:
+            await client.put("k", "v")
+        submitting = asyncio.create_task(client.tasks.submit([Task(name="job")]))
+        await until(lambda: len(first.arrived) > is_connected)
+        skip_ahead(100)
+        await client.get("k")  # this later call is hedged
+        assert len(second.arrived) == 1
+        skip_ahead(400)
+        await submitting
 
 
 async def test_write_waits_until_the_proxy_has_a_route() -> None:

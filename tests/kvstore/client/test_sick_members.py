@@ -22,6 +22,7 @@ from kvstore.pb import peer_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesResponse
 from kvstore.pb.tasks_pb2 import Task, TaskGetResponse
 from tests.kvstore.client.fake import FakeMember, answer, hang, refuse
+from tests.kvstore.client.keyed_member import Member
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
@@ -121,7 +122,7 @@ async def test_refusal_of_a_pair_is_certain_only_if_both_copies_get_it(is_other_
     scripts = iter([denied, hang if is_other_silent else denied])
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 3600)
     monkeypatch.setattr("kvstore.client.calls.sick.balancer.PAIR_SECONDS", 0.01 if is_other_silent else 60)
-    async with FakeMember(respond) as proxy, Client(proxy.url, **PATIENT) as client:
+    async with Member(respond) as proxy, Client(proxy.url, **PATIENT) as client:
         client._pool.preferred.balancer.is_present = True
         client._pool.preferred.balancer.has_hung_member = lambda: True
         with pytest.raises(errors.PermissionDenied) as caught:

@@ -40,7 +40,7 @@ def token(member):
 
 
 async def call(client, method, request):
-    return await client.tasks._write_without_key(lambda endpoint: getattr(endpoint.tasks, method), request, None)
+    return await client.tasks._write(lambda endpoint: getattr(endpoint.tasks, method), request, None)
 
 
 def checkpoint(member, entry=STEP, **more):
