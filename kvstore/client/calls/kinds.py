@@ -11,7 +11,7 @@ from kvstore.client.calls.attempts import Call
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.methods import Q, R
 from kvstore.client.calls.statuses import to_client_error
-from kvstore.client.errors import ClientError, DeadlineExceeded, ResponseDropped, Unavailable
+from kvstore.client.errors import ClientError, DeadlineExceeded, Unavailable
 
 if TYPE_CHECKING:
     from grpc.aio import AioRpcError
@@ -55,10 +55,6 @@ class Write(Call[Q, R]):
     def _on_rpc_error(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
         """Convert an attempt's failure, and remember it if the attempt may have been applied."""
         error = to_client_error(failure, endpoint.url, mutation=True)
-        is_response_lost = isinstance(error, Unavailable | ResponseDropped)
-        if self.is_idempotent and not is_response_lost:
-            # The caller can safely repeat such a write, so the member's own error counts as its outcome.
-            error.outcome_unknown = False
         if error.outcome_unknown:
             self._note_unknown_outcome(error)
         return error

@@ -93,6 +93,14 @@ async def test_idempotent_write_without_a_key_is_not_hedged(is_connected: bool) 
         await submitting
 
 
+async def test_idempotent_write_is_not_reported_as_refused_after_an_internal_error() -> None:
+    async with (
+        Member(fail(KvError(table.Code.INTERNAL, "kvstore: internal error"))) as member,
+        connect(member) as client,
+    ):
+        assert (await error_of(client.tasks.submit([Task(name="job")]))).outcome_unknown
+
+
 async def test_write_waits_until_the_proxy_has_a_route() -> None:
     no_route = fail(KvError(table.Code.UNIMPLEMENTED, ""))
     async with Member(no_route, answer) as proxy, connect(proxy, retry_writes=False) as client:

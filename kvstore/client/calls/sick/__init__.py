@@ -5,7 +5,7 @@ cluster is slow, further requests only add to its load.
 
     evidence                                              reaction                           module
     the member itself refuses the request                 move on without a backoff          diversions.py
-    a few slow calls were served faster elsewhere         send all slow calls there too      hedge_limit.py
+    none but the silence of a small call                  send a few elsewhere too           budget.py
     a probe gets no response, while another probe does    send slow calls elsewhere too      hangs.py
     the same, behind a load balancer                      send repeatable requests twice     balancer.py
     the heartbeats of a stream stop                       reopen the stream elsewhere        silence.py
