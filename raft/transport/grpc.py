@@ -13,6 +13,9 @@ Each peer has its own task, channel and queue, so an unreachable peer delays no 
 is no stream or the queue is full; Raft resends them if they still matter. All messages that are queued when a write
 begins are sent as one frame. Each connection attempt uses a new channel, because an old one would keep backing off even
 after a partition has healed.
+
+If a peer has several URLs, its link moves on to the next one at each failure, silence included. All other traffic goes
+where the link goes (`url_of`), since only the link tests its URL all the time.
 """
 
 import asyncio
@@ -22,6 +25,7 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext
 from functools import partial
+from itertools import cycle
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
@@ -233,6 +237,11 @@ class GrpcTransport(Transport):
     def connected(self) -> frozenset[NodeId]:
         return self._connected
 
+    def url_of(self, peer: NodeId) -> str | None:
+        """Return the URL at which to reach a peer now, or None if there is no link to that peer."""
+        link = self._links.get(peer)
+        return None if link is None else link.url
+
     async def stop(self) -> None:
         self._receive = None
         links = list(self._links.values())
@@ -349,12 +358,12 @@ class _Link:
         self._queue_bytes = 0
         self._wakeup = asyncio.Event()  # something is queued, or the stream has ended
         self._retry = asyncio.Event()  # set to skip the backoff and reconnect now
-        self._trouble = ""  # the last failure that was logged, so that it is not logged again
+        self._troubles: dict[str, str] = {}  # the last failure of each URL, so that it is not logged again
         self._trouble_since = 0  # when the attempts began to fail
         self._has_warned_of_outage = False
         self._call: Any = None  # the open stream, or None if this gRPC implementation has no `write_nowait`
         self._closed = False
-        self._lost = False  # the stream has closed, and we have not yet seen that the peer has exited
+        self._lost_url: str | None = None  # the URL of the closed stream, until the peer is back or has exited
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     def send(self, messages: list[Message]) -> None:
@@ -389,8 +398,8 @@ class _Link:
         runtime = self._transport.runtime
         failures = 0
         quiet_until = runtime.clock() + self._transport.quiet_seconds * 1e9
-        while True:
-            url = self.url = self.urls[failures % len(self.urls)]
+        for url in cycle(self.urls):
+            self.url = url
             began = runtime.clock()
             refused = False
             try:
@@ -407,7 +416,7 @@ class _Link:
                 return  # gRPC may turn the cancellation into an error of the call
             if runtime.clock() >= quiet_until:
                 self._report(url, trouble, refused)
-            await self._probe_process(url)
+            await self._probe_process()
             if runtime.clock() - began > BACKOFF_SECONDS_MAX * 1e9:
                 failures = 0  # the stream was up for a while
             backoff = min(BACKOFF_SECONDS_MIN * 2**failures, BACKOFF_SECONDS_MAX)
@@ -420,14 +429,16 @@ class _Link:
             except TimeoutError:
                 continue
 
-    async def _probe_process(self, url: str) -> None:
+    async def _probe_process(self) -> None:
         """After a stream has closed, check whether the peer has exited, in which case its host refuses connections.
 
         This uses a plain socket, because gRPC does not distinguish a refusal from a timeout. The check is repeated
-        after each failed attempt, since the port of an exiting process may close later than its streams.
+        after each failed attempt, since the port of an exiting process may close later than its streams. Only the
+        URL that has worked is probed, because a stale one refuses connections while the peer runs.
         """
         on_unreachable = self._transport.on_unreachable
-        if not self._lost or on_unreachable is None:
+        url = self._lost_url
+        if url is None or on_unreachable is None:
             return
         try:
             async with asyncio.timeout(BACKOFF_SECONDS_MIN):
@@ -438,7 +449,7 @@ class _Link:
                     _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
             writer.close()
         except (ConnectionRefusedError, FileNotFoundError):
-            self._lost = False
+            self._lost_url = None
             on_unreachable(self._node_id)
         except OSError:
             return  # a timeout, for example
@@ -510,11 +521,11 @@ class _Link:
     def _set_up(self, up: bool) -> None:
         if up != self.up:
             self.up = up
-            self._lost = not up
+            self._lost_url = None if up else self.url
             self._transport.note_connected()
             if up:
                 logger.info("%x has a stream to %x", self._transport.identity.node_id, self._node_id)
-                self._trouble = ""
+                self._troubles.clear()
                 self._has_warned_of_outage = False
         if not up:
             self._transport.unsent[self._node_id] += len(self._queue)
@@ -522,13 +533,13 @@ class _Link:
             self._queue_bytes = 0
 
     def _report(self, url: str, trouble: str, refused: bool) -> None:
-        """Log a failure, unless it is the same as the previous one. Warn of a refusal, and once of each outage."""
+        """Log a failure, unless it repeats the last one at its URL. Warn of a refusal, and once of each outage."""
         now = self._transport.runtime.clock()
-        if not self._trouble:
+        if not self._troubles:
             self._trouble_since = now
         is_outage = now - self._trouble_since >= OUTAGE_SECONDS * 1e9
-        is_new = trouble != self._trouble
-        self._trouble = trouble
+        is_new = trouble != self._troubles.get(url)
+        self._troubles[url] = trouble
 
         text = f"{self._transport.identity.node_id:x} has no stream to {self._node_id:x} at {url}: {trouble}"
         if refused:

@@ -368,6 +368,40 @@ async def test_grpc_reports_an_exited_peer_whose_port_outlived_its_stream(world,
     assert asyncio.open_connection is open_connection  # the first probe went to the open port
 
 
+@pytest.mark.parametrize("attempt_seconds", [0, 2], ids=["refused", "silent"])
+async def test_grpc_moves_to_the_next_url_at_each_failure(attempt_seconds, tmp_path, monkeypatch, caplog) -> None:
+    """The stream at the first URL closes while the peer runs, and the other URLs are stale."""
+    urls = [f"unix://{tmp_path / name}" for name in "abc"]
+    tried = []
+    unreachable = []
+
+    async def fail(link, url):
+        if not tried:
+            link._set_up(True)
+            link._set_up(False)
+        tried.append(transport.url_of(2))
+        raise OSError(f"{url} has failed")
+
+    async def probe(path):
+        raise TimeoutError if urls[0].endswith(path) else ConnectionRefusedError
+
+    monkeypatch.setattr(_Link, "_converse", fail)
+    monkeypatch.setattr(asyncio, "open_unix_connection", probe)
+    monkeypatch.setattr("raft.transport.grpc.BACKOFF_SECONDS_MIN", 0)
+    caplog.set_level("INFO", "raft.transport")
+    runtime = Runtime(clock=lambda: len(tried) * attempt_seconds * 10**9)
+    transport = GrpcTransport(identity(1), ["http://127.0.0.1:0"], runtime=runtime)
+    transport.on_unreachable = unreachable.append
+    transport.set_peers({2: urls})
+    await transport.start(lambda messages: None)
+    await until(lambda: len(tried) >= 60)
+    await transport.stop()
+
+    assert tried[:60] == urls * 20
+    assert unreachable == []
+    assert sum(message.endswith("has failed") for message in caplog.messages) == len(urls)
+
+
 async def test_grpc_warns_once_of_each_outage_with_its_cause_and_advice(caplog: pytest.LogCaptureFixture) -> None:
     seconds = 0.0
     transport = GrpcTransport(identity(1), [], runtime=Runtime(clock=lambda: int(seconds * 1e9)))

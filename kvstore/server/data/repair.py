@@ -30,7 +30,7 @@ from kvstore.server.data.fetching import begin_in_folder, fetch
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.snapshot_writer import FolderWriter
 from kvstore.server.members.leader_calls import HASH_KV, Ask, ChannelFactory, MemberChannels, query
-from kvstore.server.members.static_join import query_member_list
+from kvstore.server.members.static_join import query_member_list, reachable_urls
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import Member
 from raft.snapshot import SnapshotFailed
@@ -160,8 +160,9 @@ class Repair:
             log.warning("no other member is reachable yet")
             return False
 
-        urls_of = {member.id: list(member.peer_urls) for member in reported.members}
-        channels = MemberChannels(self.identity, self.channel_factory, urls_of.__getitem__)
+        others = [member for member in reported.members if member.id != self.identity.node_id]
+        url_by_member = await reachable_urls(others, self.channel_factory)
+        channels = MemberChannels(self.identity, self.channel_factory, url_by_member.get)
         try:
             sources = await majority_with_same_hash(channels.ask, reported.members, self.identity.node_id)
             return await self._copy_state(channels.ask, sources)

@@ -138,18 +138,18 @@ class LeaderCalls(ABC):
 class MemberChannels:
     """The gRPC channels over which this member calls the others.
 
-    A channel is opened when it is needed, and replaced when the member's URL has changed. The channel to a removed
-    member is closed by a later call.
+    A channel is opened when it is needed, to the URL that `url_of` names. A later call closes it once the member is
+    removed or has another URL.
     """
 
     def __init__(
-        self, identity: PeerIdentity, channel_factory: ChannelFactory, urls_of: Callable[[int], list[str]]
+        self, identity: PeerIdentity, channel_factory: ChannelFactory, url_of: Callable[[int], str | None]
     ) -> None:
         self._identity = identity
         self._channel_factory = channel_factory
-        self._urls_of = urls_of
-        self._channels: dict[int, tuple[str, Any]] = {}  # by member: URL and channel
-        self._in_flight: Counter[int] = Counter()  # the number of calls in flight, by member
+        self._url_of = url_of
+        self._channels: dict[tuple[int, str], Any] = {}  # by member and URL
+        self._in_flight: Counter[tuple[int, str]] = Counter()  # the number of calls on each channel
 
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
         """Implements LeaderCalls.ask."""
@@ -159,39 +159,35 @@ class MemberChannels:
         identity = (FORMAT, own.cluster_id, sender, receiver, own.instance)  # in the order of METADATA_KEYS
         metadata = [(key, f"{value:x}") for key, value in zip(METADATA_KEYS, identity, strict=True)]
 
-        await self._close_removed()
-        urls = self._urls_of(member)
-        if not urls:
+        await self._close_outdated()
+        url = self._url_of(member)
+        if url is None:
             raise TIMEOUT_CONNECTION_LOST.fresh()
-        url = urls[0]
-        connected_url, channel = self._channels.get(member, (None, None))
-        if connected_url != url:  # this is the first call, or the member has moved
-            if channel is not None:
-                await channel.close()
-            channel = self._channel_factory(url, CHANNEL_OPTIONS)
-            self._channels[member] = (url, channel)
+        route = (member, url)
+        if route not in self._channels:
+            self._channels[route] = self._channel_factory(url, CHANNEL_OPTIONS)
 
-        self._in_flight[member] += 1
+        self._in_flight[route] += 1
         try:
-            return await peer_calls.call(channel, f"/{SERVICE}/{method}", request, timeout, metadata)
+            return await peer_calls.call(self._channels[route], f"/{SERVICE}/{method}", request, timeout, metadata)
         finally:
-            self._in_flight[member] -= 1
+            self._in_flight[route] -= 1
 
-    async def _close_removed(self) -> None:
-        """Close the channels to removed members, once they have no call in flight.
+    async def _close_outdated(self) -> None:
+        """Close the channels to removed members and to former URLs, once they have no call in flight.
 
         A removed leader still responds to the request that removed it, so its channel must stay open until then.
         """
-        idle = [member for member in self._channels if not self._in_flight[member]]
-        removed = [member for member in idle if not self._urls_of(member)]
-        channels = [self._channels.pop(member) for member in removed]
-        for _, channel in channels:
+        idle = [route for route in self._channels if not self._in_flight[route]]
+        outdated = [(member, url) for member, url in idle if url != self._url_of(member)]
+        channels = [self._channels.pop(route) for route in outdated]
+        for channel in channels:
             await channel.close()
 
     async def close(self) -> None:
         channels = list(self._channels.values())
         self._channels = {}
-        for _, channel in channels:
+        for channel in channels:
             await channel.close()
 
 
@@ -205,11 +201,18 @@ class GrpcLeaderCalls(LeaderCalls):
         transport: GrpcTransport,
         urls_of: Callable[[int], list[str]],
     ) -> None:
-        """The calls use the port and the channel factory of `transport`."""
+        """The calls use the port, the channel factory and the choice of URLs of `transport`."""
         super().__init__(replica)
         self._transport = transport
         self._identity = transport.identity
-        self._channels = MemberChannels(transport.identity, transport.channel_factory, urls_of)
+        self._urls_of = urls_of
+        self._channels = MemberChannels(transport.identity, transport.channel_factory, self._url_of)
+
+    def _url_of(self, member: int) -> str | None:
+        urls = self._urls_of(member)
+        if not urls:
+            return None
+        return self._transport.url_of(member) or urls[0]  # the transport has no links before its start
 
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
         return await self._channels.ask(member, method, request, timeout)

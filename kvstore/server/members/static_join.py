@@ -92,6 +92,17 @@ async def query_member_list(
     return ReportedMembers(max(views, key=lambda view: view.index))
 
 
+async def reachable_urls(members: Iterable[Member], channel_factory: ChannelFactory) -> dict[int, str]:
+    """Return a URL at which each member responds, for a process that has no transport to choose one."""
+    routes = [(member.id, url) for member in members for url in member.peer_urls]
+    views = await asyncio.gather(*[_query_view(url, channel_factory) for _, url in routes])
+    urls: dict[int, str] = {}
+    for (member_id, url), view in zip(routes, views, strict=True):
+        if view is not None and view.member in (member_id, 0):  # older members do not report their id
+            urls.setdefault(member_id, url)
+    return urls
+
+
 def other_peer_urls(config: ServerConfig) -> list[str]:
     """Return the peer URLs of the other members that --initial-cluster or --join names."""
     urls: list[str] = []

@@ -163,7 +163,7 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
 
     while True:
         views = await query_views(urls, channel_factory)
-        missing = [url for url in urls if url not in views]
+        missing = [",".join(peer) for peer in _urls_by_peer(config) if views.keys().isdisjoint(peer)]
         _check_disk_not_lost(views.values(), config)
         peer_cluster = _cluster_id_in(views.values())
         if peer_cluster or not missing:
@@ -179,7 +179,11 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
 
 
 def _peer_urls(config: ServerConfig) -> tuple[str, ...]:
-    return tuple(urls[0] for name, urls in config.initial_cluster if name != config.name)
+    return tuple(url for urls in _urls_by_peer(config) for url in urls)
+
+
+def _urls_by_peer(config: ServerConfig) -> list[tuple[str, ...]]:
+    return [urls for name, urls in config.initial_cluster if name != config.name]
 
 
 def _cluster_id_in(views: Iterable[MemberView]) -> int:

@@ -132,22 +132,22 @@ async def _check_survivors(
     """Raise RestoreError if a former member still has data, or if unreachable members could form a majority."""
     initial_urls_by_name = dict(config.initial_cluster)
     added_later = [member for member in former_members if member.peer_urls not in initial_urls_by_name.values()]
-    added_by_url = {member.peer_urls[0]: member for member in added_later}
+    added_urls = tuple(url for member in added_later for url in member.peer_urls)
 
     voters = [member for member in former_members if not member.is_learner]
     added_voter_urls = []
-    for url, member in added_by_url.items():
+    for member in added_later:
         has_only_moved = member.name in initial_urls_by_name  # it is an initial member at another address
         if member in voters and not has_only_moved:
-            added_voter_urls.append(url)
+            added_voter_urls.append(member.peer_urls)
 
     unreachable: list[str] = []
     for _ in range(SURVIVOR_POLLS):
-        responses = await query_views(tuple(added_by_url), channel_factory)
+        responses = await query_views(added_urls, channel_factory)
         for url, view in responses.items():
             if view.cluster_id not in (NO_CLUSTER, restored_cluster):
                 raise RestoreError(f"the former member at {url} still has data; join its cluster, or force a new one")
-        unreachable = [url for url in added_voter_urls if url not in responses]
+        unreachable = [",".join(urls) for urls in added_voter_urls if responses.keys().isdisjoint(urls)]
         could_be_majority = len(unreachable) > len(voters) // 2
         if not could_be_majority:
             return

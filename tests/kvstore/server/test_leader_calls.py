@@ -10,6 +10,7 @@ from kvstore.errors import LEASE_NOT_FOUND, NO_LEADER, NOT_LEADER, TIMEOUT, TIME
 from kvstore.pb import peer_pb2
 from kvstore.rpc import make_peer_channel
 from kvstore.rpc.server.base import UNEXPECTED
+from kvstore.server.members import static_join
 from kvstore.server.members.leader_calls import (
     HASH_TASKS,
     MEMBERS,
@@ -19,7 +20,9 @@ from kvstore.server.members.leader_calls import (
     Method,
     ask_members,
 )
+from kvstore.state.cluster.members import Member
 from raft.transport.grpc import GrpcTransport, PeerIdentity
+from tests.support.ports import free_ports
 
 CLUSTER = 0xC1
 
@@ -139,7 +142,28 @@ async def test_channel_to_a_removed_member_is_closed_after_its_last_response(pee
     may_answer.set()
     assert await asking == b"late"
     await calls.ask(3, MEMBERS, b"", 30)
-    assert list(calls._channels._channels) == [3]
+    assert [member for member, _ in calls._channels._channels] == [3]
+
+
+async def test_calls_follow_the_transport_to_another_url(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = peers.calls[1]
+    [working] = peers.urls[2]
+    peers.urls[2] = [f"http://127.0.0.1:{free_ports(1)[0]}", working]
+    assert await refused(calls.ask(2, MEMBERS, b"", 30)) == TIMEOUT_CONNECTION_LOST
+    monkeypatch.setattr(calls._transport, "url_of", {2: working}.get)
+    assert await calls.ask(2, MEMBERS, b"", 30) == b"members of 2"
+    assert list(calls._channels._channels) == [(2, working)]
+
+
+async def test_process_without_a_transport_takes_the_url_of_the_right_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    views = {"taken over": peer_pb2.MemberView(member=9), "working": peer_pb2.MemberView(member=2)}
+
+    async def view_at(url: str, channel_factory: object) -> peer_pb2.MemberView | None:
+        return views.get(url)
+
+    monkeypatch.setattr(static_join, "_query_view", view_at)
+    members = [Member(id=2, peer_urls=("silent", *views)), Member(id=3, peer_urls=("down",))]
+    assert await static_join.reachable_urls(members, make_peer_channel) == {2: "working"}
 
 
 async def test_call_is_retried_once_if_a_new_leader_is_known(peers: Peers) -> None:
