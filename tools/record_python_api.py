@@ -50,8 +50,8 @@ SECTIONS: Final = {
         "kvstore.tasks.workflows.testing": "InlineRun",
     },
     "Low-level task calls": {
-        "kvstore.client.tasks": "Submitted Completed Deleted TaskInfo JournalEntry QueueInfo ScheduleInfo "
-        "SubscriptionInfo TaskCalls"
+        "kvstore.client.tasks": "Submitted Completed CancelledTasks Deleted TaskInfo JournalEntry QueueInfo "
+        "ScheduleInfo SubscriptionInfo TaskCalls"
     },
     "Users and roles": {"kvstore.client.auth": ""},
     "History": {

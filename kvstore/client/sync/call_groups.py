@@ -34,6 +34,7 @@ class SyncTaskCalls(Blocking[TaskCalls]):
     complete_many = blocking(TaskCalls.complete_many)
     fail = blocking(TaskCalls.fail)
     cancel = blocking(TaskCalls.cancel)
+    cancel_all = blocking(TaskCalls.cancel_all)
     retry = blocking(TaskCalls.retry)
     dismiss = blocking(TaskCalls.dismiss)
     delete = blocking(TaskCalls.delete)

@@ -8,6 +8,7 @@ from kvstore.client.task_ids import new_id
 from kvstore.client.tasks.deleting import DeletionFilters
 from kvstore.client.tasks.finding import TaskFilters
 from kvstore.client.tasks.records import (
+    CancelledTasks,
     Completed,
     Deleted,
     JournalEntry,
@@ -22,6 +23,7 @@ from kvstore.client.tasks.task_calls import TaskCalls
 from kvstore.client.tasks.work import WorkStream
 
 __all__ = [
+    "CancelledTasks",
     "Completed",
     "Deleted",
     "DeletionFilters",

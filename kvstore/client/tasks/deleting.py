@@ -15,12 +15,12 @@ from collections.abc import AsyncIterator, Collection
 from datetime import datetime
 from typing import Final, Unpack, final
 
-from kvstore.client.durations import InvalidOption, time_ms
+from kvstore.client.durations import time_ms
 from kvstore.client.errors import PreconditionFailed
 from kvstore.client.logs import warn
 from kvstore.client.task_states import FINISHED
 from kvstore.client.tasks.deletion import Deletion, DeletionOptions
-from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
+from kvstore.client.tasks.finding import FindingCalls, TaskFilters, check_selection, wire_state
 from kvstore.client.tasks.records import Deleted, TaskInfo
 from kvstore.common import levels
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
@@ -111,7 +111,7 @@ class DeletingCalls(FindingCalls):
         among: refuse the tasks with other ids. Pass the `ids` of a dry run to delete no more than it reported.
         dry_run, timeout: as for `delete`.
         """
-        _check_filters(filters, everything)
+        check_selection(filters, everything, "delete all finished tasks")
         selection = _Selection(filters)
         candidates = self.find_all(newest_first=True, timeout=timeout, **selection.search_filters())
 
@@ -175,17 +175,6 @@ class _Selection:
         if self._skipped_queues:
             names = ", ".join(sorted(self._skipped_queues)[:REASONS_MAX])
             warn(f"matching dead letters of subscriptions stay; to delete them, filter by their queue: {names}")
-
-
-def _check_filters(filters: DeletionFilters, everything: bool) -> None:
-    for option, value in filters.items():
-        if value in ("", None):  # probably an unset variable, which must not widen the selection
-            raise InvalidOption(f"the filter {option} is empty; give it a value or leave it out")
-
-    has_state = wire_state("state", filters.get("state", "")) != pb.UNKNOWN
-    has_other_filter = any(value for option, value in filters.items() if option != "state")
-    if not (everything or has_state or has_other_filter):
-        raise InvalidOption("give a filter, or everything=True to delete all finished tasks")
 
 
 def _finished_before_ms(filters: DeletionFilters) -> float:

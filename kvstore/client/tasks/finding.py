@@ -41,6 +41,18 @@ def wire_state(option: str, word: str) -> "TaskState.ValueType":
     return TaskState.Value(state.upper())
 
 
+def check_selection(filters: TaskFilters, everything: bool, action: str) -> None:
+    """Raise `InvalidOption` if the filters of a call that changes tasks could select too many by accident."""
+    for option, value in filters.items():
+        if value in ("", None):  # probably an unset variable, which must not widen the selection
+            raise InvalidOption(f"the filter {option} is empty; give it a value or leave it out")
+
+    has_state = wire_state("state", filters.get("state", "")) != pb.UNKNOWN
+    has_other_filter = any(value for option, value in filters.items() if option != "state")
+    if not (everything or has_state or has_other_filter):
+        raise InvalidOption(f"give a filter, or everything=True to {action}")
+
+
 class FindingCalls(TaskCallsBase):
     """The part of `TaskCalls` that reads a task, a journal or a list of tasks."""
 

@@ -99,6 +99,24 @@ class TaskInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class CancelledTasks:
+    """The result of `TaskCalls.cancel_all`."""
+
+    ids: tuple[str, ...]  # the cancelled tasks, including those that a worker has yet to stop
+    reasons: dict[str, str]  # for the id of each task that was refused, why it was not cancelled
+
+    @property
+    def cancelled(self) -> int:
+        """The number of cancelled tasks."""
+        return len(self.ids)
+
+    @property
+    def refused(self) -> int:
+        """The number of selected tasks that were not cancelled."""
+        return len(self.reasons)
+
+
+@dataclass(frozen=True, slots=True)
 class Deleted:
     """The result of `TaskCalls.delete` and `TaskCalls.delete_all`."""
 

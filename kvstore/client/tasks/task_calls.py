@@ -1,4 +1,4 @@
-"""`TaskCalls`, which joins all calls for tasks, and adds those that cancel, retry and receive them."""
+"""`TaskCalls`, which joins all calls for tasks, and adds those that retry and receive them."""
 
 from collections.abc import Sequence
 from typing import final
@@ -8,9 +8,10 @@ from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.durations import InvalidOption
 from kvstore.client.logs import warn
 from kvstore.client.tasks.administration import AdministrationCalls
+from kvstore.client.tasks.cancelling import CancellingCalls
 from kvstore.client.tasks.completions import CompletionBatcher
 from kvstore.client.tasks.deleting import DeletingCalls
-from kvstore.client.tasks.records import JournalEntry, state_name
+from kvstore.client.tasks.records import JournalEntry
 from kvstore.client.tasks.reporting import ReportingCalls
 from kvstore.client.tasks.submitting import SubmittingCalls
 from kvstore.client.tasks.work import WorkStream
@@ -35,25 +36,13 @@ def _first_entry(journal: Sequence[JournalEntry], step: str | int) -> int:
 
 
 @final
-class TaskCalls(SubmittingCalls, ReportingCalls, DeletingCalls, AdministrationCalls):
+class TaskCalls(SubmittingCalls, ReportingCalls, CancellingCalls, DeletingCalls, AdministrationCalls):
     """The low-level calls for tasks, queues, schedules and consumer groups, available as `client.tasks`."""
 
     def __init__(self, calls: Calls, pool: EndpointPool) -> None:
         super().__init__(calls)
         self._pool = pool
         self._completions = CompletionBatcher(calls)
-
-    async def cancel(
-        self, id_: str, *, force: bool = False, exact: bool | None = None, timeout: float | None = None
-    ) -> str:
-        """Cancel a task and return its state, which stays "running" until its worker has stopped it.
-
-        force: stop a workflow run without letting it compensate or cancel its children.
-        exact: as for `get`.
-        """
-        request = pb.TaskCancelRequest(id=id_, force=force, is_exact=exact)
-        response = await self._write(lambda e: e.tasks.Cancel, request, timeout)
-        return state_name(response.state)
 
     async def retry(
         self,

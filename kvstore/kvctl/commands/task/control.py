@@ -1,4 +1,4 @@
-"""The subcommands that change a task: `kvctl task signal`, `cancel`, `retry` and `dismiss`.
+"""The subcommands that change a task: `kvctl task signal`, `retry` and `dismiss`.
 
 Several queues may have a task with the same ID. An ID that the user typed is sent with `exact=False`, so that the
 cluster refuses it if it is ambiguous. An ID that the cluster has listed is sent with `exact=True`.
@@ -10,14 +10,12 @@ import asyncio
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Annotated, Final, NamedTuple
 
 import typer
 
-from kvstore.client.errors import ClientError, NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
-from kvstore.client.task_states import state_word
+from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
 from kvstore.kvctl.commands.task.arguments import OptionalId, TaskId, dead_letter_condition
 from kvstore.kvctl.failures import Failure, usage
@@ -26,8 +24,6 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 
 BULK_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
 IDS_SHOWN: Final = 10
-
-Force = Annotated[bool, typer.Option("--force", help="Do not let a workflow run compensate or cancel its children.")]
 
 
 class _DeadLetters(NamedTuple):
@@ -54,36 +50,6 @@ async def task_signal(
     signal.is_exact = False  # refuse an id that several queues have
     await session.client.txn(then=[signal], idempotency_key=idempotency_key)
     session.show({"id": id_, "signal": name}, "OK")
-
-
-async def task_cancel(session: SimpleOrJson, id_: TaskId, force: Force = False) -> None:
-    """Cancel a task, and print its new state. If it is running, its worker is asked to stop it.
-
-    Example:
-
-    kvctl task cancel 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
-    """
-    state = await session.client.tasks.cancel(id_, force=force, exact=False)
-    if state == "running":
-        line = f"running; {await _pending_cancellation_text(session, id_)}"
-    elif session.is_for_people:
-        line = state_word(state)
-    else:
-        line = state
-    session.show({"id": id_, "state": state}, line)
-
-
-async def _pending_cancellation_text(session: Session, id_: str) -> str:
-    """Fetch a task whose cancellation has not taken effect yet, and describe what the cancellation waits for."""
-    with suppress(ClientError):
-        task = await session.client.tasks.get(id_, exact=False)
-        if task.state in ("waiting", "delayed"):  # a workflow run that no worker is running now
-            return (
-                f"it is cancelled once a worker of the queue {escaped(task.queue)} has resumed it; "
-                "--force cancels it now, without its compensation"
-            )
-        return "its worker has been told"
-    return "the cancellation is stored"  # the task could not be read
 
 
 async def task_retry(

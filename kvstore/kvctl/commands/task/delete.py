@@ -1,6 +1,5 @@
 """`kvctl task delete`. With --erase, erasure.py then removes the deleted tasks from the members' files."""
 
-import sys
 from collections.abc import Collection
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Annotated, Final
@@ -11,17 +10,16 @@ from kvstore.client.errors import NotFound, PreconditionFailed, UpgradeRequired
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.kvctl.arguments import Yes
 from kvstore.kvctl.commands.history import erase as history_erase
-from kvstore.kvctl.commands.task import arguments
+from kvstore.kvctl.commands.task import arguments, selection
 from kvstore.kvctl.commands.task.erasure import ERASE_ALL_COMMANDS, advise_on_failure, erase_deleted_tasks
-from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import counted, escaped, flush, present, say
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import counted, escaped, flush, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import Deleted, DeletionFilters
 
-SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
 _FINISHED_MESSAGE: Final = "No file of any member holds the deleted tasks, except for earlier backups"
 _COPIES_NOTE: Final = (
     "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal, "
@@ -47,7 +45,7 @@ async def task_delete(
     until: arguments.Until = None,
     finished_before: arguments.FinishedBefore = None,
     text: arguments.Text = None,
-    select_all: Annotated[bool, typer.Option("--all", help="Select all tasks, if no filter is given.")] = False,
+    select_all: selection.SelectAll = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the IDs of what would be deleted.")] = False,
     yes: Yes = False,
     erase: Annotated[
@@ -88,15 +86,15 @@ async def task_delete(
     )
     wait_seconds = seconds(wait, "--wait")
     ids = ids or []
-    _check_selection(ids, filters, select_all)
-    if not (yes or dry_run or sys.stdin.isatty()):
-        raise usage("task delete prompts for confirmation; add --yes when stdin is not a terminal")
+    selection.check("task delete", ids, filters, select_all)
+    if not (yes or dry_run):
+        selection.require_terminal("task delete")
     if erase:  # fail before anything is deleted if the user may not erase
         await session.client.erase_history(QUEUE_KEYS, dry_run=True)
 
     if dry_run:
         plan = await _delete(session, ids, filters, dry_run=True)
-        _show_plan(session, plan)
+        selection.show_plan(session, plan)
         return
 
     confirmed_ids = None  # with --yes, every matching task is deleted
@@ -110,7 +108,7 @@ async def task_delete(
     with erasure_advice:
         result = await _delete(session, ids, filters, among=confirmed_ids)
 
-    _say_refusals(result)
+    selection.say_refusals(result)
     if erase:
         await _erase_and_report(session, result, wait_seconds)
     else:
@@ -118,23 +116,6 @@ async def task_delete(
     if result.refused:
         flush()
         raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
-
-
-def _check_selection(ids: list[str], filters: "DeletionFilters", select_all: bool) -> None:
-    selects_by_filter = bool(filters) or select_all
-    if bool(ids) == selects_by_filter:  # both were given, or neither was
-        raise usage("task delete: give either IDs, or filters or --all")
-    if "" in (*ids, *filters.values()):
-        raise usage("task delete: an ID or a filter is empty")
-
-
-def _show_plan(session: Session, plan: "Deleted") -> None:
-    document = present(ids=list(plan.ids))  # the JSON omits empty fields
-    if plan.reasons:
-        document["refused"] = plan.reasons
-    lines = [escaped(id_) for id_ in plan.ids]
-    session.show(document, *lines)
-    _say_refusals(plan)
 
 
 async def _delete(
@@ -185,12 +166,7 @@ async def _delete_by_id(session: Session, ids: list[str], dry_run: bool) -> "Del
 
 
 def _confirm(plan: "Deleted", erase: bool) -> None:
-    _say_refusals(plan)
-    say(f"To delete: {counted(plan.deleted, 'task')}")
-    for id_ in plan.ids[:SHOWN_MAX]:
-        say(f"  {escaped(id_)}")
-    if plan.deleted > SHOWN_MAX:
-        say(f"  and {plan.deleted - SHOWN_MAX} more, which --dry-run prints")
+    selection.say_plan("delete", plan)
     if erase:
         say("Members that ship their log to a --backup-dir lose all earlier points in time there.")
     typer.confirm("Delete and erase permanently?" if erase else "Delete permanently?", abort=True, err=True)
@@ -229,10 +205,3 @@ async def _task_exists(session: Session, id_: str) -> bool:
     except NotFound:
         return False
     return True
-
-
-def _say_refusals(result: "Deleted") -> None:
-    for id_, reason in list(result.reasons.items())[:SHOWN_MAX]:
-        say(f"refused: {escaped(id_)}: {escaped(reason)}")
-    if result.refused > SHOWN_MAX:
-        say(f"refused: {result.refused - SHOWN_MAX} more")

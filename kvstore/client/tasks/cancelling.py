@@ -1,0 +1,106 @@
+"""The calls that cancel tasks: one by its id, or all that match filters."""
+
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from typing import Final, Unpack
+
+from kvstore.client.durations import InvalidOption
+from kvstore.client.errors import NotFound, PermissionDenied
+from kvstore.client.task_states import FINISHED, api_state
+from kvstore.client.tasks.finding import FindingCalls, TaskFilters, check_selection
+from kvstore.client.tasks.records import CancelledTasks, TaskInfo, state_name
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.pb import tasks_pb2 as pb
+
+CONCURRENCY: Final = 64  # the most requests that `cancel_all` has in flight
+
+
+class CancellingCalls(FindingCalls):
+    """The part of `TaskCalls` that cancels unfinished tasks."""
+
+    async def cancel(
+        self, id_: str, *, force: bool = False, exact: bool | None = None, timeout: float | None = None
+    ) -> str:
+        """Cancel a task and return its state, which stays "running" until its worker has stopped it.
+
+        force: stop a workflow run without letting it compensate or cancel its children.
+        exact: as for `get`.
+        """
+        request = pb.TaskCancelRequest(id=id_, force=force, is_exact=exact)
+        response = await self._write(lambda e: e.tasks.Cancel, request, timeout)
+        return state_name(response.state)
+
+    async def cancel_all(
+        self,
+        *,
+        everything: bool = False,
+        among: Collection[str] | None = None,
+        dry_run: bool = False,
+        force: bool = False,
+        timeout: float | None = None,
+        **filters: Unpack[TaskFilters],
+    ) -> CancelledTasks:
+        """Cancel the unfinished tasks that match the filters of `find`, each as `cancel` does, and the newest first.
+
+        The filters apply when a task is listed, so a waiting task that starts just afterwards is still cancelled. An
+        empty filter is an error, and no filter selects the messages of a subscription.
+
+        A task is refused if it finishes meanwhile, if it has `is_partial_match`, or if the user may not change its
+        queue. The call is not atomic: after an error, repeat it.
+
+        everything: allow a call without filters, which cancels all unfinished tasks.
+        among: refuse the tasks with other ids. Pass the `ids` of a dry run to select no more than it reported.
+        dry_run: only report what would be cancelled.
+        force: as for `cancel`.
+        timeout: applies to each request.
+        """
+        _check_filters(filters, everything)
+        confirmed_ids = None if among is None else frozenset(among)
+
+        async def cancel_or_refuse(task: TaskInfo) -> str | None:
+            if task.is_partial_match:
+                return "the text may be a part of a longer word, number or address; cancel the task by id"
+            if confirmed_ids is not None and task.id not in confirmed_ids:
+                return "it is not among the confirmed tasks"
+            if dry_run:
+                return None
+            try:
+                state = await self.cancel(task.id, force=force, exact=True, timeout=timeout)
+            except (NotFound, PermissionDenied) as error:
+                return error.message
+            return "it has finished meanwhile" if state in ("done", "failed") else None
+
+        ids: list[str] = []
+        reasons: dict[str, str] = {}
+        # In this order, the list never reaches the tasks that a cancelled run starts in order to compensate.
+        tasks = self.find_all(newest_first=True, timeout=timeout, **filters)
+        async for batch in _unfinished_batches(tasks):
+            # Let all requests finish before raising an error, so that none is sent after the call has failed.
+            refusals = await asyncio.gather(*map(cancel_or_refuse, batch), return_exceptions=True)
+            for task, refusal in zip(batch, refusals, strict=True):
+                if isinstance(refusal, BaseException):
+                    raise refusal
+                if refusal is None:
+                    ids.append(task.id)
+                else:
+                    reasons[task.id] = refusal
+        return CancelledTasks(tuple(ids), reasons)
+
+
+def _check_filters(filters: TaskFilters, everything: bool) -> None:
+    check_selection(filters, everything, "cancel all unfinished tasks")
+    if api_state(filters.get("state", "")) in FINISHED:
+        raise InvalidOption("finished tasks cannot be cancelled; delete them instead")
+    if filters.get("queue", "").startswith(SUBSCRIPTION_QUEUE):
+        raise InvalidOption("filters do not select the messages of a subscription; seek past them instead")
+
+
+async def _unfinished_batches(tasks: AsyncIterator[TaskInfo]) -> AsyncIterator[list[TaskInfo]]:
+    batch: list[TaskInfo] = []
+    async for task in tasks:
+        if task.state not in FINISHED:
+            batch.append(task)
+        if len(batch) == CONCURRENCY:
+            yield batch
+            batch = []
+    yield batch
