@@ -1,12 +1,13 @@
 """Steps: calls whose outcome is recorded, in one commit with their writes to the store."""
 
 import inspect
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack, final, overload
 from weakref import WeakKeyDictionary
 
-from kvstore.client.durations import Duration, InvalidOption
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
@@ -19,7 +20,7 @@ from kvstore.tasks.workflows.sync_bridge import awaited
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_OWN_OPTIONS: Final = ("name", "key", "retry_if", "retry_after")  # the options that steps do not share with tasks
+_OWN_OPTIONS: Final = ("name", "key", "grace", "retry_if", "retry_after")  # the options that tasks do not have
 
 # Signatures are cached, because inspecting a function takes longer than the rest of a short step. The outer key is the
 # function, and the inner key says whether it is a bound method.
@@ -35,8 +36,15 @@ class StepOptions(TypedDict, total=False):
     backoff: Duration  # the wait before the first retry, doubled for each further one; the default is 1
     backoff_max: Duration  # the longest wait before a retry; the default is 600
     run_timeout: Duration  # the time limit of one try
+    grace: Duration  # the wait for an interrupted thread, or `math.inf`; the default is 10, and 0 at `run_timeout`
     retry_if: Callable[[BaseException], bool]  # whether to retry after this exception; the default is always
     retry_after: Callable[[BaseException], Duration | None]  # the wait after this exception, or None for the backoff
+
+
+def _grace_seconds(grace: Duration | None) -> float | None:
+    if grace is None:
+        return None
+    return math.inf if grace == math.inf else duration_ms("grace", grace) / 1000
 
 
 class StepBase:
@@ -46,6 +54,7 @@ class StepBase:
         if unknown := options.keys() - StepOptions.__annotations__.keys():
             raise InvalidOption(f"a step has no option {min(unknown)}")
         self._options = options
+        self._grace = _grace_seconds(options.get("grace"))
         others = {option: value for option, value in options.items() if option not in _OWN_OPTIONS}
         self._template = task_template(options.get("name", ""), others)
 
@@ -70,7 +79,7 @@ class StepBase:
             raise InvalidOption(f"cannot identify the step {name}, because {error}; use step.using(key=...)") from None
         operation = run.begin_operation("step", name, identity=[name, identity])
         call = partial(function, *args, **kwargs)
-        return await StepCall(run, operation, call, signature, self._template, self._options).outcome()
+        return await StepCall(run, operation, call, signature, self._template, self._options, self._grace).outcome()
 
     def _identity(self, run: Run, name: str, function: Any, arguments: object) -> str:
         """Return a digest of the step's key or arguments. The module does not count, so a function can be moved.

@@ -1,6 +1,7 @@
 """Runs the ordinary (not `async`) functions of steps and workflows in a pool of threads."""
 
 import asyncio
+import math
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +18,7 @@ R = TypeVar("R")
 
 log = Logger(__name__)
 
-GRACE_SECONDS: Final = 10.0  # how long a run waits for the thread of an interrupted step
+GRACE_SECONDS: Final = 10.0  # how long a run waits for the thread of an interrupted step, by default
 
 
 class Result(NamedTuple):
@@ -62,27 +63,31 @@ def start_in_thread(function: Callable[[], Any], done: Callable[[Result], object
     _threads(os.getpid()).start(job)
 
 
-async def call_in_thread(function: Callable[[], R], must_wait: Callable[[], bool]) -> R:
+async def call_in_thread(function: Callable[[], R], must_wait: Callable[[], bool], grace: float | None) -> R:
     """Call a function in a thread, and return its result.
 
-    must_wait: called when this is cancelled. It returns whether to wait for the thread, or to abandon it.
+    must_wait: called whenever this is cancelled. It returns whether to wait for the thread, or to abandon it.
+    grace: the longest such wait in seconds, or None for the default.
     """
-    results: asyncio.Queue[Result] = asyncio.Queue()
-    start_in_thread(function, results.put_nowait, copy_context())
+    ended: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+    start_in_thread(function, ended.set_result, copy_context())
     try:
-        result = await results.get()
+        result = await asyncio.shield(ended)
     except asyncio.CancelledError:
-        if must_wait():
-            await _await_interrupted(results)
+        await _await_interrupted(ended, must_wait, GRACE_SECONDS if grace is None else grace)
         raise
     return cast(R, result.value_or_raise())
 
 
-async def _await_interrupted(results: "asyncio.Queue[Result]") -> None:
-    try:
-        async with asyncio.timeout(GRACE_SECONDS):
-            await results.get()
-    except TimeoutError:
-        log.warning(
-            "an interrupted step has not ended; its thread is abandoned", task=current().id, step=current().name
-        )
+async def _await_interrupted(ended: "asyncio.Future[Result]", must_wait: Callable[[], bool], seconds: float) -> None:
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + seconds
+    while must_wait() and not ended.done():
+        remaining = deadline - loop.time()
+        if remaining <= 0:
+            text = "an interrupted step has not ended; its thread is abandoned"
+            log.warning(text, task=current().id, step=current().name)
+            return
+        # A step can be cancelled several times: by its branch, by its own time limit, and when its run is closed.
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([ended], timeout=None if remaining == math.inf else remaining)

@@ -50,6 +50,7 @@ class StepCall:
     signature: Signature
     template: Task  # the parsed options that steps share with tasks
     options: Mapping[str, Any]  # the `StepOptions`
+    grace: float | None  # the option of that name, in seconds
 
     async def outcome(self) -> Any:
         """Return the step's result, or raise its error. Each try that the journal has no entry for is run now."""
@@ -155,7 +156,9 @@ class StepCall:
             started = loop.time()
             attempt = journal.store.new_attempt(self.operation.name, try_number)
             attempt.idempotency_key = self._idempotency_key()
-            result = await call_step_function(self.run, self.function, attempt, self.template.run_timeout_ms)
+            result = await call_step_function(
+                self.run, self.function, attempt, self.template.run_timeout_ms, self.grace
+            )
 
             entry = self.run.make_entry(self.operation, Kind.STEP, data=self._encode_result(result))
             entry.took_ms = round(1000 * (loop.time() - started))

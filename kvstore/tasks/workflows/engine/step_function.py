@@ -12,17 +12,30 @@ from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.threads import call_in_thread
 
 
-async def call_step_function(run: Run, function: "partial[Any]", attempt: Attempt, timeout_ms: int) -> Any:
-    """Return the function's result. In the function, `current()` returns `attempt`. A timeout of 0 means no limit."""
+async def call_step_function(
+    run: Run, function: "partial[Any]", attempt: Attempt, timeout_ms: int, grace: float | None
+) -> Any:
+    """Return the function's result. In the function, `current()` returns `attempt`. A timeout of 0 means no limit.
+
+    grace: the step's option of that name in seconds, or None if it is not given.
+    """
     running.set(attempt)
     seconds = timeout_ms / 1000
     limit = asyncio.timeout(seconds) if seconds else None
+
+    def cancel_thread() -> bool:
+        """Tell the function's thread that it is cancelled, and return whether to wait for its end."""
+        attempt.is_cancelled = True
+        if run.is_closed:
+            return False
+        return grace is not None or not _has_expired(limit)
+
     try:
         async with limit or nullcontext():
             if inspect.iscoroutinefunction(function.func):
                 result = function()
             else:
-                result = await call_in_thread(function, partial(_cancel_thread, run, attempt, limit))
+                result = await call_in_thread(function, cancel_thread, grace)
                 if not inspect.isawaitable(result):  # an ordinary function may return a coroutine too
                     return result
             check_async_connections()
@@ -32,12 +45,6 @@ async def call_step_function(run: Run, function: "partial[Any]", attempt: Attemp
         if _has_expired(limit):
             raise TimeoutError(f"the step took longer than {seconds:g} s") from error
         raise
-
-
-def _cancel_thread(run: Run, attempt: Attempt, limit: asyncio.Timeout | None) -> bool:
-    """Tell the function's thread that it is cancelled, and return whether to wait for its end."""
-    attempt.is_cancelled = True
-    return not _has_expired(limit) and not run.is_closed
 
 
 def _has_expired(limit: asyncio.Timeout | None) -> bool:

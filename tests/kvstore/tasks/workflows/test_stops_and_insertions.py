@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import math
 import threading
 from contextlib import suppress
 from datetime import timedelta
@@ -9,8 +10,9 @@ from datetime import timedelta
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.tasks import TaskCancelled, current
+from kvstore.tasks import InvalidOption, TaskCancelled, current
 from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows import threads
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal.entries import Kind
 from tests.kvstore.tasks.workers import working
@@ -52,14 +54,15 @@ async def test_strict_step_sees_the_cancellation_and_commits_nothing(app, monkey
 
 
 @both_modes
-async def test_timeout_abandons_a_hung_thread_after_the_grace_period(app, strict, monkeypatch):
-    monkeypatch.setattr("kvstore.tasks.workflows.threads.GRACE_SECONDS", 0.01)
+@pytest.mark.parametrize("options", [{}, {"grace": 0}, {"grace": timedelta(milliseconds=10)}])
+async def test_timeout_abandons_a_hung_thread_after_the_grace_period(app, strict, options, monkeypatch):
+    monkeypatch.setattr(threads, "GRACE_SECONDS", math.inf if options else 0.01)
     answered = threading.Event()
 
     @app.workflow(strict=strict)
     async def price():
         with suppress(TimeoutError):
-            return await asyncio.wait_for(wf.step(answered.wait), 0.01)
+            return await asyncio.wait_for(wf.step.using(**options)(answered.wait), 0.01)
         return "list price"
 
     try:
@@ -67,6 +70,79 @@ async def test_timeout_abandons_a_hung_thread_after_the_grace_period(app, strict
             assert await (await app.submit(price)).result(SECONDS) == "list price"
     finally:
         answered.set()
+
+
+@pytest.fixture
+def slow_threads(monkeypatch):
+    """Replace each step's thread with a timer of the event loop. The step `charge` takes an hour."""
+
+    def start(function, done, context):
+        seconds = 3600 if function.func.__name__ == "charge" else 0
+        asyncio.get_running_loop().call_later(seconds, lambda: done(threads.Result(function())), context=context)
+
+    monkeypatch.setattr(threads, "start_in_thread", start)
+
+
+@both_modes
+@pytest.mark.usefixtures("slow_threads")
+@pytest.mark.parametrize(
+    ("options", "timeout", "refund_seconds"),
+    [
+        ({}, 5, 15),
+        ({"run_timeout": 2}, None, 2),
+        ({"run_timeout": 8}, 5, 8),
+        ({"grace": 60}, 5, 65),
+        ({"grace": 60, "run_timeout": 8}, 5, 65),
+        ({"grace": math.inf}, 5, 3600),
+        ({"grace": math.inf, "run_timeout": 2}, None, 3600),
+        ({"grace": math.inf, "run_timeout": 2}, 5, 3600),
+        ({"grace": math.inf, "run_timeout": 8}, 5, 3600),
+    ],
+)
+@in_virtual_time
+async def test_refund_waits_for_a_slow_charge_as_long_as_its_grace(history, strict, options, timeout, refund_seconds):
+    started = history.loop.time()
+
+    def charge(): ...
+
+    def refund():
+        return round(history.loop.time() - started)
+
+    async def order():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await wf.step.using(retries=0, **options)(charge)
+        return await wf.step(refund)
+
+    history.is_strict = strict
+    assert await history.finish(order) == refund_seconds
+
+
+async def test_worker_stops_during_an_unlimited_grace(app):
+    attempts = []
+    answered = threading.Event()
+
+    def charge():
+        attempts.append(current())
+        answered.wait()
+
+    @app.workflow(strict=True)
+    async def order():
+        await wf.step.using(grace=math.inf, run_timeout=0.01)(charge)
+
+    try:
+        async with working(app):
+            await app.submit(order)
+            await until(lambda: attempts and attempts[0].is_cancelled)
+        assert not [task for task in asyncio.all_tasks() if "StepCall" in repr(task)]
+    finally:
+        answered.set()
+
+
+@pytest.mark.parametrize("grace", [-1, math.nan, "long", True])
+def test_invalid_grace_is_refused(grace):
+    with pytest.raises(InvalidOption, match="grace"):
+        wf.step.using(grace=grace)
 
 
 @pytest.mark.slow
