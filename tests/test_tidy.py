@@ -182,7 +182,6 @@ ENTRY_POINTS = {
     "kvstore/contrib/keyvalue.py": "programs import it",
     "kvstore/kvctl/main.py": "the script `kvctl`",
     "kvstore/rpc/server/relay/__main__.py": "kvstore/rpc/server/relay/pool.py runs it",
-    "kvstore/tasks/processes/child_main.py": "kvstore/tasks/processes/guard.py imports it by its name, after its fork",
     "kvstore/tasks/workflows/sync.py": "programs import it",
     "kvstore/tasks/workflows/testing.py": "the tests of programs import it",
     "kvstore/testing/member.py": "kvstore/testing/cluster.py runs it",

@@ -27,7 +27,10 @@ class NonRetryable(Exception):
 
 
 class TimeLimitExceeded(BaseException):
-    """Raised inside a plain task function that has exceeded its `run_timeout`. `except Exception` does not catch it."""
+    """Raised inside a plain task function that has exceeded its `run_timeout`. `except Exception` does not catch it.
+
+    The function gets it in a child process, or in a thread if the worker has the option `interrupt_threads`.
+    """
 
 
 class TaskFailed(Exception):

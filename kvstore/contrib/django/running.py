@@ -133,7 +133,7 @@ def _call(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: dict[str, An
     limit = current()._time_limit
     if limit is None or not iscoroutinefunction(task.func):
         return task.call(*args, **kwargs)
-    # The coroutine runs in another thread, so interrupting this thread at the time limit would not stop it.
+    # The coroutine runs in another thread, where the time limit must cancel it.
     return async_to_sync(limit.run_async)(partial(task.acall, *args, **kwargs))
 
 

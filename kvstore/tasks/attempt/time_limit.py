@@ -17,15 +17,22 @@ T = TypeVar("T")
 
 @final
 class TimeLimit:
-    """Interrupts a function at most once, and only while it runs, so that hooks and later tasks are never hit."""
+    """Interrupts a function at most once, and only while it runs, so that hooks and later tasks are never hit.
 
-    def __init__(self) -> None:
+    interrupts_threads: also interrupt a plain function. CPython may then skip a `finally` block or an `__exit__`, and
+        so leave a lock held. A coroutine is always cancelled, which is safe because it happens only at an `await`.
+    """
+
+    def __init__(self, *, interrupts_threads: bool = True) -> None:
+        self._interrupts_threads = interrupts_threads
         self.has_expired = False
         self._lock = threading.RLock()  # reentrant, because a signal handler may call `expire`
         self._interrupt: Callable[[], object] | None = None
 
     def run(self, function: Callable[[], T]) -> T:
-        """Call a function, in which `expire` raises `TimeLimitExceeded`."""
+        """Call a function, in which `expire` raises `TimeLimitExceeded` if threads are interrupted."""
+        if not self._interrupts_threads:
+            return function()
         try:
             self._arm(partial(_interrupt_thread, threading.get_ident()))
             return function()

@@ -28,7 +28,6 @@ from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.attempt.signals import on_stop_signals
 from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.change import Attempt, assigned_attempt
-from kvstore.tasks.processes.guard import TIME_LIMIT_SIGNAL
 from kvstore.tasks.processes.loading import LoadRequest
 from kvstore.tasks.processes.messages import (
     LENGTH,
@@ -45,19 +44,20 @@ from kvstore.tasks.processes.program import Program
 from kvstore.tasks.workflows.cache import RunCache
 
 
-def serve(descriptor: int) -> None:
+def serve(descriptor: int, time_limit_signal: int) -> None:
     """Run attempts until the worker closes the socket."""
     on_stop_signals(lambda: None)  # only the worker decides when its child stops
     os.set_inheritable(descriptor, False)
     with suppress(EOFError, ConnectionError), socket.socket(fileno=descriptor) as connection:
-        _Server(connection).serve()
+        _Server(connection, time_limit_signal).serve()
 
 
 @final
 class _Server:
     """The child's end of the socket. Each message is a pickle with a length prefix."""
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, connection: socket.socket, time_limit_signal: int) -> None:
+        self._time_limit_signal = time_limit_signal
         self._connection = connection
         self._reader = connection.makefile("rb")
         self._sending = threading.Lock()  # a task may report progress from several threads
@@ -117,7 +117,7 @@ class _Server:
             time_limit=time_limit,
         )
         if time_limit is not None:
-            _interrupt_on_signal(attempt, time_limit)
+            _interrupt_on_signal(self._time_limit_signal, attempt, time_limit)
         return attempt
 
     def _run(self, call: Call, trace_context: dict[str, str]) -> Outcome:
@@ -145,14 +145,14 @@ class _Server:
             self._connection.sendall(encode(message))
 
 
-def _interrupt_on_signal(attempt: Attempt, limit: TimeLimit) -> None:
+def _interrupt_on_signal(number: int, attempt: Attempt, limit: TimeLimit) -> None:
     """Interrupt the function when the worker signals that its `run_timeout` is over."""
 
     def expire(*_: object) -> None:
         attempt.is_cancelled = True
         limit.expire()
 
-    signal.signal(TIME_LIMIT_SIGNAL, expire)
+    signal.signal(number, expire)
 
 
 def _resident_bytes() -> int:

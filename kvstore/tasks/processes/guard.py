@@ -7,7 +7,6 @@ the worker sends KILL_SIGNAL or dies. It forks before kvstore is imported, which
 """
 
 import ctypes
-import importlib
 import os
 import signal
 import sys
@@ -35,7 +34,10 @@ def main(worker: int, socket: int) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [KILL_SIGNAL])
     os.setpgid(0, 0)  # the child leads a new process group, which the guard can kill as a whole
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # the child dies with the guard
-    importlib.import_module("kvstore.tasks.processes.child_main").serve(socket)
+
+    from kvstore.tasks.processes.child_main import serve  # only after the fork
+
+    serve(socket, TIME_LIMIT_SIGNAL)
 
 
 def _guard(worker: int, child: int) -> NoReturn:

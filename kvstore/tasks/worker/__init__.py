@@ -64,6 +64,8 @@ class Worker:
     grace: the seconds that running tasks have to finish after `stop`.
     prefetch: the number of extra tasks to hold, so that the next one can start while a completion is being committed.
     isolated: run all plain functions in child processes. Coroutine functions and workflows are not affected.
+    interrupt_threads: raise `TimeLimitExceeded` in a task's thread three seconds after its `run_timeout`. Python may
+        then skip a `finally` block or the end of a `with` block, and leave a lock held, so prefer `isolated`.
     max_tasks_per_child, max_memory_per_child: replace a child process after it has run this many attempts, or when it
         has this many resident bytes after an attempt. 0 means no limit.
     child_initializer: a picklable function that each child process calls before it imports the app.
@@ -85,6 +87,7 @@ class Worker:
         grace: Duration = GRACE_SECONDS,
         prefetch: int = 0,
         isolated: bool = False,
+        interrupt_threads: bool = False,
         max_tasks_per_child: int = 0,
         max_memory_per_child: int = 0,
         child_initializer: Callable[[], object] | None = None,
@@ -120,7 +123,15 @@ class Worker:
             entry_point=entry_point,
         )
         self._keeper = Keeper(app, self._queues)
-        self._runner = Runner(app, concurrency, self._children, self._keeper, task_log, self._stopping)
+        self._runner = Runner(
+            app,
+            concurrency,
+            self._children,
+            self._keeper,
+            task_log,
+            self._stopping,
+            interrupts_threads=interrupt_threads,
+        )
         self._metrics = self._new_metrics(metrics_address) if metrics_address else None
 
         # The parts that talk to the cluster

@@ -32,7 +32,7 @@ from kvstore.tasks.worker.task_log import TaskLog
 from kvstore.tasks.worker.thread_calls import ThreadCalls
 from kvstore.tasks.workflows.cache import RunCache
 
-# The time that a function has to stop by itself. Then a coroutine is abandoned, and a timed-out thread is interrupted.
+# The time that a function has to stop by itself. Then a coroutine is abandoned, and a thread's `TimeLimit` expires.
 CANCEL_SECONDS: Final = 3.0
 KILL_SECONDS: Final = 1.0  # the time that a function has to clean up after its time limit, before its process is killed
 
@@ -45,7 +45,15 @@ class Runner:
     """
 
     def __init__(
-        self, app: App, concurrency: int, children: Children, keeper: Keeper, log: TaskLog, stopping: asyncio.Event
+        self,
+        app: App,
+        concurrency: int,
+        children: Children,
+        keeper: Keeper,
+        log: TaskLog,
+        stopping: asyncio.Event,
+        *,
+        interrupts_threads: bool,
     ) -> None:
         self._app = app
         self._stopping = stopping
@@ -59,7 +67,7 @@ class Runner:
         self.is_tracing = False
         self.abandoned: set[Attempt] = set()
         self.loop_calls = LoopCalls(keeper, self.abandoned)
-        self.thread_calls = ThreadCalls(self.abandoned)
+        self.thread_calls = ThreadCalls(self.abandoned, interrupts_threads=interrupts_threads)
 
     @property
     def busy_slots(self) -> int:

@@ -1,7 +1,8 @@
 """Runs ordinary task functions in threads.
 
 A thread cannot be cancelled. If its attempt is stopped, it is *abandoned*: it keeps running, and its outcome is
-discarded. If the task has a `run_timeout`, a `TimeLimit` raises an exception in that thread soon after the deadline.
+discarded. Soon after its `run_timeout`, a `TimeLimit` cancels the coroutine that the thread runs for the task, if there
+is one. Only with the worker's option `interrupt_threads` does it raise an exception in a plain function.
 """
 
 import asyncio
@@ -23,15 +24,17 @@ from kvstore.tasks.worker.job import NOT_STARTED, Job
 class ThreadCalls:
     """The task functions that are running in threads."""
 
-    def __init__(self, abandoned: set[Attempt]) -> None:
+    def __init__(self, abandoned: set[Attempt], *, interrupts_threads: bool) -> None:
+        self.interrupts_threads = interrupts_threads
         self.pool = Threads()
         self.running: set[Attempt] = set()  # includes those that are abandoned
         self.abandoned = abandoned  # shared with the runner
 
     async def run(self, job: Job, call: Call, cancel_seconds: float) -> Outcome:
-        """Run the function. If it is abandoned, it is interrupted `cancel_seconds` after its deadline."""
+        """Run the function. If it is abandoned, its limit expires `cancel_seconds` after its deadline."""
         attempt = call.attempt
-        attempt._time_limit = TimeLimit() if job.task.run_timeout_ms else None
+        if job.task.run_timeout_ms:
+            attempt._time_limit = TimeLimit(interrupts_threads=self.interrupts_threads)
         thread_call = _ThreadCall(self, call)
 
         self.running.add(attempt)
@@ -74,7 +77,7 @@ class _ThreadCall:
         limit = attempt._time_limit
         if not attempt.is_cancelled:
             self._outcome = self._context.run(self._call.run)
-        if limit is not None and limit.has_expired:
+        if limit is not None and limit.has_expired and self._calls.interrupts_threads:
             # The exception may have left a Django connection or other thread-local state half changed.
             close_connections()
             self._calls.pool.retire()

@@ -429,7 +429,7 @@ def test_time_limit_stops_the_task(configure, monkeypatch, task, error):
     monkeypatch.setattr("kvstore.tasks.worker.runner.CANCEL_SECONDS", 0)
     for seconds in growing_timeouts():
         configure(run_timeout=seconds, retries=0)
-        work(task.enqueue())
+        work(task.enqueue(), interrupt_threads=task is slow)
         wait_for(lambda: not any(thread.name.startswith("task_") for thread in threading.enumerate()))
         if seen:
             break

@@ -1,4 +1,4 @@
-"""A time limit stops a function in a thread, and harms nothing else."""
+"""A time limit stops a function in a thread only on request, and harms nothing else."""
 
 import asyncio
 import logging
@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
-from kvstore.tasks import App, TimeLimitExceeded, Worker, current
+from kvstore.tasks import App, TaskFailed, TimeLimitExceeded, Worker, current
 from kvstore.tasks.attempt.outcome import STOPPED
 from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.worker.job import Job
@@ -36,6 +36,25 @@ def time_out(worker: Worker) -> None:
     job.time_out()
 
 
+async def test_thread_gets_no_exception_by_default(app: App) -> None:
+    steps = []
+
+    @app.task
+    def slow() -> None:
+        steps.append("work")
+        wait_for(lambda: current()._time_limit.has_expired)
+        steps.append("cancelled" if current().is_cancelled else "unaware")
+
+    async with working(app) as worker:
+        handle = await app.submit(slow)
+        await until(lambda: steps)
+        time_out(worker)
+        with pytest.raises(TaskFailed):
+            await handle.result(WAIT_SECONDS)
+        await until(lambda: not worker.has_running_threads)
+    assert steps == ["work", "cancelled"]
+
+
 @pytest.mark.parametrize("is_cancelled_first", [False, True])
 async def test_function_gets_an_exception_and_its_thread_is_not_reused(app: App, is_cancelled_first: bool) -> None:
     threads = []
@@ -51,7 +70,7 @@ async def test_function_gets_an_exception_and_its_thread_is_not_reused(app: App,
         finally:
             errors.append(sys.exc_info()[0])
 
-    async with working(app) as worker:
+    async with working(app, interrupt_threads=True) as worker:
         await app.submit(slow)
         await until(lambda: threads)
         if is_cancelled_first:
@@ -75,7 +94,7 @@ async def test_function_has_time_to_see_is_cancelled_and_clean_up(app: App, monk
         if current().is_cancelled:
             steps.append("cleanup")
 
-    async with working(app) as worker:
+    async with working(app, interrupt_threads=True) as worker:
         await app.submit(cooperative)
         await until(lambda: steps)
         time_out(worker)
@@ -94,7 +113,7 @@ async def test_function_that_is_interrupted_while_it_waits_for_a_lock_releases_i
     async def has_contenders(count: int) -> bool:
         return (await app.client.get("lock/", prefix=True)).count == count
 
-    async with working(app) as worker:
+    async with working(app, interrupt_threads=True) as worker:
         async with app.client.lock("lock"):
             await app.submit(wait)
             await until(lambda: has_contenders(2))
