@@ -37,11 +37,17 @@ class Idempotency(Enum):
     READ = auto()  # It changes nothing.
     HARMLESS = auto()  # It can undo nothing that a later call has done, so it needs no key.
     KEYED = auto()  # With an idempotency key, it has no effect and gets the outcome of the first copy.
+    KEYED_FROM_7 = auto()  # The same, but below this feature level a member may ignore the key.
+    KEYED_FROM_9 = auto()
     KEYED_ITEMS = auto()  # Each item of the request has a key of its own.
     UNKEYED = auto()  # It may take effect again, and a key is ignored. Such a write must not be hedged.
 
 
-_KEY_LEVELS: Final = {Idempotency.KEYED: levels.WRITES}
+_KEY_LEVELS: Final = {
+    Idempotency.KEYED: levels.WRITES,
+    Idempotency.KEYED_FROM_7: levels.TASK_INDEX,
+    Idempotency.KEYED_FROM_9: levels.AGREED_LIMITS,
+}
 
 
 class Trait(Flag):
@@ -165,7 +171,7 @@ _SERVICES: Final = {
         "StateAt": Rpc("range", "read", _I.READ, ["/v3/history/state"], _T.NONE),
         "Diff": Rpc("range", "read", _I.READ, ["/v3/history/diff"], _T.NONE),
         "Follow": Rpc("range", "read", _I.READ, ["/v3/history/follow"], _T.ENDLESS),
-        "Budget": Rpc("retention_policy", "admin", _I.UNKEYED, ["/v3/history/budget"], _T.NONE),
+        "Budget": Rpc("retention_policy", "admin", _I.KEYED_FROM_9, ["/v3/history/budget"], _T.NONE),
         "Digest": Rpc("every_key", "read", _I.READ, ["/v3/history/digest"], _T.NONE),
         "Erase": Rpc("root", "admin", _I.KEYED, ["/v3/history/erase"], _T.NONE),
         "Erasures": Rpc("root", "read", _I.READ, ["/v3/history/erasures"], _T.NONE),
@@ -182,7 +188,7 @@ _SERVICES: Final = {
         "RaiseFeatureLevel": Rpc("root", "admin", _I.HARMLESS, ["/v3/cluster/features/raise"], _T.OPERATOR),
         "Backup": Rpc("backup", "admin", _I.READ, [], _T.OPERATOR | _T.LEARNER),
         "Access": Rpc("any_user", "read", _I.READ, ["/v3/cluster/access"], _T.OPERATOR),
-        "SetAccess": Rpc("root", "admin", _I.UNKEYED, ["/v3/cluster/access/set"], _T.OPERATOR),
+        "SetAccess": Rpc("root", "admin", _I.KEYED_FROM_7, ["/v3/cluster/access/set"], _T.OPERATOR),
     },
     "kvstore.v1.Quotas": {
         "List": Rpc("keys", "read", _I.READ, ["/v3/quotas"], _T.NONE),
@@ -193,7 +199,7 @@ _SERVICES: Final = {
         "Submit": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/submit"], _T.STARTS_JOBS | _T.HOT_TASK_IDS),
         "Work": Rpc("by_message", "write", _I.UNKEYED, ["/v3/tasks/work"], _T.ENDLESS),
         "Complete": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/complete"], _T.HOT_TASK_IDS),
-        "CompleteMany": Rpc("keys", "write", _I.UNKEYED, ["/v3/tasks/complete/many"], _T.HOT_TASK_IDS),
+        "CompleteMany": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/tasks/complete/many"], _T.HOT_TASK_IDS),
         "Fail": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/fail"], _T.HOT_TASK_IDS),
         "Cancel": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/cancel"], _T.TASK_IDS),
         "Retry": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/retry"], _T.TASK_IDS),
@@ -207,11 +213,11 @@ _SERVICES: Final = {
         "SetSchedule": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/schedule"], _T.STARTS_JOBS),
         "DeleteSchedule": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/schedule/delete"], _T.NONE),
         "Subscriptions": Rpc("keys", "read", _I.READ, ["/v3/subscriptions"], _T.NONE),
-        "SetSubscription": Rpc("keys", "write", _I.UNKEYED, ["/v3/subscriptions/set"], _T.NONE),
-        "DeleteSubscription": Rpc("keys", "write", _I.UNKEYED, ["/v3/subscriptions/delete"], _T.NONE),
+        "SetSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/set"], _T.NONE),
+        "DeleteSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/delete"], _T.NONE),
         "SkipPruned": Rpc("keys", "write", _I.HARMLESS, ["/v3/subscriptions/skip-pruned"], _T.NONE),
-        "SetOrderedSubscription": Rpc("keys", "write", _I.UNKEYED, ["/v3/subscriptions/set/ordered"], _T.NONE),
-        "AddDeadLetter": Rpc("keys", "write", _I.UNKEYED, ["/v3/subscriptions/deadletter"], _T.NONE),
+        "SetOrderedSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/set/ordered"], _T.NONE),
+        "AddDeadLetter": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/deadletter"], _T.NONE),
     },
     "grpc.health.v1.Health": {
         "Check": Rpc("anybody", "status", _I.READ, [], _T.OPERATOR | _T.UNLIMITED),

@@ -85,6 +85,7 @@ _RULES: Final[dict[str, Rule]] = {
     "feature_level": _allow_member_request,
     **dict.fromkeys(MANAGEMENT_HANDLERS, _require_root),
     "ack": _require_user,  # state/tasks/commands/attempts.py checks the queues
+    "refusal": _require_user,
     "history": _require_root_unless_pruning,
     "time": _require_root_to_correct_time,
     "quota": _require_root_unless_counting,

@@ -85,6 +85,7 @@ class Op(IntEnum):
     KEYS = 53
     KEYS_EXPIRY = 54
     QUOTA = 56
+    REFUSAL = 60
 
 
 _OP_FIELDS: Final = {op: _field_start(op, _WIRE_BYTES) for op in Op}

@@ -5,7 +5,7 @@ from typing import Final, TypeAlias
 
 from kvstore import errors
 from kvstore.common.transactions import AnyTxn, has_signals, txn_of
-from kvstore.errors import KvError
+from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.state import history_retention
@@ -64,6 +64,12 @@ def _apply_expiry(group: WriteGroup, request: Request, _term: int) -> Result:
     return AppliedResult(group.latest_revision, b"")
 
 
+def _apply_refusal(_group: WriteGroup, request: Request, _term: int) -> Result:
+    refusal = request.refusal
+    is_error_code = Code.OK < refusal.code <= max(Code)
+    return KvError(Code(refusal.code), refusal.message) if is_error_code else errors.MALFORMED
+
+
 def _apply_compaction(group: WriteGroup, revision: int) -> Result:
     """Hide older revisions at once. Their rows are removed later (kvstore/mvcc/history/pruning.py)."""
     if revision > group.current_revision:
@@ -78,6 +84,7 @@ def _apply_compaction(group: WriteGroup, revision: int) -> Result:
 _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "compaction": lambda group, request, _: _apply_compaction(group, request.compaction.revision),
     "keys_expiry": _apply_expiry,
+    "refusal": _apply_refusal,
     "lease_grant": lambda group, request, _: apply_grant(group, request),
     "lease_checkpoint": lambda group, request, term: apply_checkpoint(group, request.lease_checkpoint, term),
     "alarm": lambda group, request, _: alarms.apply_alarm(group, request.alarm),

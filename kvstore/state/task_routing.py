@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.auth.table import Identity
 from kvstore.errors import KvError
-from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TASK_INDEX
+from kvstore.mvcc.schema import LEVEL_AGREED_LIMITS, LEVEL_DELIVERY, LEVEL_TASK_INDEX
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.tasks_pb2 import (
@@ -114,6 +114,9 @@ async def _apply_rare_command(
         body = await set_subscription(lifecycle, group, command.set_subscription)
     elif kind == "delete_subscription":
         await delete_subscription(lifecycle, group, command.delete_subscription.name)
+        if lifecycle.level >= LEVEL_AGREED_LIMITS:
+            # Any later subscription gets a higher id. The member needs this to discard only the older dead letters.
+            body = b"%d" % lifecycle.ledger.totals.number
     elif kind == "add_dead_letter":
         add_dead_letter(lifecycle, command.add_dead_letter, now)
     else:

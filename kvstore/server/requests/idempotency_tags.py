@@ -61,6 +61,16 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
     return digest.digest() + generation + key.encode()
 
 
+def part_tag(tag: bytes, position: int) -> bytes:
+    """Return the tag for one of several requests that a call puts into the log, or b"" if the call has no tag.
+
+    The first part has the call's own tag, so that the reuse of a key is detected. No key has the separator's byte.
+    """
+    if not tag or position == 0:
+        return tag
+    return b"%b\x01%d" % (tag, position)
+
+
 def _canonical(method: bytes, raw: bytes) -> bytes:
     """Encode the method and the request as our Python client would. `raw` must be a valid request.
 

@@ -9,6 +9,7 @@ The API calls the policy a *budget*. A *horizon* gives each key range the revisi
 `store.horizon` is the current one, and `store.pruned` also includes what the limits of topics have pruned.
 """
 
+import builtins
 import shutil
 from typing import Final, final
 
@@ -102,20 +103,20 @@ class HistoryPruner:
         quota = self._replica.config.quota_backend_bytes
         return quota if quota > 0 else DEFAULT_BYTES
 
-    async def set_unread_bytes(self, size: int, user: str, auth_revision: int) -> None:
+    async def set_unread_bytes(self, size: int, user: str, auth_revision: int, tag: builtins.bytes = b"") -> None:
         """Set the limit that `unread_bytes` returns. Raises KvError."""
         await self._features.require_level("a limit for unread history", schema.LEVEL_DELIVERY, user)
         command = HistoryCommand(unread_bytes=size)
-        await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
+        await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
-    async def set(self, budget: HistoryBudget, user: str, auth_revision: int) -> None:
+    async def set(self, budget: HistoryBudget, user: str, auth_revision: int, tag: builtins.bytes = b"") -> None:
         """Set the retention policy. Raises KvError."""
         _check_prefixes([rule.prefix for rule in budget.prefixes])
         await self._features.require(RETENTION)
         if budget.prefixes:
             await self._features.require(PREFIX_RETENTION)
         command = HistoryCommand(budget=budget)
-        await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
+        await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
     # Pruning
 

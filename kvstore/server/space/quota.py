@@ -85,7 +85,7 @@ class Quota:
     def _measure_used_bytes(self) -> int:
         """Return the size that counts against the quota. If this member reclaims, that is current keys and tasks."""
         if not self.reclaims:
-            return self.stored_bytes
+            return self.stored_bytes - self.receipt_bytes  # an idempotency key must not cause a refusal
         store = self._replica.store
         current_key_bytes = store.live.keys
         return current_key_bytes + store.task_bytes

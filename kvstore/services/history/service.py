@@ -19,13 +19,14 @@ from kvstore.mvcc.history.records import (
 from kvstore.pb import history_pb2 as pb
 from kvstore.pb.history_pb2_grpc import HistoryServicer
 from kvstore.rpc.server.generated import ContextCaller
-from kvstore.server.requests.idempotency_tags import idempotency_tag_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of, part_tag
 from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import client_of
 from kvstore.services.history.changes import follow_changes, read_changes
 from kvstore.services.history.requests import authorized_stream, invalid_argument, is_empty_range
 from kvstore.services.history.states import read_diff, read_state
 from kvstore.services.permissions import check, check_root, check_user, identify
+from kvstore.services.refusals import refuse_unless_applied
 
 DIGEST_SLOTS: Final = (16, 32)  # concurrent digests: per client, and in total
 ERASURES_MAX: Final = 100  # maximum number of erasures per response
@@ -64,13 +65,15 @@ class HistoryService(HistoryServicer):
     async def Budget(self, request: pb.HistoryBudgetRequest, context: Any) -> pb.HistoryBudgetResponse:
         """Change the retention policy (`budget`) if the request has one, and report the policy and the usage."""
         server = self._server
+        tag = idempotency_tag_of(ContextCaller(context), b"budget", request.SerializeToString())
         if request.HasField("unread_bytes"):  # how much history subscriptions may hold beyond the policy
             who = identify(server, context)
-            await server.history.set_unread_bytes(request.unread_bytes, who.user, who.revision)
+            await server.history.set_unread_bytes(request.unread_bytes, who.user, who.revision, tag)
+            tag = part_tag(tag, 1)
 
         if request.HasField("budget"):
             who = identify(server, context)
-            await server.history.set(request.budget, who.user, who.revision)
+            await server.history.set(request.budget, who.user, who.revision, tag)
         else:
             await check_user(server, context)
         return self._retention_report()
@@ -115,15 +118,15 @@ class HistoryService(HistoryServicer):
         store = self._server.store
         _check_erase(request)
         who = await check_root(server, context)
+        tag = idempotency_tag_of(ContextCaller(context), b"erase", request.SerializeToString())
         if request.revision > store.current_revision:
-            raise FUTURE_REVISION.fresh()
+            await refuse_unless_applied(server, FUTURE_REVISION, who, b"" if request.dry_run else tag)
 
         erasure = pb.Erasure(
             key=request.key, range_end=request.range_end, revision=request.revision or store.current_revision
         )
         await server.eraser.check_possible(who.user)
         response = await preview(store, erasure)
-        tag = idempotency_tag_of(ContextCaller(context), b"erase", request.SerializeToString())
         if not request.dry_run:
             erasure = await server.eraser.propose(erasure, who, tag)
         response.erasure.CopyFrom(erasure)

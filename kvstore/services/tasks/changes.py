@@ -21,14 +21,16 @@ from kvstore.pb.tasks_pb2 import TaskState
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.members.features import BATCHED_ACKS, TASKS
-from kvstore.server.requests.idempotency_tags import idempotency_tag_of
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of, part_tag
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.server.tasks.cron import first_time
 from kvstore.services.calls import parsed
+from kvstore.services.refusals import encode_refusal
 from kvstore.services.tasks.checks import (
     check_delete_schedule,
     check_name,
+    check_queue_takes_limits,
     check_set_queue,
     check_task_reference,
     prepare_fail,
@@ -62,7 +64,7 @@ def register_changes(rpc: RpcServer, server: KvServer, writes: Writes) -> None:
     add("Fail", "fail", pb.TaskFailRequest, prepare_fail)
     add("Cancel", "cancel", pb.TaskCancelRequest, check_task_reference)
     add("Retry", "retry", pb.TaskRetryRequest, check_task_reference)
-    add("SetQueue", "set_queue", pb.TaskSetQueueRequest, lambda request: check_set_queue(server.tasks.ledger, request))
+    add("SetQueue", "set_queue", pb.TaskSetQueueRequest, check_set_queue)
     add("SetSchedule", "set_schedule", pb.TaskSetScheduleRequest, partial(_prepare_set_schedule, server))
     add("DeleteSchedule", "delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule)
 
@@ -71,7 +73,7 @@ def register_changes(rpc: RpcServer, server: KvServer, writes: Writes) -> None:
 class ChangeMethod:
     """Handles the calls of one method, such as Submit. A `request` is that method's protobuf message.
 
-    Two methods are special: CompleteMany makes several commands, and Retry first checks that its message still exists.
+    CompleteMany makes several commands. Retry and SetQueue are first checked against this member's state.
     """
 
     def __init__(
@@ -142,21 +144,27 @@ class ChangeMethod:
     def _single_proposal(self, call: Call, request: Any, who: Identity) -> Proposal:
         store = self._server.store
         request_id = request_id_of(call)
-        if self._command_field == "retry":
-            _check_redeliverable(store, who, request.id)
+        done = partial(self._writes.respond, call)
+        tag = idempotency_tag_of(call, self._command_field.encode(), call.request)
+        try:
+            if self._command_field == "retry":
+                _check_redeliverable(store, who, request.id)
+            elif self._command_field == "set_queue":
+                check_queue_takes_limits(self._server.tasks.ledger, request)
+        except KvError as error:
+            return Proposal(Op.REFUSAL, encode_refusal(self._server, error, tag), done, who.user, who.revision, tag=tag)
+
         [command] = self._commands_of(request)
         if store.feature_level < schema.LEVEL_TASK_INDEX:
             check_for_old_levels(store, self._server.tasks.ledger, command, who)
-
-        done = partial(self._writes.respond, call)
-        tag = idempotency_tag_of(call, self._command_field.encode(), call.request)
         return Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision, request_id, tag)
 
     def _completion_proposals(self, call: Call, request: pb.TaskCompleteManyRequest, who: Identity) -> list[Proposal]:
         server = self._server
         request_id = request_id_of(call)
         done = partial(self._writes.respond, call)
-        # Plain acknowledgements stay one request, if all members are known to support that.
+        # Plain acknowledgements stay one request, if all members are known to support that. They need no tag: the
+        # first copy ends all their attempts, and their response has no outcomes.
         if request.is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
 
@@ -165,13 +173,15 @@ class ChangeMethod:
             for command in commands:
                 check_for_old_levels(server.store, server.tasks.ledger, command, who)
 
-        # Each attempt is a separate command, and an idempotency tag can cover only one. No tag is needed here, because
-        # the attempts' fencing tokens already make retries safe.
-        answer = Completions(len(commands), done).answer  # collects the results, and responds after the last
+        # Fencing tokens cannot replace the tags, because a failed compare or a checkpoint leaves its attempt open.
+        call_tag = idempotency_tag_of(call, b"many_completions", call.request)
+        completions = Completions(len(commands), done, has_key=bool(call_tag))
         proposals = []
         for position, command in enumerate(commands):
             raw = command.SerializeToString()
-            proposals.append(Proposal(Op.TASK, raw, partial(answer, position), who.user, who.revision, request_id))
+            answer = partial(completions.answer, position)
+            tag = part_tag(call_tag, position)
+            proposals.append(Proposal(Op.TASK, raw, answer, who.user, who.revision, request_id, tag))
         return proposals
 
 

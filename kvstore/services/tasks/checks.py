@@ -78,10 +78,13 @@ def prepare_fail(request: TaskFailRequest) -> None:
         request.suspension.reason = shorten(request.suspension.reason, PROGRESS_LENGTH_MAX)
 
 
-def check_set_queue(ledger: Ledger, request: TaskSetQueueRequest) -> None:
+def check_set_queue(request: TaskSetQueueRequest) -> None:
     check_name("the name of a queue", request.name)
     if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
         raise bad_request(f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}")
+
+
+def check_queue_takes_limits(ledger: Ledger, request: TaskSetQueueRequest) -> None:
     subscription = ledger.subscriptions.get(request.name)
     is_ordered = subscription is not None and subscription.is_ordered
     sets_limit = bool(request.rate or request.concurrency)

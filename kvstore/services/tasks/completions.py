@@ -3,7 +3,8 @@
 from collections.abc import Callable
 from typing import Final, final
 
-from kvstore.errors import KvError
+from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED
+from kvstore.errors import TIMEOUT, Code, KvError
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import TaskCompletion
 from kvstore.state.applier import AppliedResult, Result
@@ -23,18 +24,26 @@ _COMPLETED: Final = _encode_attempt(COMPLETED)
 
 @final
 class Completions:
-    """Calls `done` when each of `count` attempts has its result."""
+    """Calls `done` when each of `count` attempts has its result.
 
-    def __init__(self, count: int, done: Callable[[Result], None]) -> None:
+    A call with an idempotency key fails as a whole if the key is refused or an attempt meets an outage. The client then
+    repeats the whole call, whereas a single attempt would need a new key.
+    """
+
+    def __init__(self, count: int, done: Callable[[Result], None], *, has_key: bool) -> None:
         self._attempts = [_COMPLETED] * count  # the usual result; `answer` replaces those that differ
         self._pending = count
         self._revision = 0
         self._done = done
+        self._has_key = has_key
+        self._call_error: KvError | None = None
 
     def answer(self, position: int, result: Result) -> None:
         if isinstance(result, KvError):
             refusal = TaskCompletion(code=result.code, error=result.message)
             self._attempts[position] = field(_ATTEMPT_TAG, refusal.SerializeToString())
+            if self._has_key:
+                self._note_call_error(result)
         else:
             self._revision = max(self._revision, result.revision)
             if result.body != COMPLETED:
@@ -42,4 +51,10 @@ class Completions:
 
         self._pending -= 1
         if not self._pending:
-            self._done(AppliedResult(self._revision, b"".join(self._attempts)))
+            self._done(self._call_error or AppliedResult(self._revision, b"".join(self._attempts)))
+
+    def _note_call_error(self, error: KvError) -> None:
+        if error.code is Code.UNAVAILABLE:
+            self._call_error = TIMEOUT  # the error itself may claim that nothing was applied
+        elif self._call_error is None and error in (KEY_OUT_OF_TIME, KEY_REUSED):
+            self._call_error = error

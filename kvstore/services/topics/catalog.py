@@ -11,7 +11,7 @@ from typing import Any, Final, final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
+from kvstore.pb.tasks_pb2 import Subscription, TaskCancelRequest, TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
@@ -21,6 +21,7 @@ from kvstore.state.command import Op
 from kvstore.state.tasks.admission.permissions import (
     refuse_writing_queue,
 )
+from kvstore.state.tasks.reads import NO_TASK
 from kvstore.state.topics.offsets import stored_offset
 
 CLEARING_POLL_SECONDS: Final = 0.05
@@ -44,12 +45,18 @@ class Catalog:
         check(refuse_writing_queue(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
         await self._server.features.require_level("ordered subscriptions", schema.LEVEL_DELIVERY, who.user)
 
-    async def propose(self, call: Call, *commands: TaskCommand) -> list[AppliedResult]:
-        """Propose the commands together. Raises the KvError of the first one that is refused."""
+    async def propose(self, call: Call, command: TaskCommand, tag: bytes) -> AppliedResult:
+        """Propose the call's command with its idempotency tag. Raises KvError."""
+        who = self._server.auth.identify(call)
+        return await self._server.propose_one(Op.TASK, command.SerializeToString(), who.user, who.revision, tag=tag)
+
+    async def cancel(self, call: Call, ids: list[str]) -> None:
+        """Cancel messages together. Raises the KvError of the first one that is refused."""
         who = self._server.auth.identify(call)
         futures: list[asyncio.Future[Any]] = []
         proposals = []
-        for command in commands:
+        for id_ in ids:
+            command = TaskCommand(cancel=TaskCancelRequest(id=id_))
             future = asyncio.get_running_loop().create_future()
             futures.append(future)
             proposals.append(Proposal(Op.TASK, command.SerializeToString(), Answer(future), who.user, who.revision))
@@ -57,9 +64,8 @@ class Catalog:
 
         results = await asyncio.gather(*futures)
         for result in results:
-            if isinstance(result, KvError):
+            if isinstance(result, KvError) and result != NO_TASK:  # another copy of the call may have been faster
                 raise result.fresh()
-        return results
 
     async def wait_for_old_messages_removed(self, name: str) -> None:
         """Wait briefly until old messages are removed, so that a list right after a seek does not show them."""

@@ -12,13 +12,16 @@ from typing import final
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.topics import foreign_syntax
+from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.server.members.features import CONSUMER_GROUPS
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
+from kvstore.services.refusals import refuse_unless_applied
 from kvstore.services.tasks.checks import bad_request
 from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.service import TaskService
@@ -47,19 +50,21 @@ class SubscriptionSetter:
         await self.set(call, request)
 
     async def set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
-        await self._check_and_complete(call, request)
+        # Unlike the call's bytes, the request also tells the two RPCs apart.
+        tag = idempotency_tag_of(call, b"set_subscription", request.SerializeToString())
+        await self._check_and_complete(call, request, tag)
         if self._is_old_level:
             if _is_ordered_subscriber_connecting(request):
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())  # it stays unregistered
                 return
             await self._adapt_to_old_level(call, request)
-        await self._propose_and_reply(call, request)
+        await self._propose_and_reply(call, request, tag)
 
     @property
     def _is_old_level(self) -> bool:
         return self._server.store.feature_level < schema.LEVEL_DELIVERY
 
-    async def _check_and_complete(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+    async def _check_and_complete(self, call: Call, request: pb.TaskSetSubscriptionRequest, tag: bytes) -> None:
         """Check the request, and fill in its keys and its start revision. Raises KvError."""
         subscription = request.subscription
         request.DiscardUnknownFields()
@@ -75,8 +80,11 @@ class SubscriptionSetter:
             await self._server.linearizable()
             # Check the permissions first, because the other errors reveal something about the keys.
             self._check_permissions(call, request)
-            self._check_pattern(subscription)
-            resolve_start(self._server, request, self._catalog.get(subscription.name))
+            try:
+                self._check_pattern(subscription)
+                resolve_start(self._server, request, self._catalog.get(subscription.name))
+            except KvError as error:
+                await refuse_unless_applied(self._server, error, self._server.auth.identify(call), tag)
 
     def _check_permissions(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
         store = self._server.store
@@ -128,7 +136,7 @@ class SubscriptionSetter:
         request.subscription.CopyFrom(subscription)
         request.request_id = 0  # it makes a seek idempotent, which the old levels do not support
 
-    async def _propose_and_reply(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+    async def _propose_and_reply(self, call: Call, request: pb.TaskSetSubscriptionRequest, tag: bytes) -> None:
         server = self._server
         name = request.subscription.name
         command = TaskCommand(set_subscription=request)
@@ -136,7 +144,7 @@ class SubscriptionSetter:
         check_for_old_levels(server.store, server.tasks.ledger, command, server.auth.identify(call))
         warning = warning_for(server.store, request, self._catalog.get(name))
 
-        [result] = await self._catalog.propose(call, command)
+        result = await self._catalog.propose(call, command, tag)
         # A seek discards the queued messages in the background. A list right after the reply should not show them.
         await self._catalog.wait_for_old_messages_removed(name)
         call.reply(self._encode_response(name, result, warning))

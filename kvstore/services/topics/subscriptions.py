@@ -22,6 +22,7 @@ from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.members.features import CONSUMER_GROUPS
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import bad_request, check_name, check_size
@@ -75,12 +76,15 @@ class SubscriptionService:
         # From LEVEL_DELIVERY on, the command itself removes all messages but the dead letters (the failed ones). Any
         # other message that exists afterwards may belong to a new subscription with the same name, and must stay.
         leaves_only_dead_letters = self._server.store.feature_level >= schema.LEVEL_DELIVERY
-        await self._catalog.propose(call, TaskCommand(delete_subscription=request))
-        await self._cancel_messages(call, request.name, only_dead_letters=leaves_only_dead_letters)
+        tag = idempotency_tag_of(call, b"delete_subscription", call.request)
+        result = await self._catalog.propose(call, TaskCommand(delete_subscription=request), tag)
+        last_id = int(result.body) if result.body else None
+        await self._cancel_messages(call, request.name, last_id, only_dead_letters=leaves_only_dead_letters)
         await self._catalog.wait_for_old_messages_removed(request.name)
-        self._tasks.reply(call, pb.TaskDeleteSubscriptionResponse())
+        call.reply(self._server.header(result.revision))
 
-    async def _cancel_messages(self, call: Call, name: str, *, only_dead_letters: bool) -> None:
+    async def _cancel_messages(self, call: Call, name: str, last_id: int | None, *, only_dead_letters: bool) -> None:
+        """Cancel the messages of a deleted subscription. One with an id above `last_id` was created afterwards."""
         store = self._server.store
         queue = SUBSCRIPTION_QUEUE + name
         state = pb.FAILED if only_dead_letters else pb.UNKNOWN  # UNKNOWN lists the tasks in any state
@@ -89,8 +93,9 @@ class SubscriptionService:
             after = ""
             while page := list_tasks(store, after, PAGE, prefix, state):
                 ids = [status.task.id for status in page if status.task.queue == queue]
-                cancellations = [TaskCommand(cancel=pb.TaskCancelRequest(id=id_)) for id_ in ids]
-                await self._catalog.propose(call, *cancellations)
+                if last_id is not None:
+                    ids = [id_ for id_ in ids if _subscription_id(id_, prefix) <= last_id]
+                await self._catalog.cancel(call, ids)
                 await budget.pause_if_spent()
                 after = page[-1].task.id
 
@@ -106,8 +111,9 @@ class SubscriptionService:
         request.attempts = min(request.attempts, _ATTEMPTS_MAX)
         if not self._server.quota.can_drain:
             raise NO_SPACE.fresh()
-        await self._catalog.propose(call, TaskCommand(add_dead_letter=request))
-        self._tasks.reply(call, pb.TaskAddDeadLetterResponse())
+        tag = idempotency_tag_of(call, b"add_dead_letter", call.request)
+        result = await self._catalog.propose(call, TaskCommand(add_dead_letter=request), tag)
+        call.reply(self._server.header(result.revision))
 
     async def _skip_pruned(self, call: Call, request: pb.TaskSkipPrunedRequest) -> None:
         """Tell an ordered subscriber where to continue in a pruned history, and whether it has missed changes."""
@@ -157,6 +163,12 @@ class SubscriptionService:
                 _hide_keys(subscription)
         response = pb.TaskSubscriptionsResponse(subscriptions=subscriptions[:PAGE], more=len(subscriptions) > PAGE)
         self._tasks.reply(call, response)
+
+
+def _subscription_id(message_id: str, prefix: str) -> int:
+    """Return the id of the subscription that has created a message: 7 for "mail/7/1042.0" and the prefix "mail/"."""
+    digits, _, _ = message_id.removeprefix(prefix).partition("/")
+    return int(digits) if digits.isdecimal() else 0
 
 
 def _hide_keys(subscription: Subscription) -> None:

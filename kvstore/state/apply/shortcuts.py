@@ -58,7 +58,7 @@ def try_request(group: WriteGroup, tasks: Tasks, request: Request, needs_respons
             is_allowed = who is None or refuse_put(table, who, put) is None
             if is_allowed and _is_plain(group, put):
                 return put_plain(group, put.key, put.value, needs_response)
-        elif request.HasField("task") and not request.idempotency_tag:
+        elif request.HasField("task"):
             command = request.task  # the shortcuts of tasks check permissions themselves
             kind = command.WhichOneof("command")
             if kind == "submit":

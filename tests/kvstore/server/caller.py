@@ -3,7 +3,7 @@
 from typing import Any
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
-from kvstore.pb import history_pb2, keys_pb2, quota_pb2, tasks_pb2, v3lock_pb2
+from kvstore.pb import history_pb2, keys_pb2, peer_pb2, quota_pb2, tasks_pb2, v3lock_pb2
 from kvstore.pb import rpc_pb2 as pb
 
 
@@ -18,7 +18,7 @@ class Caller:
         service, _, name = method.partition("/")
         [found] = [
             one.methods_by_name[name]
-            for file in (pb, history_pb2, keys_pb2, quota_pb2, tasks_pb2, v3lock_pb2)
+            for file in (pb, history_pb2, keys_pb2, peer_pb2, quota_pb2, tasks_pb2, v3lock_pb2)
             if (one := file.DESCRIPTOR.services_by_name.get(service))
         ]
         metadata = [(name, text) for name, text in ((IDEMPOTENCY_KEY, key), ("token", self.token)) if text]

@@ -207,6 +207,7 @@ async def test_stored_responses_cannot_exhaust_the_quota_and_a_full_store_still_
         first = [await call("KV/Txn", read, f"k{at}") for at in range(5)]
         assert (server.store.receipt_bytes > quota, server.alarms.active) == (True, [])
         assert server.quota.stored_bytes == server.store.live.total + quota // 16
+        await call("KV/Put", pb.PutRequest(key=b"padding", value=bytes(quota // 16)))
         filling = pb.PutRequest(key=b"large", value=bytes(1_500_000))
         filled = await call("KV/Put", filling, "fills")
         assert await refused(call("KV/Put", filling, "too much")) == errors.NO_SPACE
