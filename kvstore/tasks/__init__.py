@@ -20,7 +20,15 @@ import sys
 from kvstore.client.durations import InvalidOption
 from kvstore.tasks.app import App
 from kvstore.tasks.change import Attempt, Change, current
-from kvstore.tasks.errors import FailedTask, NonRetryable, Retry, TaskCancelled, TaskFailed, TimeLimitExceeded
+from kvstore.tasks.errors import (
+    FailedTask,
+    NonRetryable,
+    NotCommitted,
+    Retry,
+    TaskCancelled,
+    TaskFailed,
+    TimeLimitExceeded,
+)
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import AttemptOutcome
@@ -46,6 +54,7 @@ __all__ = [
     "InlineAttempt",
     "InvalidOption",
     "NonRetryable",
+    "NotCommitted",
     "Retry",
     "SyncApp",
     "TaskCancelled",

@@ -325,10 +325,10 @@ class App:
         return function.decode_result(data)
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[Transaction]:
+    async def transaction(self, *, must_commit: bool = False) -> AsyncIterator[Transaction]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
-            async with app.transaction() as change:
+            async with app.transaction(must_commit=True) as change:
                 change.put("orders/7", order)
                 change.submit(send_invoice, 7)
 
@@ -338,10 +338,14 @@ class App:
         - a condition is false;
         - all of the tasks exist already;
         - there are writes, and a task's unique key is taken.
+
+        must_commit: raise `NotCommitted` in the last three cases. Without it, the program must read `succeeded`.
         """
         change = Transaction(self, self.client._calls.limits)
         yield change
         await change._commit(self.client)
+        if must_commit:
+            change._require_success()
 
     # Schedules
 

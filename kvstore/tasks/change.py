@@ -2,7 +2,7 @@
 
 A `Transaction` commits at the end of its block:
 
-    async with app.transaction() as change:
+    async with app.transaction(must_commit=True) as change:
         change.put("orders/7", order)
 
 An `Attempt` commits when its task completes:
@@ -30,7 +30,7 @@ from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.base_change import Change as Change  # noqa: PLC0414 -- programs import it from here
 from kvstore.tasks.connections import AppInterface, is_outage
-from kvstore.tasks.errors import FailedTask
+from kvstore.tasks.errors import FailedTask, NotCommitted
 
 T = TypeVar("T")
 
@@ -65,6 +65,15 @@ class Transaction(Change):
             self.succeeded = len(self.duplicates) < len(self.tasks)
         else:
             self.succeeded = self.result.succeeded
+
+    def _require_success(self) -> None:
+        if self.succeeded:
+            return
+        if self.duplicates:
+            reason = f"the id or the unique key of the task {self.duplicates[0]} is taken"
+        else:
+            reason = "a condition is false, or a key that it has read has changed"
+        raise NotCommitted(f"the transaction did not commit, because {reason}")
 
 
 def do_nothing() -> None:

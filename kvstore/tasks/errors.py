@@ -1,10 +1,11 @@
-"""The exceptions that a task raises to control its retries, and those that report how a task ended."""
+"""The exceptions with which a task controls its retries, and those that report how a task or a transaction ended."""
 
 import time
 from dataclasses import dataclass
 from datetime import datetime
 
 from kvstore.client.durations import Duration, duration_ms, time_ms
+from kvstore.client.errors import PreconditionFailed
 from kvstore.pb.tasks_pb2 import Task
 
 
@@ -31,6 +32,10 @@ class TimeLimitExceeded(BaseException):
 
     The function gets it in a child process, or in a thread if the worker has the option `interrupt_threads`.
     """
+
+
+class NotCommitted(PreconditionFailed):
+    """A transaction with `must_commit` has changed nothing, because of a false condition or a duplicate task."""
 
 
 class TaskFailed(Exception):

@@ -105,17 +105,17 @@ class SyncApp(Blocking[App], FixedSettings):
         return _to_sync_handle(app.handle(id_))
 
     @contextmanager
-    def transaction(self) -> Iterator[Transaction]:
+    def transaction(self, *, must_commit: bool = False) -> Iterator[Transaction]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
-            with jobs.transaction() as change:
+            with jobs.transaction(must_commit=True) as change:
                 change.put("orders/7", order)
                 change.submit(send_invoice, 7)
 
-        If the block raises an exception, nothing is committed.
+        If the block raises an exception, nothing is committed. `must_commit` is as for `App.transaction`.
         """
         thread, app = self._reach()
-        block = app.transaction()
+        block = app.transaction(must_commit=must_commit)
         change = thread.run(block.__aenter__())
         yield change  # if the block raises, nothing is sent
         thread.run(block.__aexit__(None, None, None))

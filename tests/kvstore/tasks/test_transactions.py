@@ -1,6 +1,8 @@
 """Transactions that submit tasks support every txn operation, and report their outcome."""
 
+import asyncio
 import inspect
+from contextlib import nullcontext
 
 import pytest
 from structlog.testing import capture_logs
@@ -9,7 +11,7 @@ from kvstore.client import errors, txn
 from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import TaskCalls
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks import App, InlineAttempt, TaskFailed, current
+from kvstore.tasks import App, InlineAttempt, NotCommitted, SyncApp, TaskFailed, current
 from kvstore.tasks.change import Change
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
@@ -215,3 +217,36 @@ async def test_ordered_subscription_submits_a_task_whose_unique_key_is_freed_dur
     async with client.subscribe("reader", topic="orders") as messages:
         assert await messages.done(await anext(aiter(messages)), tasks=[task])
     assert (await client.tasks.get(task.id)).state == "waiting"
+
+
+@pytest.mark.parametrize("must_commit", [True, False])
+@pytest.mark.parametrize("cause", ["id", "unique_key", "condition", "read"])
+async def test_block_that_did_not_commit_raises_only_on_request(app, cause, must_commit):
+    is_duplicate = cause in ("id", "unique_key")
+    task = mail.using(**{cause: "taken"}) if is_duplicate else mail
+    async with app.transaction(must_commit=must_commit) as first:
+        first.put("page", "first")
+        first.submit(task)
+
+    raises = pytest.raises(NotCommitted, match="is taken" if is_duplicate else cause)
+    with raises if must_commit else nullcontext():
+        async with app.transaction(must_commit=must_commit) as change:
+            if cause == "condition":
+                change.when(txn.version("page").equals(0))
+            if cause == "read":
+                await change.aget("other")
+                await app.client.put("other", "changed")
+            change.put("page", "second")
+            change.submit(task)
+    assert not change.succeeded
+    assert (await app.client.get("page")).value == b"first"
+
+
+async def test_blocking_transaction_raises_if_its_only_task_exists(app):
+    def submit():
+        with SyncApp(app) as jobs, jobs.transaction(must_commit=True) as change:
+            change.submit(mail.using(id="once"))
+
+    await asyncio.to_thread(submit)
+    with pytest.raises(NotCommitted, match="once"):
+        await asyncio.to_thread(submit)
