@@ -12,6 +12,7 @@ from kvstore.client.history.following import CaughtUp, follow_lists
 from kvstore.client.history.retention import HistoryRetention
 from kvstore.client.history.states import Differences, Past, PastKeys, differences_in, keys_in
 from kvstore.client.history.times import Time, nanoseconds
+from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, Change, key_range, to_bytes
 from kvstore.pb import history_pb2 as pb
 
@@ -199,13 +200,18 @@ class HistoryCalls:
         prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies.
 
         A limit or a prefix that is left out is removed, so without arguments everything is retained. Revisions that
-        have not been compacted are never pruned.
+        have not been compacted are never pruned. If a policy with limits drops the age of a prefix, the call warns,
+        unless it has `prefixes={}`.
         """
         seconds = None if age is None else round(age.total_seconds())
         budget = pb.HistoryBudget(bytes=size, age_seconds=seconds)
         if prefixes:
             for prefix, prefix_age in prefixes.items():
                 budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(prefix_age.total_seconds()))
+
+        has_limit = size is not None or age is not None
+        if prefixes or (has_limit and prefixes is None):
+            _warn_of_dropped_prefixes(await self.history_retention(timeout=timeout), budget)
         return await self._retention(pb.HistoryBudgetRequest(budget=budget), timeout)
 
     async def set_unread_retention(self, size: int, *, timeout: float | None = None) -> HistoryRetention:
@@ -293,3 +299,14 @@ def _wire_offset(after: Change | tuple[int, int] | None) -> pb.Place | None:
         return pb.Place(revision=after.revision, sub=after.sub)
     revision, sub = after
     return pb.Place(revision=revision, sub=sub)
+
+
+def _warn_of_dropped_prefixes(old: HistoryRetention, new: pb.HistoryBudget) -> None:
+    kept = {rule.prefix for rule in new.prefixes}
+    dropped = [
+        f"{prefix.decode(errors='replace')}={age / timedelta(hours=1):g}h"
+        for prefix, age in old.prefixes.items()
+        if prefix not in kept
+    ]
+    if dropped:
+        warn(f"the new retention policy removes these ages of prefixes: {', '.join(dropped)}")

@@ -79,7 +79,6 @@ async def test_writes_make_no_second_request(client: Client) -> None:
         await client.put("a", keep_ttl=True)
         await client.txn(then=[txn.put("b", keep_ttl=True)])
         await client.increment("counter", maximum=2, ttl=60)
-        await client.set_history_retention(age=timedelta(days=1))
         await client.set_user_quota("ann", max_watches=1)
         await client.auth.user_delete("ann")
 
@@ -352,3 +351,16 @@ async def test_altered_csv_cells_are_reported(client: Client, capsys: pytest.Cap
             async for change in client.history("a"):
                 add(change)
         assert ("formulas" in capsys.readouterr().err) == (value == "=1")
+
+
+async def test_a_policy_warns_of_the_prefixes_that_it_drops(client: Client) -> None:
+    day = timedelta(days=1)
+    await client.set_history_retention(prefixes={"audit/": day, "locks/": day})
+    with pytest.warns(KvstoreWarning, match="prefixes: audit/=24h$"):
+        await client.set_history_retention(prefixes={b"locks/": 2 * day})
+    with pytest.warns(KvstoreWarning, match="prefixes: locks/=48h$"):
+        await client.set_history_retention(size=0)
+    with warnings.catch_warnings(action="error", category=KvstoreWarning):
+        for policy in ({}, {"age": day, "prefixes": {}}):
+            await client.set_history_retention(prefixes={"audit/": day})
+            await client.set_history_retention(**policy)
