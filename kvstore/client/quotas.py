@@ -12,12 +12,14 @@ from typing import SupportsIndex, final
 from kvstore.client.calls import Calls
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.former_names import client_alias
+from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.common import levels
 from kvstore.pb import quota_pb2 as pb
 
 
 @final
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class PrefixQuota:
     """The limits and the usage of the keys that begin with a prefix. A limit of 0 means no limit."""
@@ -85,6 +87,7 @@ class TopicLimits:
 
 
 @final
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Quotas:
     """The result of `Client.quotas`."""

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.task_states import FINISHED
 from kvstore.client.types import TxnResult
 from kvstore.common.topics import UNREAD_MAX
@@ -9,6 +10,7 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import TaskState
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Submitted:
     """The result of `TaskCalls.submit`."""
@@ -19,6 +21,7 @@ class Submitted:
     duplicates: tuple[str, ...] = ()  # requested IDs of tasks skipped because their ID or unique key was taken
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Completed:
     """The result of `TaskCalls.complete`."""
@@ -29,6 +32,7 @@ class Completed:
     unread_signals: int = 0  # as in `TaskInfo`
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class TaskInfo:
     """A task and its current state."""
@@ -168,6 +172,7 @@ class JournalEntry:
         )
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class QueueInfo:
     """A queue's limits and task counts. `dead` is the number of dead-lettered tasks."""
@@ -184,6 +189,7 @@ class QueueInfo:
     stored_bytes: int = 0  # the size of its tasks, results, journals and schedules
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class ScheduleInfo:
     """A schedule, which creates a recurring task."""
@@ -221,6 +227,7 @@ class ScheduleInfo:
         )
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class SubscriptionInfo:
     """A consumer group or an ordered subscription, and its backlog."""

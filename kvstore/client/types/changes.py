@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, cast
 
 from kvstore.client.logs import warn
+from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.types.events import Event
 from kvstore.common import topics
 
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from kvstore.pb import history_pb2, tasks_pb2
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class TtlChange:
     """A change of a key's TTL by `Client.expire`. Such a change creates no revision."""
@@ -28,6 +30,7 @@ class TtlChange:
         return cls(ttl, message.user, message.time, message.follows_gap)
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Change:
     """An event from the history, with its time and author."""

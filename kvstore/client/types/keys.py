@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from kvstore.client.pickles import accepts_older_pickles
+
 if TYPE_CHECKING:
     from kvstore.pb import kv_pb2, rpc_pb2
 
@@ -23,6 +25,7 @@ class Header:
         return cls(message.cluster_id, message.member_id, message.revision, message.raft_term)
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class KeyValue:
     """A key with its value and metadata."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.types.keys import Header
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ class PeerLink:
         return self.answers
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Shipping:
     """The status of log shipping, which a member determines by listing the shipped files."""
@@ -74,6 +76,7 @@ class Shipping:
         return cls(message.is_standby, message.restorable_time, lag, message.is_stale, message.problem)
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Peer:
     """A member's health, as reported by `Client.peers`."""
