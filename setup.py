@@ -21,6 +21,7 @@ from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
 STAGE: Final = Path("build/mypyc")
+PLAIN_BUILD: Final = "build/plain"
 # Not here: the classes that programs implement or extend freely, such as LogStorage, SegmentedStorage, ProposalQueue
 # and those of raft/public.py. A compiled class takes no new attributes, and a weak reference to one is not safe.
 MODULES: Final = {
@@ -193,8 +194,13 @@ class BuildOnAllCores(build_ext):
 
 
 def arguments() -> dict[str, Any]:
+    if "bdist_wheel" in sys.argv:
+        # setuptools packs all that its build folder holds, even the modules of another commit. Releases up to 0.4 never
+        # empty their folder, build/lib, so nothing may stay there either.
+        for folder in (PLAIN_BUILD, "build/lib"):
+            shutil.rmtree(folder, ignore_errors=True)
     if os.environ.get("COMPILE_KVSTORE") != "1":
-        return {}
+        return {"options": {"build": {"build_base": PLAIN_BUILD}}}
     if "bdist_wheel" not in sys.argv:
         # An isolated build installs these before it builds the wheel. mypyc needs the types of the dependencies.
         project = tomllib.loads(Path("pyproject.toml").read_text())

@@ -1,8 +1,10 @@
 """Tests both distributions, each installed in a fresh environment with the oldest dependencies that it allows."""
 
 import json
+import os
 import re
 import subprocess
+import sys
 import tomllib
 import zipfile
 from pathlib import Path
@@ -145,6 +147,31 @@ def test_the_client_wheel_holds_exactly_what_the_client_imports(client_wheel: Pa
     assert {module_of(name) for name in code} == client_modules()
     assert files - code == {"kvstore/py.typed"} | {f"{name}i" for name in code if "_pb2" in name}
     assert not [name for name in files if re.search("/(server|http2|state)/|embedded|memory_budget", name)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("project", [".", "deploy/client"])
+def test_wheels_of_several_commits_in_one_clone_do_not_mix(tmp_path: Path, project: str) -> None:
+    folder = tmp_path / project
+    folder.mkdir(parents=True, exist_ok=True)
+    package = tmp_path / "kvstore/client"
+    package.mkdir(parents=True)
+    for parent in (package, package.parent):
+        (parent / "__init__.py").touch()
+    today = (ROOT / project / "setup.py").read_text()
+    # Releases up to 0.4 have the default build folder.
+    released = f"from setuptools import setup; setup(package_dir={{'': {os.path.relpath(tmp_path, folder)!r}}})"
+    (folder / "setup.cfg").write_text("[metadata]\nname = sample\n[options]\npackages = kvstore.client\n")
+
+    for number, setup in enumerate([released, today, today, released]):
+        module = package / f"commit_{number}.py"
+        module.touch()
+        (folder / "setup.py").write_text(setup)
+        run(sys.executable, "-c", "from setuptools.build_meta import build_wheel; build_wheel('dist')", folder=folder)
+        [built] = folder.glob("dist/*.whl")
+        with zipfile.ZipFile(built) as packed:
+            assert [Path(name).name for name in packed.namelist() if "commit_" in name] == [module.name]
+        module.unlink()
 
 
 def test_client_dependencies_are_a_subset_of_the_full_distributions() -> None:

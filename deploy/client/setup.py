@@ -4,6 +4,7 @@ tests/test_package.py checks that the wheel holds exactly the modules that the c
 """
 
 import shutil
+import sys
 from pathlib import Path
 
 from setuptools import find_packages, setup
@@ -11,6 +12,7 @@ from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
 REPOSITORY = Path("../..")
+PLAIN_BUILD = "build/plain"
 IS_SDIST = Path("PKG-INFO").exists()
 SOURCE_ROOT = Path() if IS_SDIST else REPOSITORY
 
@@ -65,7 +67,13 @@ class SelfContainedSdist(sdist):
             shutil.copy(source, target)
 
 
+if "bdist_wheel" in sys.argv:
+    # As in the repository's setup.py, no module of another commit may get into this wheel or an earlier release's.
+    for folder in (PLAIN_BUILD, "build/lib"):
+        shutil.rmtree(folder, ignore_errors=True)
+
 setup(
+    options={"build": {"build_base": PLAIN_BUILD}},
     packages=find_packages(SOURCE_ROOT, include=[*WHOLE_PACKAGES, *CLIENT_MODULES]),
     package_dir={"kvstore": (SOURCE_ROOT / "kvstore").as_posix()},
     cmdclass={"build_py": BuildClient, "sdist": SelfContainedSdist},
