@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias, TypeVar
 
 from kvstore.client import Client, errors, txn
+from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.types import ExpireResult, TxnResult
 from kvstore.kvctl.copying import TTLS_UNSUPPORTED, Warnings, read_deadlines
 from kvstore.kvctl.failures import explain
@@ -104,7 +105,7 @@ class Destination:
 
 async def _write_with_retries(call: Callable[[], Awaitable[TxnResult]]) -> TxnResult:
     try:
-        return await with_retries("destination", call)
+        return await with_retries("destination", keeping_keys(call))
     except errors.ClientError as error:
         raise explain(error, f"the destination refused a write: {error.message}") from None
 

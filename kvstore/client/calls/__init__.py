@@ -3,6 +3,7 @@
 sender.py        `Calls`, through which every request goes
 dispatch.py      the fast path for a call's first attempt; put_batches.py combines concurrent puts
 attempts.py      retries; kinds.py, keyed_write.py and idempotency.py make them safe for writes
+kept_keys.py     the idempotency keys of retry loops outside this package
 endpoints.py     chooses a member; endpoint.py is the connection to one
 hedge.py         a second attempt beside a slow one; sick/ finds out whether that helps
 resumption.py    reconnects long-lived streams

@@ -91,7 +91,7 @@ class Dispatcher:
         if wants_key and key_source.is_supported:
             may_be_hedged = key_source.is_honoured_by_all(request)
             if may_be_hedged or is_idempotent:  # as in `KeyedWrite._choose_key`
-                idempotency_key = key_source.new_key()
+                idempotency_key = key_source.key_for(request)
         cluster_id = key_source.cluster_id
         has_user = pool.credentials is not None and pool.credentials.token != ""
 

@@ -142,7 +142,7 @@ class KeyedWrite(Write[Q, R]):
     def _choose_key(self) -> str | None:
         # An idempotent write is retried in any case, so it gets a key even if only some members may honour it.
         if self.may_be_hedged or (self.is_idempotent and self._key_source.is_supported):
-            return self._own_key or self._key_source.new_key()
+            return self._own_key or self._key_source.key_for(self._request)
         if self._own_key:
             raise Unimplemented(NOT_SUPPORTED)
         return None

@@ -58,7 +58,9 @@ class Election(LockBase):
                 warn(f"this session already campaigns in {name!r}, so both lead; call `election` with a new session")
             self._session._lock_names.append(name)
 
-        contender = self._contender = Contender(self._session, self._name)
+        contender = Contender(self._session, self._name)
+        contender.may_have_key = self._contender is not None  # if this campaign fails, it resigns the earlier one too
+        self._contender = contender
         try:
             await contender.win(value)
         except BaseException:

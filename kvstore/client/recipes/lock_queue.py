@@ -5,21 +5,25 @@
 A contender waits until no key is older than its own. It watches only its predecessor, so a deletion wakes one client.
 
 The server's Lock and Election services use the same queue (services/lock_queue.py). There, a failed call removes the
-contender. Here, each step is retried until the session is lost, which is safe because a key's name shows its owner.
+contender. Here, each step is retried until the session is lost.
+
+A session uses the same key each time that it takes a lock. So a release deletes only the key with its own create
+revision, and the session finishes that release before it joins the queue again.
 """
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from kvstore.client import txn
-from kvstore.client.errors import CLIENT_CLOSED, Compacted, LockTimeout, SessionExpired
+from kvstore.client.calls.kept_keys import keeping_keys
+from kvstore.client.errors import CLIENT_CLOSED, ClientError, Compacted, LockTimeout, SessionExpired
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import Session
-from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
+from kvstore.client.types import Bytes, GetResult, Header, KeyValue, TxnResult, to_bytes
 from kvstore.client.watch import Watch
 
 _OLDEST_KEY: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
@@ -35,12 +39,14 @@ class Contender:
         self.key = b"%b%x" % (self._prefix, session.lease)
         self.revision = 0  # the revision that created the key, once the contender has joined
         self.header: Header | None = None  # header of the response that confirmed first place in the queue
+        self._unsettled_join: Callable[[], Awaitable[TxnResult]] | None = None  # it may still create the key
+        self.may_have_key = False
+        self._deleting = asyncio.Lock()
 
     async def win(self, value: Bytes = b"", timeout: float | None = None) -> None:
         """Wait until this contender is first in the queue. Call `delete` when giving up.
 
-        Raises `SessionExpired`, or `LockTimeout` after `timeout` seconds behind other contenders. Joining the queue is
-        never cut short, because a write that is still on its way could create the key after `delete`.
+        Raises `SessionExpired`, or `LockTimeout` after `timeout` seconds behind other contenders.
         """
         await self._session.run(self._win(to_bytes(value), timeout))
 
@@ -68,10 +74,14 @@ class Contender:
 
     async def _join(self, value: bytes) -> tuple[Header, KeyValue]:
         """Create the key unless the session already has it. Returns the response header and the queue's first key."""
+        while self.key in self._session._releases:
+            await self._session._releases[self.key]()
+
         is_absent = txn.create_revision(self.key).equals(0)
         put = txn.put(self.key, value, lease=self._session.lease)
         reads = [txn.get(self.key), txn.get(self._prefix, **_OLDEST_KEY)]
-        result = await self._session.retry(partial(self._client.txn, [is_absent], [put, *reads], reads))
+        self.may_have_key = True
+        result = await self._send_join(keeping_keys(partial(self._client.txn, [is_absent], [put, *reads], reads)))
 
         *_, own_read, holder_read = result.responses  # both branches end with `reads`
         own = _only_kv(own_read)
@@ -80,6 +90,16 @@ class Contender:
         if own.value != value:  # the key existed already
             await self.put(value)
         return result.header, holder
+
+    async def _send_join(self, join: Callable[[], Awaitable[TxnResult]]) -> TxnResult:
+        self._unsettled_join = join
+        try:
+            result = await self._session.retry(join)
+        except ClientError:
+            self._unsettled_join = None
+            raise
+        self._unsettled_join = None
+        return result
 
     async def _wait_first(self) -> None:
         """Wait until the queue has no key that is older than this contender's."""
@@ -94,11 +114,29 @@ class Contender:
         """Change the value. Returns False if the contender's key has been deleted since it joined the queue."""
         is_same_key = [txn.create_revision(self.key).equals(self.revision)]
         put = txn.put(self.key, value, lease=self._session.lease)
-        return (await self._session.retry(partial(self._client.txn, is_same_key, [put]))).succeeded
+        result = await self._session.retry(keeping_keys(partial(self._client.txn, is_same_key, [put])))
+        return result.succeeded
 
     async def delete(self) -> None:
-        """Leave the queue. If this raises ClientError, the key is deleted with the session."""
-        await self._session.retry(partial(self._client.delete, self.key))
+        """Leave the queue. If this fails, the key is deleted when the session ends or joins this queue again."""
+        releases = self._session._releases
+        async with self._deleting:
+            if not self.may_have_key:
+                return
+            releases[self.key] = self.delete
+            revision = self.revision or await self._find_revision()
+            if revision:
+                is_same_key = [txn.create_revision(self.key).equals(revision)]
+                await self._session.retry(partial(self._client.txn, is_same_key, [txn.delete(self.key)]))
+            self.may_have_key = False
+            releases.pop(self.key, None)
+
+    async def _find_revision(self) -> int:
+        """Return the create revision of the key after a join that was cancelled or has failed, or 0 without a key."""
+        if self._unsettled_join is not None:
+            await self._send_join(self._unsettled_join)  # after this repeat, the cluster ignores the first copy
+        own = await self._session.retry(partial(self._client.get, self.key))
+        return own.kvs[0].create_revision if own.kvs else 0
 
 
 class LockBase(ABC):

@@ -49,8 +49,9 @@ class Session:
         self._stack = AsyncExitStack()
         self._is_loss_seen = False
 
-        # Other modules of the client set these two, which are private only to keep them out of the public API.
+        # Other modules of the client set these, which are private only to keep them out of the public API.
         self._lock_names: list[bytes] = []  # `Lock` and `Election` list themselves here, to detect a name used twice
+        self._releases: dict[bytes, Callable[[], Awaitable[None]]] = {}  # the unfinished releases, by lock key
         self._warns_of_unseen_loss = False  # `Client.session` turns this on; the library's own sessions do not warn
 
     async def __aenter__(self) -> Self:

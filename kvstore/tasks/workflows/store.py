@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final, TypeVar, final
 
 from kvstore.client import errors
+from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.commits import txn_field
 from kvstore.client.logs import Logger
 from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX
@@ -101,7 +102,7 @@ class Store:
     async def cancel_child(self, id_: str) -> None:
         with suppress(errors.NotFound, errors.PermissionDenied):
             # `exact`: the id comes from the cluster, so no other queue is searched for it.
-            await self._retry(lambda: self._tasks.cancel(id_, exact=True))
+            await self._retry(keeping_keys(lambda: self._tasks.cancel(id_, exact=True)))
 
     async def resume_child(self, id_: str) -> None:
         """Retry a failed child task of this run."""
@@ -109,7 +110,7 @@ class Store:
         if child.parent != self.id:
             raise errors.NotFound("another task has taken its id")
         # `confirmed` turns off the warning that the child has already undone some of its work.
-        await self._retry(lambda: self._tasks.retry(id_, confirmed=True, exact=True))
+        await self._retry(keeping_keys(lambda: self._tasks.retry(id_, confirmed=True, exact=True)))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call through outages and rate limits."""

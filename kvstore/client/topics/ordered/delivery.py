@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, final
 
 from kvstore.client.calls import Calls
+from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.errors import ClientError, MessagesPruned, PreconditionFailed
 from kvstore.client.topics.ordered.attempts import Attempts, Failure
 from kvstore.client.topics.ordered.failed_commits import FailedCommits
@@ -260,7 +261,7 @@ class Delivery:
         )
         store_dead_letter = partial(self._calls.repeat, lambda e: e.tasks.AddDeadLetter, request, timeout=None)
         try:
-            await self._turn.session.retry(store_dead_letter)
+            await self._turn.session.retry(keeping_keys(store_dead_letter))
         except PreconditionFailed:  # the subscription has changed, so end this turn; the next one reads it again
             await self._turn.release_lock()
             return

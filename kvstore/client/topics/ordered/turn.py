@@ -19,6 +19,7 @@ from typing import TypeVar, final
 
 from kvstore.client import txn
 from kvstore.client.calls.endpoints import wait_for_quota
+from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     ClientError,
@@ -216,7 +217,7 @@ class Turn:
 
     async def write(self, operation: txn.Request) -> None:
         """Apply an idempotent write. If the lock is lost, end the turn instead."""
-        result = await self._retry(partial(self._client.txn, [self._compare_lock_held()], [operation]))
+        result = await self._retry(keeping_keys(partial(self._client.txn, [self._compare_lock_held()], [operation])))
         if not result.succeeded:
             await self._confirm_lock_or_end()
 

@@ -1,0 +1,121 @@
+"""A write that the client has given up on, and that reaches the log later, must not undo what came after it."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.client import Client, errors
+from kvstore.client.calls.idempotency import KeySource
+from kvstore.client.calls.kept_keys import keeping_keys
+from kvstore.common.idempotency import RETENTION_MS
+from kvstore.kvctl.mirror_requests import Deadlines, Destination
+from tests.kvstore.server.live import Live
+
+
+class Delay:
+    """Holds back the client's next write until `land`. Its call times out at once, or with `hangs` at `land`."""
+
+    def __init__(self, client: Client, *, hangs: bool = False) -> None:
+        self.has_begun = asyncio.Event()
+        self._has_landed = asyncio.Event()
+        self._hangs = hangs
+        self._calls: Any = client._calls
+        self._calls.mutate = self._hold
+
+    async def _hold(self, method: Any, request: Any, *_: Any, **__: Any) -> None:
+        del self._calls.mutate
+        key = self._calls._features.key_for(request)
+        self._send = partial(self._calls.mutate, method, request, None, key)
+        self.has_begun.set()
+        if self._hangs:
+            await self._has_landed.wait()
+        raise errors.DeadlineExceeded("held back", outcome_unknown=True)
+
+    async def land(self) -> None:
+        await self._send()
+        self._has_landed.set()
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[Client]:
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url, timeout=30) as client:
+        await client.put("ready", "")
+        yield client
+
+
+async def cancel(task: asyncio.Task[Any], delay: Delay) -> None:
+    await delay.has_begun.wait()
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_late_release_leaves_the_next_acquisition(client: Client) -> None:
+    async with client.session() as session:
+        async with client.lock("a", session=session):
+            release = Delay(client)
+        async with client.lock("a", session=session) as lock:
+            await release.land()
+            assert (await client.get(lock.key)).kvs
+
+
+async def test_cancelled_resignation_leaves_the_next_campaign(client: Client) -> None:
+    async with client.election("a") as election:
+        await election.campaign("v")
+        resignation = Delay(client, hangs=True)
+        await cancel(asyncio.create_task(election.resign()), resignation)
+        await election.campaign("v")
+        await resignation.land()
+        assert await election.leader()
+
+
+async def test_late_join_leaves_no_key_after_the_release(client: Client) -> None:
+    async with client.session() as session:
+        join = Delay(client)
+        async with client.lock("a", session=session) as lock:
+            pass
+        await join.land()
+        assert not (await client.get(lock.key)).kvs
+
+
+async def test_cancelled_join_leaves_no_key(client: Client) -> None:
+    async with client.election("a") as election:
+        join = Delay(client, hangs=True)
+        await cancel(asyncio.create_task(election.campaign("v")), join)
+        await join.land()
+        assert await election.leader() is None
+
+
+async def test_late_proclamation_leaves_the_next_value(client: Client) -> None:
+    async with client.election("a") as election:
+        await election.campaign("first")
+        proclamation = Delay(client)
+        await election.proclaim("second")
+        await election.proclaim("third")
+        await proclamation.land()
+        assert (await client.get(election.key)).value == b"third"
+
+
+async def test_late_write_of_a_mirror_leaves_the_next_value(client: Client) -> None:
+    destination = Destination(client, b"", b"", ops_max=10, stores_ttls=False, ttl_seconds_min=1, warn=print)
+    write = Delay(client)
+    await destination.write({b"k": b"old"}, Deadlines())
+    await destination.write({b"k": b"new"}, Deadlines())
+    await write.land()
+    assert (await client.get("k")).value == b"new"
+
+
+async def test_kept_key_is_replaced_when_the_cluster_would_refuse_it() -> None:
+    source = KeySource()
+
+    async def write() -> None:
+        key = source.key_for("request")
+        assert source.key_for("request") == key != source.key_for("another request")
+        source._log_time_offset += RETENTION_MS / 1000 + 1
+        assert source.key_for("request") != key
+
+    await keeping_keys(write)()
+    assert source.key_for("request") != source.key_for("request")
