@@ -3,7 +3,8 @@
 A member diverts clients while it is *unfit*, that is, in one of three conditions (raft/fitness/rule.py):
 
     stalled      This member makes no progress, but the other members are known to work. Every call and stream that
-                 needs the cluster gets Unavailable, except while this member is still starting.
+                 needs the cluster gets Unavailable, except while this member is still starting. Its connection is
+                 then closed, because some clients, and all TCP load balancers, choose a member only when they connect.
     leaderless   The other members may have no leader either, so callers wait, as in etcd. Only callers with the
                  metadata `hasleader` (etcd's WithRequireLeader) get the error "no leader". Their new calls get that
                  error even during an election.
@@ -26,6 +27,7 @@ from kvstore.errors import DIVERTED, GO_DIVERTED, NO_LEADER, Code, KvError
 from kvstore.pb import POOL
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.rpc.server.base import Caller
+from kvstore.rpc.server.rate_limits import Sender
 from kvstore.server.fitness import Condition, Fitness
 from kvstore.server.server import KvServer
 from kvstore.services.kv import MAX_STALENESS, is_serializable
@@ -45,7 +47,7 @@ Close = Callable[[KvError], None]
 
 class _OpenStream(NamedTuple):
     method: str
-    caller: Caller
+    caller: Sender
     close: Close
 
 
@@ -71,12 +73,14 @@ class FitnessDiversion:
         """Whether any call may have to be refused, because this member is unfit or knows no leader."""
         return not (self._is_fit and self._server.has_leader)
 
-    def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
+    def refusal(self, method: str, caller: Sender, request: bytes) -> KvError | None:
         """Return the error that sends this caller to another member, or None if the call is served here."""
         if not self.is_on:
             return None
         condition = self._server.node.fitness.condition
         if self._is_diverted(condition, caller) and not self._is_always_served(method, caller, request):
+            if condition is Condition.STALLED:
+                caller.hang_up()
             return self._unavailable_error(caller)
 
         is_leaderless = condition is Condition.LEADERLESS or not self._server.has_leader
@@ -128,7 +132,7 @@ class FitnessDiversion:
         return method in ENDLESS_STREAMS
 
     @contextmanager
-    def watching(self, method: str, caller: Caller, close: Close) -> Iterator[None]:
+    def watching(self, method: str, caller: Sender, close: Close) -> Iterator[None]:
         """Keep track of an open stream, to close it if the member becomes unfit."""
         key = object()  # identifies this stream
         if self.ends(method):

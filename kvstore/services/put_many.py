@@ -121,6 +121,9 @@ class _Put:
     def slow_down(self) -> None:
         self._batch.call.slow_down()
 
+    def hang_up(self) -> None:
+        self._batch.call.hang_up()
+
     @property
     def time_remaining(self) -> float | None:
         return self._batch.call.time_remaining

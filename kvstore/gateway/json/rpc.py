@@ -12,7 +12,8 @@ from contextlib import aclosing
 from functools import partial
 from typing import final
 
-from kvstore.errors import KvError
+from kvstore.common.reserved import FAILOVER
+from kvstore.errors import KvError, Reason, reason_of
 from kvstore.gateway.json.body import Body, Disconnected, while_connected
 from kvstore.gateway.json.calls import JsonCalls
 from kvstore.gateway.json.mapping import response_headers
@@ -33,8 +34,13 @@ from kvstore.gateway.json.responses import (
 )
 from kvstore.gateway.json.routes import ROUTES, Route
 from kvstore.gateway.json.websocket import WebSocketCall
+from kvstore.rpc.server.base import HANG_UP
 from kvstore.rpc.server.http1.writing import WRITE_CHUNK
 from kvstore.rpc.server.local import LocalMethods, Origin
+
+
+class _HangUp(Exception):
+    """The request gets no response, and its connection is closed."""
 
 
 @final
@@ -80,11 +86,17 @@ class Gateway:
         except KvError as error:
             _free_frames(error)
             await respond(send, HTTP_STATUS[error.code], error_document(error), *retry_headers(error))
+        except _HangUp:
+            scope["state"][HANG_UP]()
         except Disconnected:
             pass
 
     async def _call(self, route: Route, body: Body, origin: Origin, send: Send) -> None:
-        document = await self._calls.call_unary(route, await body.whole(self._uploads), origin)
+        try:
+            document = await self._calls.call_unary(route, await body.whole(self._uploads), origin)
+        except KvError as error:
+            _hang_up_if_diverted(error, origin)
+            raise
         await respond(send, 200, document, FROM_GRPC, *response_headers.get().items())
 
     async def _stream(self, route: Route, body: Body, origin: Origin, send: Send) -> None:
@@ -109,6 +121,8 @@ class Gateway:
                     await send({"type": "http.response.body", "body": line, "more_body": True})
                     del line  # an idle stream must not keep its last response, which no budget counts
         except KvError as error:
+            if not has_begun:
+                _hang_up_if_diverted(error, origin)
             last_line = stream_error_document(error)
             status = HTTP_STATUS[error.code]
             headers = [JSON, *retry_headers(error)]
@@ -120,6 +134,12 @@ class Gateway:
         if not has_begun:
             await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body", "body": last_line})
+
+
+def _hang_up_if_diverted(error: KvError, origin: Origin) -> None:
+    """After any response, an HTTP client may ask the same member again, unless it has offered to fail over."""
+    if reason_of(error.message) == Reason.DIVERTED and not origin.metadata.get(FAILOVER):
+        raise _HangUp
 
 
 def _free_frames(error: BaseException | None) -> None:

@@ -13,6 +13,7 @@ import structlog
 
 from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.rpc.http2.frames import Reason
+from kvstore.rpc.server.base import HANG_UP
 from kvstore.rpc.server.connection.request_parsing import RequestHead
 from kvstore.rpc.server.connection.routing import Method, ServerStream
 from kvstore.rpc.server.session import ServerSession
@@ -196,5 +197,5 @@ def _scope(session: ServerSession, head: RequestHead) -> dict[str, Any]:
         "headers": headers,
         "client": peer[:2] if isinstance(peer, tuple) else None,  # host and port; a Unix socket has neither
         "server": None,
-        "state": {},
+        "state": {HANG_UP: session.drain},
     }

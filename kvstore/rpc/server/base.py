@@ -17,6 +17,9 @@ from kvstore.errors import Code, KvError
 UNEXPECTED: Final = KvError(Code.INTERNAL, "etcdserver: internal error; see the member's log")
 DEADLINE_EXCEEDED: Final = KvError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
+# The key, in the `state` of an ASGI scope, of a function that closes the connection instead of responding.
+HANG_UP: Final = "hang_up"
+
 
 def text_of(name: str, value: str | bytes | None) -> str:
     """Return a metadata value, or "" if it is missing or binary. Warn if it is an empty idempotency key."""
@@ -56,6 +59,10 @@ class Rpc(Protocol):
 
     def slow_down(self) -> None:
         """Temporarily throttle reads from the caller's connection, if the RPC implementation supports it."""
+        return
+
+    def hang_up(self) -> None:
+        """Close the caller's connection once its open calls have finished, if the RPC implementation supports it."""
         return
 
 
@@ -119,6 +126,9 @@ class WatchedCall(Call):
     @property
     def cancelled(self) -> bool:
         return self._call.cancelled
+
+    def hang_up(self) -> None:
+        self._call.hang_up()
 
     def reply(self, response: bytes) -> None:
         self._notify(None)

@@ -57,6 +57,10 @@ class ContextCaller:
         if hasattr(self._context, "slow_down"):  # only the native server supports this
             self._context.slow_down()
 
+    def hang_up(self) -> None:
+        if hasattr(self._context, "hang_up"):
+            self._context.hang_up()
+
 
 def common_name(auth_context: Mapping[str, Any]) -> str:
     """Return the common name of the client's verified certificate. If it has several, use the last, as Go does."""

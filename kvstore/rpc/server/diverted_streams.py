@@ -10,12 +10,12 @@ from contextlib import aclosing
 from typing import Any, final
 
 from kvstore.errors import KvError
-from kvstore.rpc.server.base import Caller
+from kvstore.rpc.server.rate_limits import Sender
 from kvstore.rpc.server.rules import Diversion
 
 
 async def until_diverted(
-    responses: AsyncGenerator[Any, None], diversion: Diversion, method: str, caller: Caller
+    responses: AsyncGenerator[Any, None], diversion: Diversion, method: str, caller: Sender
 ) -> AsyncGenerator[Any, None]:
     """Yield the responses until the diversion interrupts the wait for one of them. Then raise its error."""
     async with aclosing(responses):
@@ -27,7 +27,7 @@ async def until_diverted(
             yield response
 
 
-async def _next_response(responses: AsyncIterator[Any], diversion: Diversion, method: str, caller: Caller) -> Any:
+async def _next_response(responses: AsyncIterator[Any], diversion: Diversion, method: str, caller: Sender) -> Any:
     scope = _CancelScope()
     try:
         async with scope.timeout:

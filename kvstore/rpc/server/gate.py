@@ -30,7 +30,6 @@ from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.rpc.server.base import (
     UNEXPECTED,
     Call,
-    Caller,
     CallHandler,
     Stream,
     StreamHandler,
@@ -38,6 +37,7 @@ from kvstore.rpc.server.base import (
     WatchedCall,
 )
 from kvstore.rpc.server.counts import MethodCounts
+from kvstore.rpc.server.rate_limits import Sender
 from kvstore.rpc.server.rules import Rules
 from kvstore.rpc.server.stream_lifetime import HandlerWithCleanup, RefusedHandler, send_heartbeats
 
@@ -61,7 +61,7 @@ class Gate:
         """Return why the method is refused, or None. A method without declared permissions is always refused."""
         return self.rules.refusal(self.method) if self._is_declared else PERMISSION_DENIED
 
-    def diversion_error(self, caller: Caller, request: bytes = b"") -> KvError | None:
+    def diversion_error(self, caller: Sender, request: bytes = b"") -> KvError | None:
         """Return the error that sends the caller to another member, or None."""
         diversion = self.rules.diversion
         return None if diversion is None else diversion.refusal(self.method, caller, request)

@@ -44,6 +44,8 @@ class Sender(Caller, Protocol):
 
     def slow_down(self) -> None: ...
 
+    def hang_up(self) -> None: ...
+
 
 class Limit(NamedTuple):
     client: str  # identifies the client in error messages; callers with the same value share one rate

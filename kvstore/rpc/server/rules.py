@@ -51,13 +51,13 @@ class Diversion(Protocol):
     def is_on(self) -> bool:
         """False if `refusal` would refuse nobody."""
 
-    def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
+    def refusal(self, method: str, caller: Sender, request: bytes) -> KvError | None:
         """Return the error that sends the caller to another member, or None if this member serves the call."""
 
     def ends(self, method: str) -> bool:
         """Return whether the open streams of this method may have to be closed."""
 
-    def watching(self, method: str, caller: Caller, close: Callable[[KvError], None]) -> AbstractContextManager[None]:
+    def watching(self, method: str, caller: Sender, close: Callable[[KvError], None]) -> AbstractContextManager[None]:
         """Return a context in which `close` is called once if the caller's stream should move to another member."""
 
 

@@ -37,6 +37,9 @@ class RpcProxy:
     def slow_down(self) -> None:
         self._caller.slow_down()
 
+    def hang_up(self) -> None:
+        self._caller.hang_up()
+
 
 @final
 class AuditedCall(Event, RpcProxy):

@@ -41,3 +41,7 @@ class FastPathRpc(ServerStream):
         """Throttle reads from the caller's connection for a while."""
         if self._session is not None:
             self._session.slow_down()
+
+    def hang_up(self) -> None:
+        if self._session is not None:
+            self._session.drain()

@@ -40,6 +40,10 @@ class ServicerContext:
         """Read the connection slowly for a while, because its client floods the server. grpc.aio lacks this."""
         self._stream.session.slow_down()
 
+    def hang_up(self) -> None:
+        """Close the connection once its open calls have finished. grpc.aio lacks this."""
+        self._stream.session.drain()
+
     # About the call
 
     def invocation_metadata(self) -> metadata.Metadata:

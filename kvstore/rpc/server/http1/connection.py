@@ -23,6 +23,7 @@ from uvicorn.server import ServerState
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.rpc.certificate_policy import Admission
+from kvstore.rpc.server.base import HANG_UP
 from kvstore.rpc.server.connection.tcp_liveness import TcpLiveness
 from kvstore.rpc.server.http1.slots import ClientWait, Slots, Stall
 from kvstore.rpc.server.http1.writing import WRITE_CHUNK, CoalescingTransport, write_chunk
@@ -65,7 +66,12 @@ class Connection(H11Protocol):
         self._partial_head = Backlog(self._uploads, transport.abort)
         super().connection_made(coalescing)  # type: ignore[arg-type]  # it has all methods of a transport
         self.app_state[WRITE_CHUNK] = partial(write_chunk, self.transport, self.flow)
+        self.app_state[HANG_UP] = self._hang_up
         self._admit(transport)
+
+    def _hang_up(self) -> None:
+        self.cycle.disconnected = True  # keeps uvicorn from sending a response of its own
+        self.transport.close()
 
     def _admit(self, transport: asyncio.Transport) -> None:
         """Check the client's certificate, and take a slot. The connection is closed if either fails."""
@@ -117,6 +123,7 @@ class Connection(H11Protocol):
             self._partial_head.hold(len(unparsed))
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self.app_state.pop(HANG_UP, None)  # the reference cycle would keep this object alive
         self._partial_head.close()
         if self._address_check is not None:
             self._address_check.cancel()
