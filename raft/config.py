@@ -82,6 +82,9 @@ class NodeConfig:
     # Compare this node's progress with that of its peers, and hand the leadership over if it is slow or stalled
     # (raft/fitness). A slow fsync also moves to the thread, whatever `sync` says.
     check_fitness: bool = False
+    hand_over_if_unfit: bool = True  # if false, `check_fitness` only reports an unfit leader
+    # Other work may block the event loop. That delays applies and messages, so only its saves can make the node slow.
+    shares_event_loop: bool = False
 
     def __post_init__(self) -> None:
         convert_fields(self)

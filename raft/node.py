@@ -37,6 +37,7 @@ from raft.compaction import Compactions
 from raft.config import NodeConfig
 from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode, Status
+from raft.core.transfer import step_down_unless_transferring
 from raft.errors import LostEntries, Stopped, TooManyProposals
 from raft.failpoints import fail_async
 from raft.fitness.monitor import BLOCKING_SECONDS, FitnessMonitor
@@ -413,6 +414,9 @@ class Node(Copyable):
         for to in self._transfers:
             raw.transfer_leadership(to or _successor(raw.status(), self._transport.connected() - self.unfit_peers))
         self._transfers.clear()
+        if raw.term == self._monitor.resigned_term:
+            # What makes a leader unfit can also make its transfer fail. The others then elect a leader without it.
+            step_down_unless_transferring(raw.raft)
         self._changes.propose(raw)
         self._router.route(raw, ticker.count)
         wants_probe = raw.raft.heartbeat_due and not self._round_trip.is_measuring
@@ -512,10 +516,9 @@ class Node(Copyable):
 
     def _timed_save(self, hard_state: HardState | None, entries: list[Entry]) -> None:
         """The time is taken in the thread that saves, so that a busy event loop does not look like a slow disk."""
-        stopwatch = self._monitor.saves
-        stopwatch.start()
+        self._monitor.saves.start()
         self._storage.save(hard_state, entries, True)
-        stopwatch.stop()
+        self._monitor.saved()
 
     def _notify(self, raw: RawNode) -> None:
         seen = (raw.role, raw.term, raw.leader_id)

@@ -30,6 +30,11 @@ def transfer_leadership(r: Raft, to: NodeId) -> None:
         r.send_due = True
 
 
+def step_down_unless_transferring(r: Raft) -> None:
+    if r.role is Role.LEADER and r.transfer_target == NO_NODE:
+        become_follower(r, r.term, NO_NODE)
+
+
 def acknowledged(r: Raft, sender: NodeId) -> None:
     """If `sender` is the target of the transfer and has caught up, tell it to campaign."""
     if sender == r.transfer_target:

@@ -7,6 +7,7 @@ The rule does no I/O, and counts polls instead of reading a clock. A member whos
 its messages either, so that time must not count against anybody.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final, final
@@ -18,14 +19,16 @@ from raft.types import NO_NODE, Configuration, Index, NodeId
 # The rule's unit of time is a period: the election timeout, but no less than this, since a busy machine has pauses.
 PERIOD_MS_MIN: Final = 1000
 POLLS_PER_PERIOD: Final = 5
-STALLED_PERIODS: Final = 2
+STALLED_POLLS: Final = 2 * POLLS_PER_PERIOD
 LEADERLESS_ELECTIONS: Final = 3  # as in etcd
 ISOLATED_ELECTIONS: Final = 2  # the same for a member that hears nobody, and so has no election to wait for
 FACTOR: Final = 5  # how many times as long as a peer a member must take to be much slower
-SLOW_SAVE_PERIODS: Final = 0.1  # a shorter save, apply or delay is never slow, however fast the peers are
-SLOW_APPLY_PERIODS: Final = 0.5
-SLOW_DELAY_PERIODS: Final = 0.15  # above one period of CPU throttling (100 ms), and below a TCP retransmission (200 ms)
-PROBATION_POLLS: Final = 5 * POLLS_PER_PERIOD  # a member stays slow for this long after the last sign of it
+# A shorter delay is never slow, however fast the peers are. This is above one period of CPU throttling (100 ms), and
+# below a TCP retransmission (200 ms).
+SLOW_PERIODS: Final = 0.15
+SLOW_APPLY_PERIODS: Final = 0.5  # applies differ more, because only the client's member builds the response
+# A member stays slow for this long after the last verdict, since lost packets also interrupt the reports that it needs.
+PROBATION_POLLS: Final = 5 * POLLS_PER_PERIOD
 
 
 class Condition(Enum):
@@ -59,24 +62,11 @@ class Observation:
     leader_id: NodeId  # NO_NODE unless this member leads, or has heard the leader within an election timeout
     applied: Index
     apply_slices: int = 0  # grows while the state machine computes a large entry
-    save_ms: int = 0  # what several of the last few saves have taken, so that one hiccup does not count
+    save_ms: int = 0  # what saves have repeatedly taken, unless load explains it
     apply_ms: int = 0
     saving_ms: int = 0  # the age of the save in progress
     applying_ms: int = 0
-    delay_ms: int = 0  # how late messages have repeatedly been, unless load explains it (delays.py)
-
-
-@final
-class _Lead:
-    """For how many polls a peer has been doing better than this member, in each respect."""
-
-    def __init__(self) -> None:
-        self.contact = 0
-        self.progress = 0
-        self.saves = 0
-        self.applies = 0
-        self.delays = 0
-        self.work_ms = 0  # the peer's longest save or apply while it was ahead; this member has the same work to do
+    delay_ms: int = 0  # how late the reports of every peer have repeatedly been
 
 
 @final
@@ -85,7 +75,6 @@ class _Peer:
         self.vitals = vitals
         self.silent_polls = 0  # polls since its last report
         self.doubtful_polls = 0  # polls since it last reported that it is fit
-        self.lead = _Lead()
 
 
 @final
@@ -100,6 +89,8 @@ class FitnessRule:
         self._leaderless_ms = 0
         self._probation_polls = 0
         self._slow_reason = ""
+        self._behind_polls = 0  # for how long a quorum has been going on without this member
+        self._work_ms = 0  # that quorum's longest save or apply meanwhile; this member has the same work to do
         self._position = (0, 0)  # the applied index and the apply slices at the last poll
 
     @property
@@ -128,10 +119,14 @@ class FitnessRule:
         """Return this member's fitness. Call this every `poll_ms`."""
         self._age_reports()
         self._check_contact(own.leader_id)
-        position = (own.applied, own.apply_slices)
-        for peer in self._peers.values():
-            self._compare(peer, own, has_moved=position != self._position)
-        self._position = position
+        if ahead := self._quorum_ahead(own):
+            reports = [self._peers[voter].vitals for voter in ahead]
+            self._behind_polls += 1
+            self._work_ms = max(self._work_ms, *[max(vitals.save_ms, vitals.apply_ms) for vitals in reports])
+        else:
+            self._behind_polls = 0
+            self._work_ms = 0
+        self._position = (own.applied, own.apply_slices)
         self._probation_polls = max(0, self._probation_polls - 1)
         fitness = self._verdict(own)
         if fitness.condition is Condition.SLOW and fitness.successors:
@@ -143,11 +138,6 @@ class FitnessRule:
         """Return this member's fitness between two polls. No time passes, so it can only have recovered."""
         if own.leader_id not in (NO_NODE, self._leader_id):
             self._leaderless_ms = 0
-        for peer in self._peers.values():
-            if self.has_contact:
-                peer.lead.contact = 0
-            if (own.applied, own.apply_slices) != self._position:
-                peer.lead.progress = 0
         return self._verdict(own)
 
     def _age_reports(self) -> None:
@@ -166,57 +156,47 @@ class FitnessRule:
         else:
             self._leaderless_ms = 0
 
-    def _compare(self, peer: _Peer, own: Observation, has_moved: bool) -> None:
-        if peer.doubtful_polls > POLLS_PER_PERIOD:
-            peer.lead = _Lead()
-            return
-        vitals = peer.vitals
-        lead = peer.lead
-        # A peer has no leader for a moment during a handover. That neither adds to its lead nor ends it.
-        step = 1 if vitals.is_fit else 0
-        is_ahead = vitals.applied > own.applied and not has_moved
-        saves_faster = own.save_ms >= max(SLOW_SAVE_PERIODS * self.period_ms, FACTOR * vitals.save_ms)
-        applies_faster = own.apply_ms >= max(SLOW_APPLY_PERIODS * self.period_ms, FACTOR * vitals.apply_ms)
-        is_more_punctual = own.delay_ms >= max(SLOW_DELAY_PERIODS * self.period_ms, FACTOR * vitals.delay_ms)
-        lead.contact = lead.contact + step if self._leaderless_ms > self.poll_ms else 0
-        lead.progress = lead.progress + step if is_ahead else 0
-        lead.work_ms = max(lead.work_ms, vitals.save_ms, vitals.apply_ms) if is_ahead else 0
-        lead.saves = lead.saves + step if saves_faster else 0
-        lead.applies = lead.applies + step if applies_faster else 0
-        lead.delays = lead.delays + step if is_more_punctual else 0
+    def _quorum_that(self, does_better: Callable[[Vitals], bool], own: Observation) -> tuple[NodeId, ...]:
+        """Return the fit voters that do better than this member if they are a quorum, and otherwise nobody."""
+        unfit = self.unfit_peers()
+        better = [node_id for node_id, peer in self._peers.items() if node_id not in unfit and does_better(peer.vitals)]
+        return _quorum_among(better, own.configuration)
+
+    def _quorum_ahead(self, own: Observation) -> tuple[NodeId, ...]:
+        """Return a quorum that has a leader while this member has none, or is ahead while this member stands still."""
+        if not self.has_contact:
+            return self._quorum_that(lambda peer: True, own)
+        if (own.applied, own.apply_slices) != self._position:
+            return ()
+        return self._quorum_that(lambda peer: peer.applied > own.applied, own)
 
     def _verdict(self, own: Observation) -> Fitness:
-        leads = [(node_id, peer.lead) for node_id, peer in self._peers.items()]
-        in_contact = [node_id for node_id, lead in leads if lead.contact >= STALLED_PERIODS * POLLS_PER_PERIOD]
-        ahead = [node_id for node_id, lead in leads if self._is_far_ahead(lead)]
-
-        if voters := _quorum_among(in_contact, own.configuration):
-            return Fitness(Condition.STALLED, "it does not reach the leader that the other members have", voters)
-        if voters := _quorum_among(ahead, own.configuration):
+        is_overdue = self._behind_polls >= max(STALLED_POLLS, FACTOR * self._work_ms / self.poll_ms)
+        if is_overdue and (voters := self._quorum_ahead(own)):
             return Fitness(Condition.STALLED, self._why_behind(own), voters)
         is_isolated = not self._peers and _quorum_among(sorted(self._reporters), own.configuration)
         elections = ISOLATED_ELECTIONS if is_isolated else LEADERLESS_ELECTIONS
         if self._leaderless_ms > max(elections * self._election_ms, PERIOD_MS_MIN):
             return Fitness(Condition.LEADERLESS, "it reaches no leader")
-        return self._compare_speed(own, leads)
+        return self._compare_delays(own)
 
-    def _compare_speed(self, own: Observation, leads: list[tuple[NodeId, _Lead]]) -> Fitness:
-        faster_saves = [node_id for node_id, lead in leads if lead.saves >= POLLS_PER_PERIOD]
-        faster_applies = [node_id for node_id, lead in leads if lead.applies >= POLLS_PER_PERIOD]
-        more_punctual = [node_id for node_id, lead in leads if lead.delays]  # a starved member has few polls
+    def _compare_delays(self, own: Observation) -> Fitness:
+        def much_faster(own_ms: int, peer_ms: Callable[[Vitals], int], periods_min: float) -> tuple[NodeId, ...]:
+            if own_ms < periods_min * self.period_ms:
+                return ()
+            return self._quorum_that(lambda peer: own_ms >= FACTOR * peer_ms(peer), own)
 
-        if voters := _quorum_among(faster_saves, own.configuration):
+        if voters := much_faster(own.save_ms, lambda peer: peer.save_ms, SLOW_PERIODS):
             return Fitness(Condition.SLOW, f"fsync takes {own.save_ms} ms", voters)
-        if voters := _quorum_among(faster_applies, own.configuration):
+        if voters := much_faster(own.apply_ms, lambda peer: peer.apply_ms, SLOW_APPLY_PERIODS):
             return Fitness(Condition.SLOW, f"applying entries takes {own.apply_ms} ms", voters)
-        if voters := _quorum_among(more_punctual, own.configuration):
+        if voters := much_faster(own.delay_ms, lambda peer: peer.delay_ms, SLOW_PERIODS):
             return Fitness(Condition.SLOW, f"its network, CPU or disk delays messages by {own.delay_ms} ms", voters)
         return Fitness(Condition.SLOW, self._slow_reason) if self._probation_polls else Fitness()
 
-    def _is_far_ahead(self, lead: _Lead) -> bool:
-        return lead.progress * self.poll_ms >= max(STALLED_PERIODS * self.period_ms, FACTOR * lead.work_ms)
-
     def _why_behind(self, own: Observation) -> str:
+        if not self.has_contact:
+            return "it does not reach the leader that the other members have"
         if own.applying_ms >= self.period_ms:
             return f"applying an entry has not finished for {own.applying_ms // 1000} s"
         if own.saving_ms >= self.period_ms:

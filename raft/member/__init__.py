@@ -51,6 +51,7 @@ class Member(Generic[S]):
         tls: Tls | None = None,
         election_seconds: float = 1.0,
         checkpoint_seconds: float = 10.0,
+        hand_over_if_unfit: bool = True,
         environment: Environment | None = None,
     ) -> None:
         if not isinstance(state, State) or inspect.iscoroutinefunction(state.apply):
@@ -77,6 +78,7 @@ class Member(Generic[S]):
             join=join,
             election_seconds=election_seconds,
             checkpoint_seconds=checkpoint_seconds,
+            hand_over_if_unfit=hand_over_if_unfit,
             environment=environment,
         )
 

@@ -55,6 +55,7 @@ class Lifecycle:
         join: str | None,
         election_seconds: float,
         checkpoint_seconds: float,
+        hand_over_if_unfit: bool,
         environment: Environment,
     ) -> None:
         self.address = address
@@ -65,6 +66,7 @@ class Lifecycle:
         self._peers = peers
         self._election_seconds = election_seconds
         self._save_point_seconds = checkpoint_seconds
+        self._hand_over_if_unfit = hand_over_if_unfit
         self._network, self._files, self._runtime, self._segment_bytes = environment
         self._runner: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
@@ -138,6 +140,8 @@ class Lifecycle:
                 thrift_seconds=0.005,
                 catch_up_entries=0,
                 check_fitness=True,
+                hand_over_if_unfit=self._hand_over_if_unfit,
+                shares_event_loop=True,
             ),
             directory.log,
             self.machine,

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from raft.fitness.delays import DelayMeter
-from raft.fitness.meters import MILLISECOND, SliceCounter, Stopwatch
+from raft.fitness.meters import MILLISECOND, WINDOW_POLLS, LoadMeter, SliceCounter, Stopwatch
 from raft.fitness.rule import Condition, Fitness, FitnessRule, Observation
 from raft.messages import HeartbeatResponse, Vitals
 from raft.runtime import Runtime
@@ -41,7 +40,7 @@ def fitness_after(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | 
         (AHEAD, {}, "stalled: it is waiting for entries or a snapshot"),
         (WELL._replace(hears_receiver=False), {}, "stalled: it does not reach the leader that the other members have"),
         (WELL._replace(is_fit=False), {"leader_id": NO_NODE}, "leaderless: it reaches no leader"),
-        (WELL, {"save_ms": 99, "apply_ms": 499}, ""),
+        (WELL, {"save_ms": 149, "apply_ms": 499}, ""),
         (WELL._replace(save_ms=200), {"save_ms": 620}, ""),
         (AHEAD._replace(apply_ms=3000), {}, ""),
         (AHEAD._replace(is_fit=False), {}, ""),
@@ -89,34 +88,34 @@ def test_member_among_older_releases_is_not_isolated() -> None:
     assert fitness_after([], 2.8, leader_id=NO_NODE) == Fitness()
 
 
-@pytest.mark.parametrize(("excused_ms", "expected"), [([1000] * 4, 0), ([0, 0, 1000, 0], 600)], ids=["load", "hiccup"])
-def test_stopwatch_excuses_an_operation_by_the_load_at_its_time(excused_ms: list[int], expected: int) -> None:
-    clock = HandClock()
-    stopwatch = Stopwatch(clock, memory_ms=30_000)
-    for excused in excused_ms:
-        stopwatch.excused_ms = excused
-        stopwatch.start()
-        clock.now += 600 * MILLISECOND
-        stopwatch.stop()
-    stopwatch.excused_ms = 0
-    assert stopwatch.repeated_ms() == expected
-    assert stopwatch.repeated_ms(counts_excused=True) == stopwatch.take_longest_ms() == 600
+def test_member_stays_slow_while_a_report_is_lost() -> None:
+    rule = FitnessRule(1000)
+    fitness_after([WELL, WELL], rule=rule, delay_ms=300)
+    assert fitness_after([WELL], 3, rule, delay_ms=300).condition is Condition.SLOW
+    assert fitness_after([WELL], 4, rule, delay_ms=300) == Fitness()
 
 
-def test_stopwatch_ignores_hiccups_and_forgets_when_idle() -> None:
+@pytest.mark.parametrize(
+    ("delays_ms", "excused_ms", "repeated_ms", "longest_ms"),
+    [
+        pytest.param([600] * 2, 0, 0, 600, id="hiccups"),
+        pytest.param([600] + [0] * 10, 0, 0, 0, id="one hiccup soon fades"),
+        pytest.param([600, 0] * 3, 0, 600, 600, id="repeated"),
+        pytest.param([600] * 3, 1000, 0, 600, id="load"),
+        pytest.param([600] * 3 + [0] * WINDOW_POLLS, 0, 0, 600, id="the peers hear of it for longer"),
+        pytest.param([600] * 3 + [0] * 2 * WINDOW_POLLS, 0, 0, 0, id="long ago"),
+    ],
+)
+def test_stopwatch(delays_ms: list[int], excused_ms: int, repeated_ms: int, longest_ms: int) -> None:
     clock = HandClock()
-    stopwatch = Stopwatch(clock, memory_ms=2000)
-    shortest = []
-    for _ in range(3):
+    stopwatch = Stopwatch(clock, expected_ms=200)
+    for delay_ms in delays_ms:
         stopwatch.start()
-        clock.now += 600 * MILLISECOND
+        clock.now += (200 + delay_ms) * MILLISECOND
         stopwatch.stop()
-        shortest.append(stopwatch.repeated_ms())
-    assert shortest == [0, 0, 600]
-    stopwatch.take_longest_ms()
-    clock.now += 2001 * MILLISECOND
-    assert stopwatch.repeated_ms() == 0
-    assert stopwatch.take_longest_ms() == 0
+        stopwatch.poll(excused_ms)
+    assert stopwatch.repeated_ms() == repeated_ms
+    assert stopwatch.longest_ms() == longest_ms
 
 
 async def test_slice_counter_counts_no_waits_and_passes_a_cancellation_on() -> None:
@@ -144,51 +143,15 @@ async def test_core_ignores_vitals_as_an_older_release_decodes_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("gaps_ms", "cpu_share", "expected"),
-    [
-        ([900] * 2, 0.05, 700),
-        ([5000], 0.05, 0),
-        ([500] * 3, 0.05, 300),
-        ([500] * 3 + [200] * 50, 0.05, 0),
-    ],
-    ids=["long", "one pause", "repeated", "long ago"],
+    ("gap_ms", "cpu_share", "excused_ms"),
+    [(300, 0.5, 500), (300, 0.02, 0), (200, 0.5, 0)],
+    ids=["overloaded", "starved", "busy but punctual"],
 )
-def test_delay_of_reports(gaps_ms: list[int], cpu_share: float, expected: int) -> None:
-    now = 0
-    meter = DelayMeter(lambda: now, lambda: round(cpu_share * now), 200)
-    for gap_ms in (200, 200, *gaps_ms):
-        now += gap_ms * MILLISECOND
-        meter.arrived(2)
-    assert meter.repeated_ms() == expected
-    meter.arrived(3)
-    assert meter.repeated_ms() == 0, "one punctual peer shows that this member is not the cause"
-
-
-@pytest.mark.parametrize(
-    ("gaps_ms", "cpu_share", "expected"),
-    [([300, 400, 300], 0.02, 300), ([300, 300, 200, 300, 300], 0.02, 0), ([300] * 3, 0.5, 0)],
-    ids=["starved", "throttled now and then", "busy"],
-)
-def test_delay_of_polls(gaps_ms: list[int], cpu_share: float, expected: int) -> None:
-    now = 0
-    meter = DelayMeter(lambda: now, lambda: round(cpu_share * now), 200)
-    for gap_ms in (200, *gaps_ms):
-        now += gap_ms * MILLISECOND
-        meter.polled()
-    assert meter.repeated_ms() == expected
-    assert meter.longest_ms() >= 200, "a peer with the same trouble must not stand out"
-
-
-@pytest.mark.parametrize(("polls_per_report", "expected"), [(1, 0), (3, 400)], ids=["load", "lost packets"])
-def test_busy_member_excuses_late_reports_only_if_its_polls_are_late_too(polls_per_report: int, expected: int) -> None:
-    now = 0
-    meter = DelayMeter(lambda: now, lambda: now // 2, 200)
-    for _ in range(4):
-        for _ in range(polls_per_report):
-            meter.polled()
-            now += 600 * MILLISECOND // polls_per_report
-        meter.arrived(2)
-    assert meter.repeated_ms() == expected
+def test_load_is_a_late_poll_of_a_process_that_computes(gap_ms: int, cpu_share: float, excused_ms: int) -> None:
+    clock = HandClock()
+    meter = LoadMeter(clock, lambda: round(cpu_share * clock.now), 200)
+    clock.now += gap_ms * MILLISECOND
+    assert meter.poll() == excused_ms
 
 
 async def test_save_that_hangs_without_warning_does_not_freeze_the_event_loop() -> None:

@@ -6,13 +6,15 @@ from tests.jepsen.sick.probes import Experience
 from tests.jepsen.verdicts import Verdict, verdict_of
 
 PAUSE_SECONDS_MAX = 5.0
+STARVED_PAUSE_SECONDS_MAX = 10.0  # with 2 % of a core, a member is slow even to notice that and to refuse its clients
 
 
 def availability(by_fault: dict[str, list[Experience]]) -> Verdict:
     complaints = [] if by_fault else ["no client was measured"]
     for fault, clients in by_fault.items():
+        pause_max = STARVED_PAUSE_SECONDS_MAX if fault.startswith("throttled-cpu") else PAUSE_SECONDS_MAX
         for client in clients:
-            if client.pause > PAUSE_SECONDS_MAX:
+            if client.pause > pause_max:
                 complaints.append(f"{fault}: {client.name} paused for {client.pause:.1f} s")
             if client.has_lost_lock:
                 complaints.append(f"{fault}: {client.name} lost its lock")

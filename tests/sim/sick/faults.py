@@ -49,7 +49,7 @@ def starved(world: World, member: Member, *, is_computing: bool = False) -> Iter
             member.process.be_busy(400 * MILLISECOND)
             await asyncio.sleep(0.5)
 
-    meter = member.server.node._monitor.delays
+    meter = member.server.node._monitor._load
     blocking = asyncio.create_task(block())
     with mock.patch.object(meter, "_cpu_clock", member.process.clock if is_computing else lambda: 0):
         yield
