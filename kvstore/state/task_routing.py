@@ -9,8 +9,6 @@ The error texts that the handlers store with a task are replicated state. They c
 different versions must compute the same hashes.
 """
 
-from typing import Final
-
 from kvstore.auth.table import Identity
 from kvstore.errors import KvError
 from kvstore.mvcc.schema import LEVEL_AGREED_LIMITS, LEVEL_DELIVERY, LEVEL_TASK_INDEX
@@ -23,6 +21,7 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state.command import UnknownRequest
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.task_admission import admit
+from kvstore.state.tasks.admission.commands import MEMBER_COMMANDS
 from kvstore.state.tasks.admission.ids import resolve_names
 from kvstore.state.tasks.commands import (
     appends,
@@ -41,9 +40,6 @@ from kvstore.state.topics import dispatch, gaps
 from kvstore.state.topics.subscriptions import add_dead_letter, check_consumer, delete_subscription, set_subscription
 from kvstore.state.txn import AppliedResult
 
-# Members propose these commands themselves, so no permissions or limits apply.
-_MEMBER_COMMANDS: Final = ("due", "mark", "feed", "checked", "index", "prune")
-
 
 async def apply_task_request(
     tasks: Tasks, group: WriteGroup, request: Request, responds: bool
@@ -59,7 +55,7 @@ async def apply_task_request(
     command = request.task
     now = group.entry_time
     kind = command.WhichOneof("command")
-    if kind in _MEMBER_COMMANDS:
+    if kind in MEMBER_COMMANDS:
         _apply_member_command(tasks, group, command)
         lifecycle.assign_waiting(now)
         return AppliedResult(group.latest_revision, b"")

@@ -1,9 +1,14 @@
-"""Tests that the table of RPCs is complete and consistent."""
+"""Tests that the tables of RPCs and of task commands are complete and consistent."""
 
 import re
 from pathlib import Path
 
+import pytest
+
 from kvstore.common.rpcs import RPCS, Idempotency, Rpc
+from kvstore.pb.tasks_pb2 import TaskCommand
+from kvstore.state.command import UnknownRequest
+from kvstore.state.tasks.admission.commands import COMMANDS, Declaration, declaration_of
 
 PROTO = Path(__file__).parents[2] / "proto"
 # Only members call these, on the peer port, which has no users, audit log or JSON gateway.
@@ -28,6 +33,7 @@ def test_table_declares_exactly_the_rpcs_of_the_proto_files() -> None:
 
 def test_no_column_has_a_default() -> None:
     assert not Rpc._field_defaults
+    assert not Declaration._field_defaults
 
 
 def test_no_two_rpcs_share_a_route() -> None:
@@ -39,3 +45,13 @@ def test_audit_kind_and_idempotency_agree_on_what_is_a_read() -> None:
     for path, rpc in RPCS.items():
         if rpc.audit != "admin":
             assert (rpc.audit in ("read", "status")) == (rpc.idempotency is Idempotency.READ), path
+
+
+def test_every_task_command_is_declared() -> None:
+    assert set(COMMANDS) == set(TaskCommand.DESCRIPTOR.fields_by_name)
+
+
+def test_undeclared_task_command_gets_no_permissions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(COMMANDS, "cancel")
+    with pytest.raises(UnknownRequest):
+        declaration_of(TaskCommand(cancel={"id": "t"}))

@@ -19,12 +19,12 @@ from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBS
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import JournalEntry, Subscription, Task, TaskCommand, TaskWorkRequest
+from kvstore.state.tasks.admission.commands import declaration_of
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.options import with_handlers
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_key
-from kvstore.state.tasks.tables.schedules import read_schedule
 
 _NO_OWNER: Final = ""  # the `user` of a worker for which no owner was recorded
 
@@ -76,17 +76,18 @@ def refuse_command_basic(
     table: AuthTable, who: Identity, command: TaskCommand, rows: TaskRows, ledger: Ledger
 ) -> KvError | None:
     """Return an error if the command is forbidden. Changing tasks needs write access; running them, read access."""
-    if command.HasField("set_queue"):
+    declaration = declaration_of(command)
+    if declaration.sender != "user":
         return table.refuse_root(who)
     if error := table.refuse_stale(who):  # users or roles may have changed since the user was identified
         return error
 
-    for queue in dict.fromkeys(_changed_queues(command, rows)):
+    for queue in dict.fromkeys(declaration.changes(command, rows)):
         if error := table.refuse_write(who, permission_key(queue)):
             return error
     if command.HasField("set_subscription"):
         return _refuse_subscribing(table, who, command.set_subscription.subscription, ledger)
-    return refuse_taking_tasks_basic(table, who, _consumed_queues(command, ledger), ledger)
+    return refuse_taking_tasks_basic(table, who, declaration.consumes(command, ledger), ledger)
 
 
 def _refuse_subscribing(table: AuthTable, who: Identity, subscription: Subscription, ledger: Ledger) -> KvError | None:
@@ -130,7 +131,7 @@ def refuse_command(
     return (
         _refuse_affecting_queues(table, who, command, rows)
         or _refuse_affecting_worker(table, who, command, ledger)
-        or refuse_taking_tasks(table, who, _consumed_queues(command, ledger), ledger)
+        or refuse_taking_tasks(table, who, declaration_of(command).consumes(command, ledger), ledger)
     )
 
 
@@ -147,8 +148,9 @@ def _takes_over_worker(who: Identity, request: TaskWorkRequest, ledger: Ledger) 
 def _refuse_affecting_queues(table: AuthTable, who: Identity, command: TaskCommand, rows: TaskRows) -> KvError | None:
     """Check the queues that the command changes, and those that it reaches through groups, handlers and children."""
     new_tasks = _new_tasks(command)
+    changed_queues = declaration_of(command).changes(command, rows)
     # Beyond the basic rules, this covers the groups that tasks join, and reserves the members' job queues for root.
-    for queue in dict.fromkeys([*_changed_queues(command, rows), *_final_task_queues(new_tasks, rows)]):
+    for queue in dict.fromkeys([*changed_queues, *_final_task_queues(new_tasks, rows)]):
         if error := refuse_writing_queue(table, who, queue):
             return error
 
@@ -215,37 +217,6 @@ def refuse_controlling_worker(table: AuthTable, who: Identity, lease: int, ledge
 # -- the queues that a command involves --------------------------------------------------------------
 
 
-def _changed_queues(command: TaskCommand, rows: TaskRows) -> list[str]:
-    """Return the queues whose tasks, schedules or subscriptions the request changes."""
-    kind = command.WhichOneof("command")
-    if kind in ("submit", "complete"):
-        return [task.queue for task in _new_tasks(command)]
-    if kind in ("cancel", "retry"):
-        task_id = command.cancel.id if kind == "cancel" else command.retry.id
-        return _queues_of_existing([task_id], rows) if task_id else []
-    if kind == "set_schedule" and command.set_schedule.schedule.name:
-        # Replacing a schedule may move it to another queue, which changes both queues.
-        schedule = command.set_schedule.schedule
-        return [schedule.task.queue, *_stored_schedule_queues(schedule.name, rows)]
-    if kind == "delete_schedule" and command.delete_schedule.name:
-        return _stored_schedule_queues(command.delete_schedule.name, rows)
-
-    # Of the remaining commands, only those about a subscription change a queue: the subscription's own.
-    subscription_name = None
-    if kind == "set_subscription":
-        subscription_name = command.set_subscription.subscription.name
-    elif kind == "delete_subscription":
-        subscription_name = command.delete_subscription.name
-    elif kind == "add_dead_letter":
-        subscription_name = command.add_dead_letter.name
-    return [SUBSCRIPTION_QUEUE + subscription_name] if subscription_name else []
-
-
-def _stored_schedule_queues(name: str, rows: TaskRows) -> list[str]:
-    stored = read_schedule(rows, name)
-    return [] if stored is None else [stored.task.queue]
-
-
 def _final_task_queues(tasks: list[Task], rows: TaskRows) -> list[str]:
     """If the tasks join existing groups, return the queues of those groups' final tasks.
 
@@ -264,22 +235,3 @@ def _queues_of_existing(ids: list[str], rows: TaskRows) -> list[str]:
 def _new_tasks(command: TaskCommand) -> list[Task]:
     """Return the tasks of a submission, or the follow-up tasks of a completion. Other commands have neither."""
     return [*command.submit.tasks, *command.complete.tasks]
-
-
-def _consumed_queues(command: TaskCommand, ledger: Ledger) -> list[str]:
-    """Return the queues from which the request takes tasks, and the queues of the attempts that it reports on."""
-    kind = command.WhichOneof("command")
-    queues: list[str] = []
-    fencing_tokens: list[int] = []
-    if kind == "complete":
-        fencing_tokens = [command.complete.token]
-    elif kind == "fail":
-        fencing_tokens = [command.fail.token]
-    elif kind == "work":
-        queues = list(command.work.queues)
-        fencing_tokens = [heartbeat.token for heartbeat in command.work.beats]
-    elif kind == "add_dead_letter":
-        queues = [SUBSCRIPTION_QUEUE + command.add_dead_letter.name]
-
-    queues += [ledger.running[token].queue for token in fencing_tokens if token in ledger.running]
-    return queues
