@@ -29,7 +29,7 @@ from tests.support.consistency.checkers import _Answers
 from tests.support.consistency.history import Outcome
 
 _WRITES: Final = ("Put", "DeleteRange", "Compact", "Increment", "Expire", "Submit")
-_KEY_AT: Final = 12  # the offset of the idempotency key in an idempotency tag
+KEY_AT: Final = 12  # the offset of the idempotency key in an idempotency tag
 
 
 class Truth:
@@ -70,7 +70,7 @@ class Truth:
             self.repeated += 1
             return
         seen[request.member] = identity
-        key = request.idempotency_tag[_KEY_AT:].decode()
+        key = request.idempotency_tag[KEY_AT:].decode()
         if key and not self._is_new(key):
             return
         request_id = request.request_id or key or _value_of(request)

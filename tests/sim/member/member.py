@@ -211,7 +211,8 @@ class Member:
         assert self.process is not None
         self.env.network.died(self.process, self.id, power)
         self.link.died()
-        self.env.tcp.died(self.process, power)
+        if not power:
+            self.env.tcp.reset(self.process)
         if self._open is not None:
             with contextlib.suppress(OSError):
                 self._open.release()

@@ -3,24 +3,27 @@
 Each fault has its own random number stream, so leaving out some faults does not change the others.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, final
+from typing import Final, NamedTuple, final
 
 from raft.testing.loop import MILLISECOND, SECOND, Process
 from raft.testing.sim.network import Link
 from raft.testing.sim.rng import SimRng
-from raft.types import NO_NODE
+from raft.types import NO_NODE, Entry
 from tests.sim.member.clocks import wrong_offset
 from tests.sim.member.directed import SCRIPTS
 from tests.sim.member.member import Member
 from tests.sim.member.options import Options
 from tests.sim.member.world import World
 
+SICK_SECONDS_MAX: Final = 6
+
 
 class Fault(NamedTuple):
     at: int
     number: int  # identifies the fault for --faults
-    kind: str  # a key of options.FAULT_RATES
+    kind: str  # a key of Options.fault_rates
 
 
 def draw_faults(options: Options) -> list[Fault]:
@@ -198,6 +201,52 @@ class Nemesis:
                 if other is not victim and rng.chance(share):
                     self._world.network.clogged[link] = (now + span) // 1000
         self._note(victim, fault, f"for {span / MILLISECOND:.1f} ms")
+
+    # Sicknesses, for the real client (tests/sim/client)
+
+    def _fall_sick(self, rng: SimRng, fault: Fault) -> tuple[Member, int]:
+        """Return a member, and the time at which it recovers."""
+        member = rng.choice(self._world.members)
+        span = rng.between(SECOND // 2, SICK_SECONDS_MAX * SECOND)
+        self._note(member, fault, f"for {span / MILLISECOND:.1f} ms")
+        return member, self._world.loop.now + span
+
+    def _late_messages(self, rng: SimRng, span: int, fault: Fault) -> None:
+        member, until = self._fall_sick(rng, fault)
+        for other in self._world.members:
+            self._world.network.clogged[member.id, other.id] = until // 1000
+
+    def _hung_fsync(self, rng: SimRng, span: int, fault: Fault) -> None:
+        member, until = self._fall_sick(rng, fault)
+        member.fsync_ns = until - self._world.loop.now
+        self._world.loop.at(until, setattr, member, "fsync_ns", 0)
+
+    def _hung_apply(self, rng: SimRng, span: int, fault: Fault) -> None:
+        member, until = self._fall_sick(rng, fault)
+        if member.server is None:
+            return
+        loop = self._world.loop
+        machine = member.server.node._state_machine
+        apply = machine.apply
+
+        async def delayed(entries: list[Entry]) -> None:
+            if loop.now < until:
+                await asyncio.sleep((until - loop.now) / SECOND)
+            await apply(entries)
+
+        machine.apply = delayed  # type: ignore[method-assign]
+
+    def _late_connections(self, rng: SimRng, span: int, fault: Fault) -> None:
+        """Hold up the requests or the responses on each connection that a member's clients have."""
+        member, until = self._fall_sick(rng, fault)
+        for end in self._world.tcp.ends_of(member.process):
+            rng.choice([end, end.peer]).hold_up(until)
+
+    def _reset_connections(self, rng: SimRng, span: int, fault: Fault) -> None:
+        member = self._victim(rng)
+        self._note(member, fault, "of all clients")
+        for end in self._world.tcp.ends_of(member.process):
+            end.peer.close()
 
 
 def _apart(side: list[int], other: list[int]) -> list[Link]:

@@ -154,6 +154,20 @@ class Phases:
             return f"{member.name} down"
         return f"{member.name} {member.server.status()} applied {member.server.store.applied_index}"
 
+    def _heal(self) -> None:
+        world = self.world
+        world.calm = True
+        for member in world.members:
+            if member.process is None:
+                member.start()
+            elif member.process.paused:
+                member.process.resume()
+            member.fail_next = False
+            member.cut_next = 0
+            member.slow_until = 0
+        world.network.calm([])
+        world.note("calm")
+
     async def _liveness(self, tasks: "list[asyncio.Future[Any]]") -> None:
         world = self.world
         world.calm = True

@@ -44,6 +44,8 @@ class Tcp:
 
     def listen(self, address: str, accept: ProtocolFactory) -> None:
         """Accept connections for as long as the calling process lives."""
+        if address in self._ports:  # after a power cut, connections stay silent until the machine is back
+            self.reset(self._ports[address].process)
         self._ports[address] = _Port(self.loop.current, accept)
 
     async def connect(self, address: str, make_protocol: ProtocolFactory, first_index: int = 0) -> None:
@@ -59,13 +61,13 @@ class Tcp:
         near.read()
         port.process.call_soon(far.read)
 
-    def died(self, process: Process, power: bool) -> None:
-        """Close the connections of a dead process. After a power cut, their other ends are not notified."""
-        for end in [end for end in self.ends if end.process is process]:
-            if power:
-                del self.ends[end]
-            else:
-                end.close()
+    def ends_of(self, process: Process | None) -> "list[End]":
+        return [end for end in self.ends if end.process is process]
+
+    def reset(self, process: Process) -> None:
+        """Close the connections of a dead process."""
+        for end in self.ends_of(process):
+            end.close()
 
 
 @final

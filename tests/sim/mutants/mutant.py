@@ -1,8 +1,8 @@
 """Loads a mutant, applies it to a copy of the code, and searches for a seed that detects it.
 
 A mutant's `level` names the simulator that must detect it: "raft" (the default) for Raft alone, "member" for whole
-members, "gossip", "backups", "workflows", "sick" or "front_door". The levels "apply" and "isolation" name tests in
-tests/properties, and "paper" names the tests of the core's rules in tests/raft/paper.
+members, "gossip", "backups", "workflows", "sick", "client" or "front_door". The levels "apply" and "isolation" name
+tests in tests/properties, and "paper" names the tests of the core's rules in tests/raft/paper.
 """
 
 import os
@@ -35,7 +35,8 @@ FOLDERS = {  # by level: the folders whose code a cached result depends on
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
     "backups": ["raft", "kvstore", "tests/sim/member", "tests/sim/backups"],
     "workflows": ["raft", "kvstore", "tests/sim/member", "tests/sim/workflows"],
-    "sick": ["raft", "kvstore", "tests/sim/member", "tests/sim/sick"],
+    "sick": ["raft", "kvstore", "tests/sim/member", "tests/sim/client", "tests/sim/sick"],
+    "client": ["raft", "kvstore", "tests/sim/member", "tests/sim/client"],
     "front_door": ["raft", "tests/sim/front_door"],
     "apply": ["kvstore", "tests/properties/apply"],
     "isolation": ["kvstore", "tests/properties/isolation"],

@@ -61,17 +61,3 @@ class WorkflowPhases(Phases):
         # The engine looks through `asyncio.all_tasks`, which is slow while the loop keeps all finished tasks alive.
         self.world.loop.every_task = [task for task in self.world.loop.every_task if not task.done()]
         super()._check(tasks)
-
-    def _heal(self) -> None:
-        world = self.world
-        world.calm = True
-        for member in world.members:
-            if member.process is None:
-                member.start()
-            elif member.process.paused:
-                member.process.resume()
-            member.fail_next = False
-            member.cut_next = 0
-            member.slow_until = 0
-        world.network.calm([])
-        world.note("calm")

@@ -26,6 +26,8 @@ def simulated_machine(env: Environment) -> Iterator[None]:
         patch("time.monotonic", loop.time),
         patch("time.time_ns", lambda: WALL + loop.now),
         patch("time.time", lambda: (WALL + loop.now) / SECOND),
+        patch("os.getpid", lambda: 1),  # a subscriber stores these two
+        patch("socket.gethostname", lambda: "machine"),
         patch("os.urandom", rng.randbytes),
         patch.multiple(random, _urandom=rng.randbytes, uniform=rng.uniform, random=rng.random),
         patch.multiple(logging.getLogger("kvstore"), propagate=False, handlers=[logging.NullHandler()]),
