@@ -175,5 +175,4 @@ class LeaseHub:
         # The slow stream counts towards the user's quota of streams, so there may be no room for another yet.
         resumption = Resumption(self._pool, waits_for_quota=True, is_urgent=True)
         resumption.last_failure = Unavailable(f"{slow.url} is not responding to keep-alives")
-        resumption.avoid(slow)
         self._start(resumption)

@@ -38,6 +38,7 @@ RENAMES = {
     "kvstore/services/tasks/old_levels.py": {"tasks import checks, lists": "tasks import old_levels as checks, lists"},
     "kvstore/client/calls/sick/budget.py": {
         "sick.hedge_limit import TRIALS_MAX": "sick.budget import HEDGED_CALLS_MAX as TRIALS_MAX",
+        'hangs.BURST_ROUNDS", 0': 'hangs.ROUND_SECONDS", 3600',
         "silence.begin(Mock())": "silence.begin()",
         "tasks._write_without_key(": "tasks._write(",
     },

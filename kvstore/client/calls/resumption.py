@@ -13,7 +13,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar, final
+from typing import Any, Final, TypeVar, final
 
 from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint
@@ -35,13 +35,6 @@ OUTAGE_SECONDS: Final = 2.0
 LATE_TOKEN_SECONDS: Final = 60.0
 # A member without a leader gets no events, so "hasleader" makes it close the stream.
 STREAM_METADATA: Final = (("hasleader", "true"), (HEARTBEATS, FREQUENT))
-
-
-class _Avoidance(NamedTuple):
-    """A member that has stopped responding, and gets no new stream for a while."""
-
-    endpoint: Endpoint
-    until: float  # in the loop's time
 
 
 @final
@@ -78,7 +71,6 @@ class Resumption:
         self._is_urgent = is_urgent
 
         self._endpoint = pool.preferred  # where the current stream runs
-        self._avoidance: _Avoidance | None = None
 
         self._has_ever_worked = False  # this stream or an earlier one has delivered a message
         self._silence = SilenceTimer(pool)
@@ -132,7 +124,6 @@ class Resumption:
                         self._silence.note_message()
                         yield message
         except TimeoutError:
-            self.avoid(endpoint)
             raise Unavailable(f"the member at {endpoint.url} has stopped responding on its stream") from None
         except rpc_error() as failure:
             raise to_client_error(failure, endpoint.url, mutation=False, is_stream=True) from None
@@ -144,24 +135,9 @@ class Resumption:
         reason = f": {self.last_failure}" if self.last_failure else ""
         return Unavailable(f"{problem} within {seconds:.1f} s{reason}")
 
-    def avoid(self, silent: Endpoint) -> None:
-        """Avoid a member that has stopped responding, for OUTAGE_SECONDS.
-
-        If it was the leader, the other members refuse streams until they have elected a new one. Those refusals must
-        not send the stream back to this member.
-        """
-        self._avoidance = _Avoidance(silent, until=_now() + OUTAGE_SECONDS)
-
-    def _endpoints_to_avoid(self) -> list[Endpoint]:
-        if self._avoidance is None or _now() >= self._avoidance.until:
-            return []
-        if isinstance(self.last_failure, NotConnected):  # the avoided member may be the only one within reach
-            return []
-        return [self._avoidance.endpoint]
-
     def pick(self) -> Endpoint:
         """Choose the endpoint for the next stream, and remember it."""
-        self._endpoint = self._pool.pick(self._endpoints_to_avoid())
+        self._endpoint = self._pool.pick()
         return self._endpoint
 
     def succeeded(self) -> None:
@@ -212,7 +188,7 @@ class Resumption:
 
     async def _back_off(self) -> None:
         """Wait until an endpoint may be tried. After another wait, this takes only what is left of the backoff."""
-        await asyncio.sleep(self._pool.wait_seconds(self._endpoints_to_avoid()))
+        await asyncio.sleep(self._pool.wait_seconds())
 
     async def _fail_over(self, error: ClientError) -> None:
         """Turn to the next member, and report an outage if the failures have lasted long enough."""

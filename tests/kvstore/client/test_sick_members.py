@@ -142,7 +142,7 @@ async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
 
 async def test_call_is_not_hedged_through_a_load_balancer_if_all_members_are_slow(monkeypatch):
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
-    monkeypatch.setattr("kvstore.client.calls.sick.hangs.BURST_ROUNDS", 0)
+    monkeypatch.setattr("kvstore.client.calls.sick.hangs.ROUND_SECONDS", 3600)
     async with Balancer(HUNG) as proxy, Client(proxy.url, **PATIENT) as client:
         balancer = client._pool.preferred.balancer
         balancer.is_present = True

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar, final
 
-from kvstore.client.calls.sick.hangs import PROBE_SECONDS, ROUND_SECONDS, HangDetector, Query
+from kvstore.client.calls.sick.hangs import PROBE_SECONDS, HangDetector, Query
 from kvstore.client.calls.statuses import error_of, rpc_error
 from kvstore.errors import KvError, Reason, reason_of
 
@@ -59,7 +59,7 @@ class Balancer:
         """Return whether a member hangs behind the load balancer. If so, probe again, since the finding expires."""
         if not (self.is_present and self._detector.hangs):
             return False
-        self.probe(ROUND_SECONDS)
+        self.probe()
         return True
 
     def probe(self, interval: float = 0.0) -> None:

@@ -14,26 +14,10 @@ from typing import Any, Final, final
 PROBE_SECONDS: Final = 0.4  # a response within this time is quick
 # After a round's first response, the other queries get this multiple of its latency, and at least PROBE_SECONDS.
 FACTOR: Final = 5
-ROUND_SECONDS: Final = 2.0  # rounds are limited to one in this time on average, so that they do not worsen an overload
-BURST_ROUNDS: Final = 20  # how many rounds may exceed that rate, which is enough to keep probing during an election
+ROUND_SECONDS: Final = 1.0  # there is at most one round in this time, so that rounds do not worsen an overload
 MEMORY_SECONDS: Final = 5.0  # how long a member counts as hung after a round has found it so
 
 Query = Callable[[], Awaitable[Any]]
-
-
-@final
-class _RateLimit:
-    """A leaky bucket: each round adds ROUND_SECONDS, which drain in real time, and the bucket holds BURST_ROUNDS."""
-
-    def __init__(self) -> None:
-        self._empty_at = -math.inf
-
-    def try_acquire(self, now: float) -> bool:
-        is_full = self._empty_at >= now + BURST_ROUNDS * ROUND_SECONDS
-        if is_full:
-            return False
-        self._empty_at = max(self._empty_at, now) + ROUND_SECONDS
-        return True
 
 
 @final
@@ -44,21 +28,19 @@ class HangDetector:
         self._hangs_until: float | None = None  # when the latest evidence of a hang expires
         self._rounds: set[asyncio.Task[None]] = set()
         self._probed_at = -math.inf
-        self._rate_limit = _RateLimit()
 
     @property
     def hangs(self) -> bool:
         return self._hangs_until is not None and _now() < self._hangs_until
 
     def probe(self, suspects: list[Query], witnesses: list[Query], interval: float) -> None:
-        """Begin a round in the background, at most once in `interval` seconds and within the rate limit.
+        """Begin a round in the background, at most once in `interval` seconds and in ROUND_SECONDS.
 
         suspects: queries to the endpoint that may hang.
         witnesses: queries to other endpoints, which can only show that the cluster works.
         """
         now = _now()
-        is_due = now >= self._probed_at + max(interval, PROBE_SECONDS)
-        if is_due and self._rate_limit.try_acquire(now):
+        if now >= self._probed_at + max(interval, ROUND_SECONDS):
             self._probed_at = now
             task = asyncio.create_task(self._run_round(suspects, witnesses))
             task.add_done_callback(self._rounds.discard)
