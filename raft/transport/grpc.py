@@ -77,6 +77,9 @@ CHANNEL_OPTIONS: Final[Arguments] = [
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
     ("grpc.enable_http_proxy", 0),
 ]
+# grpcio waits a minute for the response to a ping, whatever the keepalive timeout. That suits a congested network, but
+# not a link that has another URL to try.
+FAILOVER_OPTIONS: Final[Arguments] = [*CHANNEL_OPTIONS, ("grpc.http2.ping_timeout_ms", 2_000)]
 SERVER_OPTIONS: Final[Arguments] = [
     ("grpc.so_reuseport", 0),  # otherwise two processes could listen on the port without noticing
     ("grpc.keepalive_time_ms", 2_000),
@@ -458,7 +461,8 @@ class _Link:
         """Connect, and send until the stream closes. Raises the error that closed it."""
         own = self._transport.identity
         metadata = [*metadata_of(own, self._node_id), (PROCESS_KEY, self._transport.clones.own_process)]
-        channel = self._transport.channel_factory(url, CHANNEL_OPTIONS)
+        options = FAILOVER_OPTIONS if len(self.urls) > 1 else CHANNEL_OPTIONS
+        channel = self._transport.channel_factory(url, options)
         ended: asyncio.Task[object] | None = None
         try:
             call = channel.stream_stream(METHOD, None, None)(metadata=metadata)
