@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Final, Self, final
 
 from kvstore.client import txn
+from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import StaleAttempt, Unavailable
@@ -164,6 +165,7 @@ class Consumer:
         self, message: Message, complete: Callable[[], Awaitable[Completed]], *, has_effects: bool
     ) -> bool:
         """Call `complete`, which is idempotent, until the cluster responds. Returns whether it has committed."""
+        complete = keeping_keys(complete)
         failures = 0  # decides which failures are logged
         uncertain_since: float | None = None  # the start time of the first request whose response was lost
         while True:

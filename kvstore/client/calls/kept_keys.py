@@ -22,7 +22,7 @@ kept_keys: ContextVar[list[KeptKey] | None] = ContextVar("kvstore kept keys", de
 def keeping_keys(write: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
     """Wrap `write`, so that equal requests get the same idempotency key, however often it is called.
 
-    Plain puts and completions of tasks are not covered, since they may be sent in a batch.
+    Plain puts and unconditional completions are not covered, since they may be sent in a batch.
     """
     kept: list[KeptKey] = []
 

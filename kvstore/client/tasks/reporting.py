@@ -68,10 +68,10 @@ class ReportingCalls(TaskCallsBase):
         # If the program stores the id of a task that is skipped for its unique key, the cluster must resolve that id.
         request.stores_ids = mentions_skippable_task_id(request)
 
-        # A failure branch does not complete the attempt, so only the idempotency key keeps a retry from running it
-        # again. Older members ignore the key of a batch.
+        # A false comparison leaves the attempt open, so only the idempotency key keeps a late copy from committing.
+        # Such a completion is sent alone, because one that is resent from a batch gets another key.
         with tracing.sending(request, self._calls):
-            if txn is not None and txn.failure:
+            if txn is not None and txn.compare:
                 response = await self._write(lambda e: e.tasks.Complete, request, timeout)
             else:
                 response = await self._completions.complete(request, timeout)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import Client, errors
+from kvstore.client import Client, errors, txn
 from kvstore.client.calls.idempotency import KeySource
 from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.common.idempotency import RETENTION_MS
@@ -24,10 +24,14 @@ class Delay:
         self._has_landed = asyncio.Event()
         self._hangs = hangs
         self._calls: Any = client._calls
-        self._calls.mutate = self._hold
+        self._calls._dispatcher.call = partial(self._hold, self._calls._dispatcher.call)
 
-    async def _hold(self, method: Any, request: Any, *_: Any, **__: Any) -> None:
-        del self._calls.mutate
+    async def _hold(
+        self, call: Any, call_class: Any, method: Any, request: Any, *arguments: Any, **options: Any
+    ) -> Any:
+        if not call_class.is_write:
+            return await call(call_class, method, request, *arguments, **options)
+        del self._calls._dispatcher.call
         key = self._calls._features.key_for(request)
         self._send = partial(self._calls.mutate, method, request, None, key)
         self.has_begun.set()
@@ -106,6 +110,19 @@ async def test_late_write_of_a_mirror_leaves_the_next_value(client: Client) -> N
     await destination.write({b"k": b"new"}, Deadlines())
     await write.land()
     assert (await client.get("k")).value == b"new"
+
+
+@pytest.mark.parametrize("join", [Client.consume, Client.subscribe])
+async def test_done_that_has_returned_false_does_not_commit_later(client: Client, join: Any) -> None:
+    async with join(client, "readers", "message") as messages:
+        await client.put("message", "")
+        async for message in messages:
+            commit = Delay(client)
+            assert not await messages.done(message, [txn.put("effect")], [txn.value("gate").equals("open")])
+            await client.put("gate", "open")
+            await commit.land()
+            break
+    assert not (await client.get("effect")).kvs
 
 
 async def test_kept_key_is_replaced_when_the_cluster_would_refuse_it() -> None:

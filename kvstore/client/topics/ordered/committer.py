@@ -9,9 +9,11 @@ succeed. So a failed transaction proves nothing: the offset is reloaded to see w
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, final
 
 from kvstore.client import txn
+from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.errors import ClientError, RateLimited, Unavailable
 from kvstore.client.logs import warn
 from kvstore.client.task_ids import warn_if_reused
@@ -73,11 +75,12 @@ class Committer:
     async def _commit_with_retries(
         self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
+        try_commit = keeping_keys(partial(self._try_commit, offset, operations, compares, tasks))
         failures = 0
         while self._stored.offset < offset:
             self._stored.last_sent = offset  # if the response is lost, this tells our commit from a rival's
             try:
-                has_moved = await self._try_commit(offset, operations, compares, tasks)
+                has_moved = await try_commit()
                 if not has_moved:
                     return False
             except RateLimited as error:

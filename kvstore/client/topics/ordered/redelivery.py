@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, final
 
 from kvstore.client import txn
+from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.errors import ClientError, PreconditionFailed, StaleAttempt
 from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
@@ -101,7 +102,8 @@ class Redelivery:
         """Acknowledge `change` with these writes. Returns False if a comparison fails or the attempt is over."""
         assert self._attempt is not None
         request = txn.txn(compares, operations)
-        send = partial(self._tasks.complete, self._attempt.task_id, self._attempt.token, txn=request, tasks=tasks)
+        complete = partial(self._tasks.complete, self._attempt.task_id, self._attempt.token, txn=request, tasks=tasks)
+        send = keeping_keys(complete)
         try:
             outcome = await self._turn.session.retry(send)
         except StaleAttempt:
