@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
     from kvstore.client.lease import KeepAlive
-    from kvstore.client.quotas import PrefixQuota, Quotas, TopicLimits, UserQuota
+    from kvstore.client.quotas import ClusterLimits, PrefixQuota, Quotas, TopicLimits, UserQuota
     from kvstore.client.recipes.election import Election
     from kvstore.client.recipes.lock import Lock
     from kvstore.client.recipes.session import Session
@@ -113,6 +113,7 @@ __all__ = [
     "PeerLink",
     "PeerList",
     "PrefixQuota",
+    "ClusterLimits",
     "PutResult",
     "Quotas",
     "Session",

@@ -72,6 +72,7 @@ class UserQuota:
 
 
 @final
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class TopicLimits:
     """A topic's retention limits. The oldest messages are dropped when one is exceeded. 0 means no limit."""
@@ -80,10 +81,25 @@ class TopicLimits:
     max_age: float  # in seconds
     max_bytes: int
     max_messages: int
+    keep_keys: bool = False  # whether the cluster never deletes the topic's keys
 
     @classmethod
     def of(cls, message: pb.TopicLimits) -> "TopicLimits":
-        return cls(message.topic, message.max_age_ms / 1000, message.max_bytes, message.max_messages)
+        return cls(message.topic, message.max_age_ms / 1000, message.max_bytes, message.max_messages, message.keep_keys)
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class ClusterLimits:
+    """The limits by which the cluster deletes data. Each is the most generous setting that any member has had."""
+
+    quota_bytes: int  # also the default size of the history
+    reclaims: bool  # whether results and topic keys are deleted near that quota
+    backup_log_retention: float  # in seconds; 0 if no member has shipped the log
+
+    @classmethod
+    def of(cls, message: pb.ClusterLimits) -> "ClusterLimits":
+        return cls(message.quota_bytes, message.reclaims, message.backup_log_retention_ms / 1000)
 
 
 @final
@@ -113,6 +129,21 @@ class QuotaCalls:
             tuple(map(UserQuota.of, response.users)),
             tuple(map(TopicLimits.of, response.topics)),
         )
+
+    async def cluster_limits(self, *, timeout: float | None = None) -> ClusterLimits | None:
+        """Return the limits by which the cluster deletes data, or None if it has not agreed on any. Not in etcd."""
+        response = await self._calls.read(lambda e: e.quotas.List, pb.ListQuotasRequest(), timeout)
+        return ClusterLimits.of(response.cluster) if response.HasField("cluster") else None
+
+    async def lower_cluster_limits(self, *, timeout: float | None = None) -> ClusterLimits:
+        """Lower the cluster's limits to its members' settings, and return them. Requires kvstore, and the root role.
+
+        All members must respond, and the most generous setting counts. The data beyond the new limits is deleted.
+        """
+        await self._calls.require_level(levels.AGREED_LIMITS, "the cluster's limits", timeout)
+        request = pb.SetQuotaRequest(lower_cluster_limits=True)
+        response = await self._calls.repeat(lambda e: e.quotas.Set, request, timeout)
+        return ClusterLimits.of(response.cluster)
 
     async def set_prefix_quota(
         self,
@@ -169,6 +200,7 @@ class QuotaCalls:
         max_age: Duration | None = None,
         max_bytes: int | None = None,
         max_messages: int | None = None,
+        keep_keys: bool | None = None,
         timeout: float | None = None,
     ) -> TopicLimits:
         """Limit what a topic keeps, and return its limits. Requires kvstore, and the root role.
@@ -176,6 +208,8 @@ class QuotaCalls:
         topic: the name of the topic, which need not have messages yet.
         max_age: seconds or a `timedelta`. None keeps the current limit, and 0 means no limit.
         max_bytes, max_messages: the same for the size and the number of the messages.
+        keep_keys: if true, not even a nearly full store deletes the topic's keys, so `expected` stays exact. Such a
+            topic cannot have limits. None keeps the current policy.
 
         Beyond a limit, the oldest messages are dropped. A subscription that has not read them gets a gap.
         """
@@ -183,7 +217,11 @@ class QuotaCalls:
             raise InvalidOption(f"topic must be a str, not {type(topic).__name__}")
         _check_limits(bits=64, max_bytes=max_bytes, max_messages=max_messages)
         age = None if max_age is None else duration_ms("max_age", max_age)
-        limits = pb.TopicLimits(topic=topic, max_age_ms=age, max_bytes=max_bytes, max_messages=max_messages)
+        limits = pb.TopicLimits(
+            topic=topic, max_age_ms=age, max_bytes=max_bytes, max_messages=max_messages, keep_keys=keep_keys
+        )
+        if keep_keys:
+            await self._calls.require_level(levels.AGREED_LIMITS, "keep_keys", timeout)
         await self._calls.require_level(levels.TRANSACTIONS, "topic limits", timeout)
         response = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(topic=limits), timeout)
         return TopicLimits.of(response.topic)

@@ -98,7 +98,7 @@ MODULES: Final = {
         "role grant-permission",
         "role revoke-permission",
     ),
-    "access.quota": ("quota set", "quota list", "quota remove"),
+    "access.quota": ("quota set", "quota list", "quota remove", "quota cluster"),
     "access.team": ("team set",),
     "debug": ("debug log", "debug state", "debug trace"),
     "completion": ("completion show", "completion install"),

@@ -11,6 +11,7 @@ from kvstore.pb import rpc_pb2 as _rpc_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from kvstore.pb import quota_pb2 as _quota_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -502,6 +503,7 @@ class MemberView(_message.Message):
     CHOSEN_TERM_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.int
     index: _builtins.int
     """The applied log index."""
@@ -559,6 +561,10 @@ class MemberView(_message.Message):
     def founder(self) -> Global___Founder:
         """Only from a member that is waiting to bootstrap a cluster."""
 
+    @_builtins.property
+    def limits(self) -> _quota_pb2.ClusterLimits:
+        """This member's own settings. Older members send none."""
+
     def __init__(
         self,
         *,
@@ -587,10 +593,11 @@ class MemberView(_message.Message):
         chosen_term: _builtins.int = ...,
         member: _builtins.int = ...,
         lacks_majority: _builtins.bool = ...,
+        limits: _quota_pb2.ClusterLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "founder", b"founder", "learner_forwards", b"learner_forwards"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "founder", b"founder", "learner_forwards", b"learner_forwards", "limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_stopping", b"is_stopping", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_stopping", b"is_stopping", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "limits", b"limits", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__learner_forwards: _TypeAlias = _typing.Literal["learner_forwards"]  # noqa: Y015
     _WhichOneofArgType__learner_forwards: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards"]  # noqa: Y015

@@ -16,7 +16,7 @@ _sym_db = _symbol_database.Default()
 from kvstore.pb import rpc_pb2 as etcdserverpb_dot_rpc__pb2
 
 
-DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x16kvstore/v1/quota.proto\x12\nkvstore.v1\x1a\x16\x65tcdserverpb/rpc.proto\"\x9b\x02\n\x0bPrefixQuota\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x16\n\tmax_bytes\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\x08max_keys\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12\x1f\n\x12max_finished_bytes\x18\x08 \x01(\x04H\x02\x88\x01\x01\x12\x12\n\nused_bytes\x18\x04 \x01(\x04\x12\x11\n\tused_keys\x18\x05 \x01(\x04\x12\x16\n\tuncounted\x18\x06 \x01(\x0cH\x03\x88\x01\x01\x12\x15\n\rbacklog_bytes\x18\x07 \x01(\x04\x12\x16\n\x0e\x66inished_bytes\x18\t \x01(\x04\x42\x0c\n\n_max_bytesB\x0b\n\t_max_keysB\x15\n\x13_max_finished_bytesB\x0c\n\n_uncounted\"\x96\x01\n\x0bTopicLimits\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x17\n\nmax_age_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\tmax_bytes\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12\x19\n\x0cmax_messages\x18\x04 \x01(\x04H\x02\x88\x01\x01\x42\r\n\x0b_max_age_msB\x0c\n\n_max_bytesB\x0f\n\r_max_messages\"\xac\x01\n\tUserQuota\x12\x0c\n\x04user\x18\x01 \x01(\t\x12$\n\x17max_requests_per_second\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x18\n\x0bmax_watches\x18\x03 \x01(\rH\x01\x88\x01\x01\x12\x0f\n\x07watches\x18\x04 \x01(\r\x12\x14\n\x0crate_limited\x18\x05 \x01(\x04\x42\x1a\n\x18_max_requests_per_secondB\x0e\n\x0c_max_watches\"\x13\n\x11ListQuotasRequest\"\xbc\x01\n\x12ListQuotasResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12)\n\x08prefixes\x18\x02 \x03(\x0b\x32\x17.kvstore.v1.PrefixQuota\x12$\n\x05users\x18\x03 \x03(\x0b\x32\x15.kvstore.v1.UserQuota\x12\'\n\x06topics\x18\x04 \x03(\x0b\x32\x17.kvstore.v1.TopicLimits\"\x96\x01\n\x0fSetQuotaRequest\x12)\n\x06prefix\x18\x01 \x01(\x0b\x32\x17.kvstore.v1.PrefixQuotaH\x00\x12%\n\x04user\x18\x02 \x01(\x0b\x32\x15.kvstore.v1.UserQuotaH\x00\x12(\n\x05topic\x18\x03 \x01(\x0b\x32\x17.kvstore.v1.TopicLimitsH\x00\x42\x07\n\x05quota\"\xc5\x01\n\x10SetQuotaResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12)\n\x06prefix\x18\x02 \x01(\x0b\x32\x17.kvstore.v1.PrefixQuotaH\x00\x12%\n\x04user\x18\x03 \x01(\x0b\x32\x15.kvstore.v1.UserQuotaH\x00\x12(\n\x05topic\x18\x04 \x01(\x0b\x32\x17.kvstore.v1.TopicLimitsH\x00\x42\x07\n\x05quota\"A\n\x12RemoveQuotaRequest\x12\x10\n\x06prefix\x18\x01 \x01(\x0cH\x00\x12\x0e\n\x04user\x18\x02 \x01(\tH\x00\x42\t\n\x07subject\"T\n\x13RemoveQuotaResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0f\n\x07removed\x18\x02 \x01(\x08\"\xae\x01\n\x0cQuotaCommand\x12*\n\x03set\x18\x01 \x01(\x0b\x32\x1b.kvstore.v1.SetQuotaRequestH\x00\x12\x30\n\x06remove\x18\x02 \x01(\x0b\x32\x1e.kvstore.v1.RemoveQuotaRequestH\x00\x12\x0f\n\x05\x63ount\x18\x03 \x01(\x0cH\x00\x12)\n\x08\x62\x61\x63klogs\x18\x04 \x03(\x0b\x32\x17.kvstore.v1.PrefixQuotaB\x04\n\x02op2\xdc\x01\n\x06Quotas\x12\x45\n\x04List\x12\x1d.kvstore.v1.ListQuotasRequest\x1a\x1e.kvstore.v1.ListQuotasResponse\x12@\n\x03Set\x12\x1b.kvstore.v1.SetQuotaRequest\x1a\x1c.kvstore.v1.SetQuotaResponse\x12I\n\x06Remove\x12\x1e.kvstore.v1.RemoveQuotaRequest\x1a\x1f.kvstore.v1.RemoveQuotaResponseB\x18P\x01Z\x14kvstore/v1;kvstorev1b\x06proto3')
+DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x16kvstore/v1/quota.proto\x12\nkvstore.v1\x1a\x16\x65tcdserverpb/rpc.proto\"\x9b\x02\n\x0bPrefixQuota\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x16\n\tmax_bytes\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\x08max_keys\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12\x1f\n\x12max_finished_bytes\x18\x08 \x01(\x04H\x02\x88\x01\x01\x12\x12\n\nused_bytes\x18\x04 \x01(\x04\x12\x11\n\tused_keys\x18\x05 \x01(\x04\x12\x16\n\tuncounted\x18\x06 \x01(\x0cH\x03\x88\x01\x01\x12\x15\n\rbacklog_bytes\x18\x07 \x01(\x04\x12\x16\n\x0e\x66inished_bytes\x18\t \x01(\x04\x42\x0c\n\n_max_bytesB\x0b\n\t_max_keysB\x15\n\x13_max_finished_bytesB\x0c\n\n_uncounted\"\xbc\x01\n\x0bTopicLimits\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x17\n\nmax_age_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\tmax_bytes\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12\x19\n\x0cmax_messages\x18\x04 \x01(\x04H\x02\x88\x01\x01\x12\x16\n\tkeep_keys\x18\x05 \x01(\x08H\x03\x88\x01\x01\x42\r\n\x0b_max_age_msB\x0c\n\n_max_bytesB\x0f\n\r_max_messagesB\x0c\n\n_keep_keys\"W\n\rClusterLimits\x12\x13\n\x0bquota_bytes\x18\x01 \x01(\x04\x12\x10\n\x08reclaims\x18\x02 \x01(\x08\x12\x1f\n\x17\x62\x61\x63kup_log_retention_ms\x18\x03 \x01(\x04\"\xac\x01\n\tUserQuota\x12\x0c\n\x04user\x18\x01 \x01(\t\x12$\n\x17max_requests_per_second\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x18\n\x0bmax_watches\x18\x03 \x01(\rH\x01\x88\x01\x01\x12\x0f\n\x07watches\x18\x04 \x01(\r\x12\x14\n\x0crate_limited\x18\x05 \x01(\x04\x42\x1a\n\x18_max_requests_per_secondB\x0e\n\x0c_max_watches\"\x13\n\x11ListQuotasRequest\"\xe8\x01\n\x12ListQuotasResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12)\n\x08prefixes\x18\x02 \x03(\x0b\x32\x17.kvstore.v1.PrefixQuota\x12$\n\x05users\x18\x03 \x03(\x0b\x32\x15.kvstore.v1.UserQuota\x12\'\n\x06topics\x18\x04 \x03(\x0b\x32\x17.kvstore.v1.TopicLimits\x12*\n\x07\x63luster\x18\x05 \x01(\x0b\x32\x19.kvstore.v1.ClusterLimits\"\xb4\x01\n\x0fSetQuotaRequest\x12)\n\x06prefix\x18\x01 \x01(\x0b\x32\x17.kvstore.v1.PrefixQuotaH\x00\x12%\n\x04user\x18\x02 \x01(\x0b\x32\x15.kvstore.v1.UserQuotaH\x00\x12(\n\x05topic\x18\x03 \x01(\x0b\x32\x17.kvstore.v1.TopicLimitsH\x00\x12\x1c\n\x14lower_cluster_limits\x18\x04 \x01(\x08\x42\x07\n\x05quota\"\xf3\x01\n\x10SetQuotaResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12)\n\x06prefix\x18\x02 \x01(\x0b\x32\x17.kvstore.v1.PrefixQuotaH\x00\x12%\n\x04user\x18\x03 \x01(\x0b\x32\x15.kvstore.v1.UserQuotaH\x00\x12(\n\x05topic\x18\x04 \x01(\x0b\x32\x17.kvstore.v1.TopicLimitsH\x00\x12,\n\x07\x63luster\x18\x05 \x01(\x0b\x32\x19.kvstore.v1.ClusterLimitsH\x00\x42\x07\n\x05quota\"A\n\x12RemoveQuotaRequest\x12\x10\n\x06prefix\x18\x01 \x01(\x0cH\x00\x12\x0e\n\x04user\x18\x02 \x01(\tH\x00\x42\t\n\x07subject\"T\n\x13RemoveQuotaResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0f\n\x07removed\x18\x02 \x01(\x08\"\xf3\x01\n\x0cQuotaCommand\x12*\n\x03set\x18\x01 \x01(\x0b\x32\x1b.kvstore.v1.SetQuotaRequestH\x00\x12\x30\n\x06remove\x18\x02 \x01(\x0b\x32\x1e.kvstore.v1.RemoveQuotaRequestH\x00\x12\x0f\n\x05\x63ount\x18\x03 \x01(\x0cH\x00\x12)\n\x08\x62\x61\x63klogs\x18\x04 \x03(\x0b\x32\x17.kvstore.v1.PrefixQuota\x12)\n\x06limits\x18\x05 \x01(\x0b\x32\x19.kvstore.v1.ClusterLimits\x12\x18\n\x10may_lower_limits\x18\x06 \x01(\x08\x42\x04\n\x02op2\xdc\x01\n\x06Quotas\x12\x45\n\x04List\x12\x1d.kvstore.v1.ListQuotasRequest\x1a\x1e.kvstore.v1.ListQuotasResponse\x12@\n\x03Set\x12\x1b.kvstore.v1.SetQuotaRequest\x1a\x1c.kvstore.v1.SetQuotaResponse\x12I\n\x06Remove\x12\x1e.kvstore.v1.RemoveQuotaRequest\x1a\x1f.kvstore.v1.RemoveQuotaResponseB\x18P\x01Z\x14kvstore/v1;kvstorev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,23 +27,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PREFIXQUOTA']._serialized_start=63
   _globals['_PREFIXQUOTA']._serialized_end=346
   _globals['_TOPICLIMITS']._serialized_start=349
-  _globals['_TOPICLIMITS']._serialized_end=499
-  _globals['_USERQUOTA']._serialized_start=502
-  _globals['_USERQUOTA']._serialized_end=674
-  _globals['_LISTQUOTASREQUEST']._serialized_start=676
-  _globals['_LISTQUOTASREQUEST']._serialized_end=695
-  _globals['_LISTQUOTASRESPONSE']._serialized_start=698
-  _globals['_LISTQUOTASRESPONSE']._serialized_end=886
-  _globals['_SETQUOTAREQUEST']._serialized_start=889
-  _globals['_SETQUOTAREQUEST']._serialized_end=1039
-  _globals['_SETQUOTARESPONSE']._serialized_start=1042
-  _globals['_SETQUOTARESPONSE']._serialized_end=1239
-  _globals['_REMOVEQUOTAREQUEST']._serialized_start=1241
-  _globals['_REMOVEQUOTAREQUEST']._serialized_end=1306
-  _globals['_REMOVEQUOTARESPONSE']._serialized_start=1308
-  _globals['_REMOVEQUOTARESPONSE']._serialized_end=1392
-  _globals['_QUOTACOMMAND']._serialized_start=1395
-  _globals['_QUOTACOMMAND']._serialized_end=1569
-  _globals['_QUOTAS']._serialized_start=1572
-  _globals['_QUOTAS']._serialized_end=1792
+  _globals['_TOPICLIMITS']._serialized_end=537
+  _globals['_CLUSTERLIMITS']._serialized_start=539
+  _globals['_CLUSTERLIMITS']._serialized_end=626
+  _globals['_USERQUOTA']._serialized_start=629
+  _globals['_USERQUOTA']._serialized_end=801
+  _globals['_LISTQUOTASREQUEST']._serialized_start=803
+  _globals['_LISTQUOTASREQUEST']._serialized_end=822
+  _globals['_LISTQUOTASRESPONSE']._serialized_start=825
+  _globals['_LISTQUOTASRESPONSE']._serialized_end=1057
+  _globals['_SETQUOTAREQUEST']._serialized_start=1060
+  _globals['_SETQUOTAREQUEST']._serialized_end=1240
+  _globals['_SETQUOTARESPONSE']._serialized_start=1243
+  _globals['_SETQUOTARESPONSE']._serialized_end=1486
+  _globals['_REMOVEQUOTAREQUEST']._serialized_start=1488
+  _globals['_REMOVEQUOTAREQUEST']._serialized_end=1553
+  _globals['_REMOVEQUOTARESPONSE']._serialized_start=1555
+  _globals['_REMOVEQUOTARESPONSE']._serialized_end=1639
+  _globals['_QUOTACOMMAND']._serialized_start=1642
+  _globals['_QUOTACOMMAND']._serialized_end=1885
+  _globals['_QUOTAS']._serialized_start=1888
+  _globals['_QUOTAS']._serialized_end=2108
 # @@protoc_insertion_point(module_scope)

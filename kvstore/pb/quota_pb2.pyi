@@ -112,6 +112,7 @@ class TopicLimits(_message.Message):
     MAX_AGE_MS_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    KEEP_KEYS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """The name of one topic, without wildcards."""
     max_age_ms: _builtins.int
@@ -120,6 +121,10 @@ class TopicLimits(_message.Message):
     """Limit on the total size of the messages' keys and values."""
     max_messages: _builtins.int
     """Limit on the number of messages."""
+    keep_keys: _builtins.bool
+    """From feature level 9 on: the cluster never deletes the topic's keys, so their versions last. It cannot be combined
+    with a limit.
+    """
     def __init__(
         self,
         *,
@@ -127,17 +132,22 @@ class TopicLimits(_message.Message):
         max_age_ms: _builtins.int | None = ...,
         max_bytes: _builtins.int | None = ...,
         max_messages: _builtins.int | None = ...,
+        keep_keys: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "_max_bytes", b"_max_bytes", "_max_messages", b"_max_messages", "max_age_ms", b"max_age_ms", "max_bytes", b"max_bytes", "max_messages", b"max_messages"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keep_keys", b"_keep_keys", "_max_age_ms", b"_max_age_ms", "_max_bytes", b"_max_bytes", "_max_messages", b"_max_messages", "keep_keys", b"keep_keys", "max_age_ms", b"max_age_ms", "max_bytes", b"max_bytes", "max_messages", b"max_messages"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms", "_max_bytes", b"_max_bytes", "_max_messages", b"_max_messages", "max_age_ms", b"max_age_ms", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep_keys", b"_keep_keys", "_max_age_ms", b"_max_age_ms", "_max_bytes", b"_max_bytes", "_max_messages", b"_max_messages", "keep_keys", b"keep_keys", "max_age_ms", b"max_age_ms", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__keep_keys: _TypeAlias = _typing.Literal["keep_keys"]  # noqa: Y015
+    _WhichOneofArgType__keep_keys: _TypeAlias = _typing.Literal["_keep_keys", b"_keep_keys"]  # noqa: Y015
     _WhichOneofReturnType__max_age_ms: _TypeAlias = _typing.Literal["max_age_ms"]  # noqa: Y015
     _WhichOneofArgType__max_age_ms: _TypeAlias = _typing.Literal["_max_age_ms", b"_max_age_ms"]  # noqa: Y015
     _WhichOneofReturnType__max_bytes: _TypeAlias = _typing.Literal["max_bytes"]  # noqa: Y015
     _WhichOneofArgType__max_bytes: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes"]  # noqa: Y015
     _WhichOneofReturnType__max_messages: _TypeAlias = _typing.Literal["max_messages"]  # noqa: Y015
     _WhichOneofArgType__max_messages: _TypeAlias = _typing.Literal["_max_messages", b"_max_messages"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keep_keys) -> _WhichOneofReturnType__keep_keys | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_age_ms) -> _WhichOneofReturnType__max_age_ms | None: ...
     @_typing.overload
@@ -146,6 +156,36 @@ class TopicLimits(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_messages) -> _WhichOneofReturnType__max_messages | None: ...
 
 Global___TopicLimits: _TypeAlias = TopicLimits  # noqa: Y015
+
+@_typing.final
+class ClusterLimits(_message.Message):
+    """The limits by which the cluster deletes data. Each is the most generous setting that any member has had."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUOTA_BYTES_FIELD_NUMBER: _builtins.int
+    RECLAIMS_FIELD_NUMBER: _builtins.int
+    BACKUP_LOG_RETENTION_MS_FIELD_NUMBER: _builtins.int
+    quota_bytes: _builtins.int
+    """From --quota-backend-bytes. It is also the default size of the history."""
+    reclaims: _builtins.bool
+    """Whether results and topic keys are deleted near that quota."""
+    backup_log_retention_ms: _builtins.int
+    """From --backup-log-retention. 0 if no member has shipped the log."""
+    def __init__(
+        self,
+        *,
+        quota_bytes: _builtins.int = ...,
+        reclaims: _builtins.bool = ...,
+        backup_log_retention_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_log_retention_ms", b"backup_log_retention_ms", "quota_bytes", b"quota_bytes", "reclaims", b"reclaims"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterLimits: _TypeAlias = ClusterLimits  # noqa: Y015
 
 @_typing.final
 class UserQuota(_message.Message):
@@ -223,6 +263,7 @@ class ListQuotasResponse(_message.Message):
     PREFIXES_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -237,6 +278,10 @@ class ListQuotasResponse(_message.Message):
     def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicLimits]:
         """Ordered by name."""
 
+    @_builtins.property
+    def cluster(self) -> Global___ClusterLimits:
+        """Unset while the members have not agreed on them."""
+
     def __init__(
         self,
         *,
@@ -244,10 +289,11 @@ class ListQuotasResponse(_message.Message):
         prefixes: _abc.Iterable[Global___PrefixQuota] | None = ...,
         users: _abc.Iterable[Global___UserQuota] | None = ...,
         topics: _abc.Iterable[Global___TopicLimits] | None = ...,
+        cluster: Global___ClusterLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "prefixes", b"prefixes", "topics", b"topics", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "header", b"header", "prefixes", b"prefixes", "topics", b"topics", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -262,6 +308,11 @@ class SetQuotaRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     TOPIC_FIELD_NUMBER: _builtins.int
+    LOWER_CLUSTER_LIMITS_FIELD_NUMBER: _builtins.int
+    lower_cluster_limits: _builtins.bool
+    """Replaces the cluster's limits by the most generous settings of its present members, which must all respond. This
+    may delete data. It needs feature level 9, and cannot be combined with a `quota`.
+    """
     @_builtins.property
     def prefix(self) -> Global___PrefixQuota: ...
     @_builtins.property
@@ -276,10 +327,11 @@ class SetQuotaRequest(_message.Message):
         prefix: Global___PrefixQuota | None = ...,
         user: Global___UserQuota | None = ...,
         topic: Global___TopicLimits | None = ...,
+        lower_cluster_limits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix", "quota", b"quota", "topic", b"topic", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix", "quota", b"quota", "topic", b"topic", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lower_cluster_limits", b"lower_cluster_limits", "prefix", b"prefix", "quota", b"quota", "topic", b"topic", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_quota: _TypeAlias = _typing.Literal["prefix", "user", "topic"]  # noqa: Y015
     _WhichOneofArgType_quota: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
@@ -297,6 +349,7 @@ class SetQuotaResponse(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     TOPIC_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -305,6 +358,8 @@ class SetQuotaResponse(_message.Message):
     def user(self) -> Global___UserQuota: ...
     @_builtins.property
     def topic(self) -> Global___TopicLimits: ...
+    @_builtins.property
+    def cluster(self) -> Global___ClusterLimits: ...
     def __init__(
         self,
         *,
@@ -312,12 +367,13 @@ class SetQuotaResponse(_message.Message):
         prefix: Global___PrefixQuota | None = ...,
         user: Global___UserQuota | None = ...,
         topic: Global___TopicLimits | None = ...,
+        cluster: Global___ClusterLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "prefix", b"prefix", "quota", b"quota", "topic", b"topic", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "header", b"header", "prefix", b"prefix", "quota", b"quota", "topic", b"topic", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "prefix", b"prefix", "quota", b"quota", "topic", b"topic", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "header", b"header", "prefix", b"prefix", "quota", b"quota", "topic", b"topic", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_quota: _TypeAlias = _typing.Literal["prefix", "user", "topic"]  # noqa: Y015
+    _WhichOneofReturnType_quota: _TypeAlias = _typing.Literal["prefix", "user", "topic", "cluster"]  # noqa: Y015
     _WhichOneofArgType_quota: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_quota) -> _WhichOneofReturnType_quota | None: ...
 
@@ -387,8 +443,12 @@ class QuotaCommand(_message.Message):
     REMOVE_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     BACKLOGS_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    MAY_LOWER_LIMITS_FIELD_NUMBER: _builtins.int
     count: _builtins.bytes
     """Proposed by the leader: count the next batch of this prefix's existing keys."""
+    may_lower_limits: _builtins.bool
+    """`limits` replaces the cluster's limits."""
     @_builtins.property
     def set(self) -> Global___SetQuotaRequest: ...
     @_builtins.property
@@ -397,6 +457,10 @@ class QuotaCommand(_message.Message):
     def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrefixQuota]:
         """Without an `op`, from feature level 4 on: the `backlog_bytes` and `finished_bytes` that the leader has measured."""
 
+    @_builtins.property
+    def limits(self) -> Global___ClusterLimits:
+        """Without an `op`, from feature level 9 on: settings of members, to which the cluster's limits rise."""
+
     def __init__(
         self,
         *,
@@ -404,10 +468,12 @@ class QuotaCommand(_message.Message):
         remove: Global___RemoveQuotaRequest | None = ...,
         count: _builtins.bytes = ...,
         backlogs: _abc.Iterable[Global___PrefixQuota] | None = ...,
+        limits: Global___ClusterLimits | None = ...,
+        may_lower_limits: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "op", b"op", "remove", b"remove", "set", b"set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "limits", b"limits", "op", b"op", "remove", b"remove", "set", b"set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "count", b"count", "op", b"op", "remove", b"remove", "set", b"set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "count", b"count", "limits", b"limits", "may_lower_limits", b"may_lower_limits", "op", b"op", "remove", b"remove", "set", b"set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["set", "remove", "count"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015

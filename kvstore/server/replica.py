@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 from kvstore.errors import LEADER_CHANGED, NO_LEADER, NOT_LEADER, STOPPED, TIMEOUT_LEADER_FAIL, KvError
 from kvstore.mvcc.store import MvccStore
+from kvstore.pb.quota_pb2 import ClusterLimits
 from kvstore.pb.rpc_pb2 import ResponseHeader
 from kvstore.server.requests.proposal import Proposal
 from kvstore.settings.config import ServerConfig
@@ -52,6 +53,9 @@ class Replica(Protocol):
 
     def agreed_time(self) -> int:
         """The time confirmed by a majority of the voters' wall clocks, in ns since 1970 (members/clocks.py)."""
+
+    def agreed_limits(self) -> ClusterLimits | None:
+        """The limits by which the cluster deletes data, or None if they are not known (space/agreement.py)."""
 
     def propose(self, proposals: list[Proposal]) -> None:
         """Queue requests for the log. Never raises.

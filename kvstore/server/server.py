@@ -28,6 +28,7 @@ from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberPublish
+from kvstore.pb.quota_pb2 import ClusterLimits
 from kvstore.server.auth import Auth
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
@@ -66,6 +67,7 @@ from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
 from kvstore.server.sinks import Sinks
 from kvstore.server.space import runner
+from kvstore.server.space.agreement import LimitAgreement
 from kvstore.server.space.history_pruning import HistoryPruner
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.server.space.quota import Quota
@@ -168,6 +170,7 @@ class KvServer:
     def _make_maintenance(self, member: OpenMember) -> None:
         calls = self.leader_calls
         self.alarms = Alarms(self, self.versions)
+        self.limits: LimitAgreement = LimitAgreement(self, calls, self.peers, self.published)
         self.quota = Quota(self, self.alarms)
         self.reserve = Reserve(self, self.quota)
         self.history = HistoryPruner(self, self.features)
@@ -293,6 +296,10 @@ class KvServer:
     def agreed_time(self) -> int:
         """The time that a majority of the voters' wall clocks confirms, in nanoseconds."""
         return self.clocks.agreed_time()
+
+    def agreed_limits(self) -> ClusterLimits | None:
+        """The limits by which the cluster deletes data, or None if they are not known (space/agreement.py)."""
+        return self.limits.agreed()
 
     # For services
 
@@ -429,7 +436,7 @@ class KvServer:
         self.shipper.start()
         self._spawn(self.housekeeper.run_flushes(self.shipper.compact))
         self._spawn(self.housekeeper.run_deletions())
-        for job in self.space.all():
+        for job in [self.limits.job, *self.space.all()]:
             self._spawn(runner.run(self, job))  # repeats a job that measures or frees space
         self._spawn(self.eraser.local.run_rows(self.hub))  # removes erased values from the store's rows
         self._spawn(self.eraser.local.run_files(self.compactor, self.shipper))  # and then from the files

@@ -4,6 +4,7 @@ from typing import Any
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.topics import topic_key
+from kvstore.errors import Code, KvError
 from kvstore.pb import quota_pb2 as pb
 from kvstore.pb.quota_pb2_grpc import QuotasServicer
 from kvstore.rpc.server.generated import ContextCaller
@@ -36,9 +37,12 @@ class QuotaService(QuotasServicer):
             prefixes=[quota for prefix, quota in prefixes if _may_see(table, who, prefix)],
             users=users,
             topics=[limits for limits in server.store.history.topics if _may_see(table, who, topic_key(limits.topic))],
+            cluster=server.agreed_limits(),
         )
 
     async def Set(self, request: pb.SetQuotaRequest, context: Any) -> pb.SetQuotaResponse:
+        if request.lower_cluster_limits and request.WhichOneof("quota"):
+            raise KvError(Code.INVALID_ARGUMENT, "kvstore: lower_cluster_limits cannot be combined with a quota")
         return pb.SetQuotaResponse.FromString(await self._propose(pb.QuotaCommand(set=request), context))
 
     async def Remove(self, request: pb.RemoveQuotaRequest, context: Any) -> pb.RemoveQuotaResponse:
@@ -49,6 +53,10 @@ class QuotaService(QuotasServicer):
         who = identify(self._server, context)
         raw = command.SerializeToString()
         tag = idempotency_tag_of(ContextCaller(context), bytes([Op.QUOTA]), raw)
+        if command.set.lower_cluster_limits:
+            await self._server.linearizable()  # for the current permissions and members
+            check(self._server.auth.table.refuse_root(who))
+            raw = (await self._server.limits.lowering_command()).SerializeToString()
         result = await self._server.propose_one(Op.QUOTA, raw, who.user, who.revision, tag=tag)
         return self._server.header(result.revision) + result.body
 

@@ -411,7 +411,7 @@ _LIMITS: Final = [
         "int",
         "0",
         "Size of all keys, uncompacted revisions and tasks above which writes that need space are rejected. 0 means "
-        "2 GiB; negative means no limit.",
+        "2 GiB; negative means no limit. A lower value deletes data only after `kvctl quota cluster --lower`.",
     ),
     Setting("max-request-bytes", "int", str(REQUEST_BYTES_MAX), "Largest request to accept, in bytes."),
     Setting(

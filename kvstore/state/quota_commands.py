@@ -25,6 +25,7 @@ from kvstore.pb.quota_pb2 import (
     TopicLimits,
     UserQuota,
 )
+from kvstore.state.cluster.limits import apply_limits
 from kvstore.state.prefix_quotas import prefix_bounds
 from kvstore.state.txn import AppliedResult
 
@@ -52,6 +53,9 @@ TOO_MANY_QUOTAS: Final = KvError(
 TOO_MANY_TOPICS: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: at most {TOPICS_MAX} topics may have limits")
 BAD_TOPIC: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: limits need the name of one topic, without wildcards")
 AGE_TOO_HIGH: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the maximum age of a topic may be at most 100 years")
+LIMIT_DELETES_KEYS: Final = KvError(
+    Code.INVALID_ARGUMENT, "kvstore: a topic that keeps its keys cannot have limits, because they delete keys"
+)
 FEATURE_LEVEL_TOO_LOW: Final = KvError(
     Code.FAILED_PRECONDITION, f"kvstore: quotas need feature level {schema.LEVEL_WRITES}"
 )
@@ -69,7 +73,7 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
     return AppliedResult(group.current_revision, body)
 
 
-async def _apply_command(group: WriteGroup, quotas: QuotaChanges, command: QuotaCommand) -> bytes:
+async def _apply_command(group: WriteGroup, quotas: QuotaChanges, command: QuotaCommand) -> bytes:  # noqa: PLR0911
     if command.set.HasField("prefix"):
         prefix_quota = await _set_prefix(group, quotas, command.set.prefix)
         return SetQuotaResponse(prefix=prefix_quota).SerializeToString()
@@ -82,6 +86,9 @@ async def _apply_command(group: WriteGroup, quotas: QuotaChanges, command: Quota
     if command.backlogs and group.feature_level >= _LEVEL_BACKLOGS:
         _store_backlogs(quotas, command)
         return b""
+    if command.HasField("limits") and group.feature_level >= schema.LEVEL_AGREED_LIMITS:
+        agreed = apply_limits(group, command.limits, may_lower=command.may_lower_limits)
+        return SetQuotaResponse(cluster=agreed).SerializeToString()
     if command.remove.WhichOneof("subject"):
         is_removed = _remove(quotas, command.remove)
         return RemoveQuotaResponse(removed=is_removed).SerializeToString()
@@ -162,7 +169,12 @@ def _set_topic(group: WriteGroup, requested: TopicLimits) -> TopicLimits:
     limits.MergeFrom(requested)
     # Store only the fields that this version knows.
     limits.DiscardUnknownFields()
-    if limits.max_age_ms or limits.max_bytes or limits.max_messages:
+    if group.feature_level < schema.LEVEL_AGREED_LIMITS:
+        limits.ClearField("keep_keys")
+    has_limit = bool(limits.max_age_ms or limits.max_bytes or limits.max_messages)
+    if has_limit and limits.keep_keys:
+        raise LIMIT_DELETES_KEYS.fresh()
+    if has_limit or limits.keep_keys:
         topics[requested.topic] = limits
     if len(topics) > TOPICS_MAX:
         raise TOO_MANY_TOPICS.fresh()

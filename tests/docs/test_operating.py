@@ -152,6 +152,13 @@ def repair(site: Machines) -> None:
     site.run("m1", f"until kvctl alarm list | grep NOSPACE; do {fill}; done; kvctl del --prefix junk/")
     site.paste("m1", "troubleshooting#nospace-the-quota-is-reached", r"(?s)compacted.*NOSPACE.*NOSPACE")
     site.run("m1", "kvctl put a b", "OK")
+    site.run("m1", f"until kvctl alarm list | grep NOSPACE; do {fill}; done")  # this time, the keys are needed
+    for name in ALL.split():
+        site.run(name, "kvctl alarm list", "NOSPACE")
+        site.paste(name, "troubleshooting#nospace-the-quota-is-reached:2", '"health": ?"true"')
+    site.paste("m1", "troubleshooting#nospace-the-quota-is-reached:3", THREE_HEALTHY)
+    site.run(ALL, "head -c 500000 /dev/zero | kvctl put large", "OK")
+    site.paste("m1", "space#the-clusters-limits", r"quota: 4.*\nreclaiming: off", retry=True)
     site.paste("m1", "troubleshooting#repair-a-running-member", r"(member: m\d, hash: .*\n){3}")
     site.paste("m2", "troubleshooting#repair-a-member-that-exits", r"(member: m\d, hash: .*\n){3}")
     site.paste("m3", "deploy#change-a-setting", THREE_HEALTHY)

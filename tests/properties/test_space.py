@@ -1,7 +1,7 @@
 """The three rules of space hold on a real member, with random quotas, policies and loads.
 
 1. A quota refuses new work, for a reason that it has. It never holds up work that is under way.
-2. Only retention deletes, and an id stays taken.
+2. Only retention deletes, and an id stays taken. The smaller quota of a member or a restored cluster deletes nothing.
 3. No queue or topic takes the last of the store.
 
 A third of the seeds have a store that the load fills. In the others, only the quotas of prefixes can refuse.
@@ -19,6 +19,8 @@ from kvstore.client import Client, errors
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.space import task_pruning
+from tests.kvstore.server.live import Live
+from tests.kvstore.server.space.clusters import join, restart, restored, run_retention
 from tests.support.seed import tiered
 from tests.support.waiting import until
 
@@ -209,3 +211,46 @@ async def test_the_three_rules_hold(seed, monkeypatch):
             if not is_small:
                 await load.await_retention()
             await load.check_nothing_else_is_deleted()
+
+
+async def stored(member):
+    """Return the topic keys, the results of tasks, and the revision at which the history begins."""
+    async with Client(member.url, timeout=60) as client:
+        keys = await client.get("kvstore/topics/", prefix=True, keys_only=True)
+        tasks, _ = await client.tasks.find(state="done")
+        results = {task.id: len((await client.tasks.get(task.id)).result) for task in tasks}
+        return [kv.key for kv in keys.kvs], results, member.server.store.history.first_revision
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", tiered(range(12), in_ci=1))
+async def test_no_join_restart_or_restore_deletes_data(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
+    rng = random.Random(seed)
+    async with AsyncExitStack() as clusters:
+        live = await clusters.enter_async_context(Live(tmp_path, 1, quota_backend_bytes=64 << 20))
+        async with Client(live.running[0].url, timeout=60) as client, AsyncExitStack() as stack:
+            load = Load(client, rng, is_small=False)
+            await load.connect(stack)
+            for name in NAMES * 3:
+                for action in (load.submit, load.work, load.publish, load.consume):
+                    await action(name)
+        before = await stored(live.running[0])
+        used_bytes = live.running[0].server.quota.used_bytes
+
+        for event in rng.sample(["join", "restart", "backup", "snapshot"], 4):
+            quota = int(used_bytes * rng.choice([0.1, 0.5, 1.1]))
+            if event == "join":
+                await join(live, quota_backend_bytes=quota)
+            elif event == "restart":
+                await restart(live.running[0], quota_backend_bytes=quota)
+            else:
+                is_complete = event == "backup"
+                live = await restored(
+                    live.running[0], tmp_path / event, is_complete=is_complete, quota_backend_bytes=quota
+                )
+                await clusters.aclose()
+                await clusters.enter_async_context(live)
+            await live.leader()
+            await run_retention(live)
+            assert await stored(live.running[0]) == before, f"rule 2: a {event} with a smaller quota has deleted data"

@@ -40,6 +40,7 @@ class PinnedState:
         # The settings.
         self._auth = store.auth
         self._quotas = encode_quotas(store.quotas)
+        self._limits = store.get(store_schema.LIMITS)
         self._feature_level = store.feature_level
         self._history = store.history.SerializeToString(deterministic=True)
 
@@ -115,6 +116,8 @@ class PinnedState:
             meta[etcd_schema.QUOTAS] = self._quotas
         if self._auth.workers_need_write:
             meta[etcd_schema.WORKERS_NEED_WRITE] = b"\1"
+        if self._limits:
+            meta[etcd_schema.LIMITS] = self._limits
         if self._history:
             meta[etcd_schema.HISTORY] = self._history
         if has_topic_messages:

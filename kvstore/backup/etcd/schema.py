@@ -8,6 +8,7 @@
                      storageVersion                -> "3.6.0"; an older database has none
                      kvstoreFeatureLevel           -> u64; present only if other rows depend on the feature level
                      kvstoreHistory                -> HistoryState: the retention policy, and what it has pruned
+                     kvstoreLimits                 -> ClusterLimits
                      kvstoreMessagesCompactRev     -> u64; the compact revision for which kvstoreMessages was written
     members          id in hexadecimal             -> JSON       members_removed    id in hexadecimal -> "removed"
     alarm            AlarmMember                   -> ""
@@ -49,6 +50,7 @@ STORAGE_VERSION: Final = b"storageVersion"
 FEATURE_LEVEL: Final = b"kvstoreFeatureLevel"
 HISTORY: Final = b"kvstoreHistory"
 WORKERS_NEED_WRITE: Final = b"kvstoreWorkersNeedWrite"
+LIMITS: Final = b"kvstoreLimits"
 QUOTAS: Final = b"kvstoreQuotas"
 MESSAGES_COMPACTION: Final = b"kvstoreMessagesCompactRev"
 SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"

@@ -154,6 +154,8 @@ class SyncClient(Blocking[Client], FixedSettings):
     quotas = blocking(Client.quotas)
     set_prefix_quota = blocking(Client.set_prefix_quota)
     set_user_quota = blocking(Client.set_user_quota)
+    cluster_limits = blocking(Client.cluster_limits)
+    lower_cluster_limits = blocking(Client.lower_cluster_limits)
     set_topic_limits = blocking(Client.set_topic_limits)
     remove_prefix_quota = blocking(Client.remove_prefix_quota)
     remove_user_quota = blocking(Client.remove_user_quota)

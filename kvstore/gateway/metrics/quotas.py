@@ -16,7 +16,7 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 def space_metrics(server: KvServer) -> Iterable[Metric]:
     yield gauge(
         "kvstore_auto_compaction_at_quota",
-        "1 if this member compacts, prunes finished tasks and deletes topic keys when its store is nearly full.",
+        "1 if this member compacts when its store is nearly full, and lets the cluster reclaim space.",
         server.quota.reclaims,
     )
     yield counter(

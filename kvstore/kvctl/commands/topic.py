@@ -102,6 +102,12 @@ async def topic_limit(
     max_age: Annotated[str | None, typer.Option(help="Age of the oldest message, such as 12h.")] = None,
     max_bytes: Annotated[str | None, typer.Option(help="Size of the messages, such as 500MB.")] = None,
     max_messages: Annotated[int | None, typer.Option(min=0, max=BYTES_MAX, help="Number of the messages.")] = None,
+    keep_keys: Annotated[
+        bool | None,
+        typer.Option(
+            "--keep-keys/--no-keep-keys", help="Never delete the topic's keys, so that --expected stays exact."
+        ),
+    ] = None,
 ) -> None:
     """Print or set the limits beyond which a topic drops its oldest messages, even unread ones.
 
@@ -116,12 +122,15 @@ async def topic_limit(
     size_limit = byte_limit("topic limit", max_bytes)
     age = _parse_age(max_age)
     client = session.client
-    if (age, size_limit, max_messages) == (None, None, None):
+    if (age, size_limit, max_messages, keep_keys) == (None, None, None, None):
         quotas = await client.quotas()
         topics = [limits for limits in quotas.topics if not topic or limits.topic == topic]
     else:
-        topics = [await client.set_topic_limits(topic, max_age=age, max_bytes=size_limit, max_messages=max_messages)]
-    session.show(list(map(asdict, topics)), *map(_limits_line, topics))
+        changed = await client.set_topic_limits(
+            topic, max_age=age, max_bytes=size_limit, max_messages=max_messages, keep_keys=keep_keys
+        )
+        topics = [changed]
+    session.show(list(map(_limits_json, topics)), *map(_limits_line, topics))
 
 
 def _parse_age(text: str | None) -> float | None:
@@ -135,7 +144,16 @@ def _parse_age(text: str | None) -> float | None:
         raise usage(f"topic limit: --max-age must be a duration such as 12h or 7d, not {text!r}") from None
 
 
+def _limits_json(limits: "TopicLimits") -> dict[str, Any]:
+    fields = asdict(limits)
+    if not limits.keep_keys:
+        del fields["keep_keys"]  # scripts get the object that earlier releases print
+    return fields
+
+
 def _limits_line(limits: "TopicLimits") -> str:
+    if limits.keep_keys:
+        return f"{escaped(limits.topic)}: keeps its keys"
     age = duration(limits.max_age) if limits.max_age else "unlimited"
     size_limit = size(limits.max_bytes) if limits.max_bytes else "unlimited"
     messages = limits.max_messages or "unlimited"

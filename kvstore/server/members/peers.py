@@ -15,6 +15,7 @@ from kvstore.pb.peer_pb2 import MemberRow, MemberView
 from kvstore.server.members.connections import Connections
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.member_lists import MemberLists, ReportedMembers
+from kvstore.server.members.own_limits import limits_of
 from kvstore.server.members.rejections import Rejections
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.members.view_exchange import ViewExchange
@@ -169,6 +170,8 @@ class Peers:
             # With --hold-feature-level, the level is reported as 0, so that even older members do not raise it.
             feature_level=0 if config.hold_feature_level else schema.LEVEL_NEWEST,
             held_level=schema.LEVEL_NEWEST if config.hold_feature_level else 0,
+            # The settings that count towards the cluster's limits
+            limits=limits_of(config),
             # What the autopilot needs to choose the voters and the leader
             member=replica.member_id,
             zone=config.zone,

@@ -237,8 +237,9 @@ class TimelineWriter:
         log.info("an erasure has replaced the shipped log, so earlier points in time cannot be restored from it")
 
     async def prune(self) -> None:
-        """Delete the files that are older than the retention period, and newer ones too if the disk is short."""
-        since = self._cluster_time() - int(self._replica.config.backup_log_retention * 1e9)
+        """Delete the files that are older than the cluster's retention, and newer ones too if the disk is short."""
+        limits = self._replica.agreed_limits()
+        since = 0 if limits is None else self._cluster_time() - limits.backup_log_retention_ms * 1_000_000
         store_bytes = self._store.engine.size_bytes()
         unusable = self._coverage.unreadable | self._coverage.marked_corrupt
         shortened_to = await in_daemon_thread(lambda: pruning.prune_log(self._timeline, since, store_bytes, unusable))

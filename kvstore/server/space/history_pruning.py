@@ -1,7 +1,7 @@
 """Enforces the history retention policy: the leader decides what all members prune, oldest first.
 
-The policy is part of the replicated state. Until a policy is set, the history's size limit equals the space quota. A
-cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before their
+The policy is part of the replicated state. Until a policy is set, the history's size limit is the cluster's quota.
+A cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before their
 disks fill up. History that a subscription has not read is kept beyond the policy, up to a separate size limit
 (server/space/subscription_holds.py).
 
@@ -22,10 +22,10 @@ from kvstore.mvcc.history.retention import daily_bytes, floor_of, history_bytes
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
+from kvstore.server.members.own_limits import limits_of
 from kvstore.server.replica import Replica
 from kvstore.server.space.dropped_messages import prune_dropped_messages
 from kvstore.server.space.policy_horizon import HorizonFinder, time_for_age_limits
-from kvstore.server.space.quota import DEFAULT_BYTES
 from kvstore.server.space.subscription_catch_up import SubscriptionCatchUp
 from kvstore.server.space.subscription_holds import HeldBytes, SubscriptionHolds
 from kvstore.state.command import Op
@@ -40,6 +40,7 @@ PREFIX_BYTES_MAX: Final = 1024
 FULL_DAYS: Final = 30  # a warning is logged if the disk will be full within this many days
 
 _NO_PRUNING: Final = Horizon()
+_NO_LIMIT: Final = 1 << 60  # more bytes than any history has
 
 
 @final
@@ -100,8 +101,9 @@ class HistoryPruner:
 
     @property
     def _default_bytes(self) -> int:
-        quota = self._replica.config.quota_backend_bytes
-        return quota if quota > 0 else DEFAULT_BYTES
+        """The cluster's quota. While that is not known, this member's own is reported, but not enforced."""
+        limits = self._replica.agreed_limits() or limits_of(self._replica.config)
+        return limits.quota_bytes
 
     async def set_unread_bytes(self, size: int, user: str, auth_revision: int, tag: builtins.bytes = b"") -> None:
         """Set the limit that `unread_bytes` returns. Raises KvError."""
@@ -139,6 +141,11 @@ class HistoryPruner:
         # history's size limit, and other changes would be pruned in their place.
         await prune_dropped_messages(self._replica)
 
+        knows_default = self._replica.agreed_limits() is not None
+        if not knows_default and not store.history.HasField("budget"):
+            return
+        unread_bytes = self.unread_bytes if knows_default or store.history.HasField("unread_bytes") else _NO_LIMIT
+
         bytes_before = self.bytes
         policy_horizon = await self._find_policy_horizon(policy)
         if not _prunes_more(policy_horizon, store.horizon):
@@ -147,8 +154,8 @@ class HistoryPruner:
             return
 
         await self._features.require(RETENTION)
-        floor = floor_of(store, policy_horizon, self.unread_bytes)  # subscriptions cannot hold history before this
-        allowed = await self.holds.limit_pruning(policy_horizon, floor, self.unread_bytes)
+        floor = floor_of(store, policy_horizon, unread_bytes)  # subscriptions cannot hold history before this
+        allowed = await self.holds.limit_pruning(policy_horizon, floor, unread_bytes)
         if _prunes_more(allowed, store.horizon):
             await self._replica.propose_one(Op.HISTORY, _prune_command(allowed).SerializeToString())
             log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=bytes_before)

@@ -1,7 +1,8 @@
 """The jobs that measure the usage (meter.py), plan the deletions (retention.py), and carry them out.
 
 They are separate jobs, so that a long scan delays neither a compaction nor a report. Only the leader proposes, with one
-exception: the store's quota is a setting of each member, so a follower whose own store is almost full reclaims too.
+exception: a compaction only moves revisions to the history, so each member compacts for its own quota. What deletes
+data goes by the cluster's quota (agreement.py).
 """
 
 import asyncio
@@ -23,7 +24,7 @@ from kvstore.server.space.task_pruning import TaskPruner
 from kvstore.server.space.topic_keys import TopicKeyReclaimer
 from kvstore.server.space.topic_limits import TopicLimiter
 
-FOLLOWER_SHARE: Final = 0.85  # a follower reclaims above this share of its quota, before it would refuse producers
+FOLLOWER_SHARE: Final = 0.85  # a follower compacts above this share of its quota, before it would refuse producers
 # A job that scans rests this many times as long as its step took, so it runs for about a tenth of the time.
 SCAN_REST_FACTOR: Final = 9
 
@@ -103,20 +104,10 @@ class SpaceJobs:
             self._compact_revision = self._store.compact_revision
             self._history_due.set()
 
-    def _policies(self) -> Policies:
-        """Return the policies that this member has to enforce now."""
-        quota = self._quota
-        leads = self._replica.leads
-        quota_bytes = quota.limit_bytes
-        is_almost_full = quota.has_full_store_alarm or quota.stored_bytes >= FOLLOWER_SHARE * quota_bytes
-        is_in_charge = leads or is_almost_full
-        reclaims = quota.reclaims and is_in_charge
-        return Policies(
-            store_quota_bytes=quota_bytes if reclaims else 0,  # with 0, nothing is deleted for it
-            history=self._history.budget,
-            topics=self._store.history.topics,
-            max_finished_bytes=self._finished_limits() if leads else {},
-        )
+    def _reclaiming_quota(self) -> int:
+        """Return the quota near which tasks and topic keys are deleted, or 0 if none may be."""
+        limits = self._replica.agreed_limits()
+        return limits.quota_bytes if limits is not None and limits.reclaims else 0
 
     def _finished_limits(self) -> dict[bytes, int]:
         """Return how many bytes of finished tasks each quota of queues may keep, by the quota's prefix."""
@@ -125,30 +116,41 @@ class SpaceJobs:
             return old_levels.level7_limits(self._replica.tasks.ledger, quotas)
         return {quota.prefix: quota.max_finished_bytes for quota in quotas if quota.max_finished_bytes}
 
-    def _plan(self, queues: Sequence[QueueUsage] = ()) -> Deletions:
+    def _plan(self, quota_bytes: int = 0, queues: Sequence[QueueUsage] = ()) -> Deletions:
         """Return what is to be deleted now. Without `queues`, which take long to measure, no tasks are included."""
-        return plan(self.meter.usage(queues), self._policies())
+        policies = Policies(
+            store_quota_bytes=quota_bytes,
+            history=self._history.budget,
+            topics=[limits for limits in self._store.history.topics if not limits.keep_keys],
+            max_finished_bytes=self._finished_limits(),
+        )
+        return plan(self.meter.usage(queues), policies)
 
     async def compact(self) -> None:
-        """Compact if the store is nearly full, and disarm the NOSPACE alarm once there is room again."""
-        old_bytes_kept = self._plan().old_bytes_kept
-        if old_bytes_kept is not None:
-            await compaction.compact_down_to(self._replica, old_bytes_kept)
-        await self._quota.disarm_if_freed()
+        """Compact if this member's store is nearly full, and disarm the NOSPACE alarm once there is room again."""
+        quota = self._quota
+        is_almost_full = quota.has_full_store_alarm or quota.stored_bytes >= FOLLOWER_SHARE * quota.limit_bytes
+        if quota.reclaims and (self._replica.leads or is_almost_full):
+            old_bytes_kept = self._plan(quota.limit_bytes).old_bytes_kept
+            if old_bytes_kept is not None:
+                await compaction.compact_down_to(self._replica, old_bytes_kept)
+        await quota.disarm_if_freed()
 
     async def reclaim(self) -> bool:
         """Prune finished tasks, and then topic keys. Returns whether that has freed space."""
-        if self._store.feature_level < schema.LEVEL_DELIVERY:
+        if not self._replica.leads or self._store.feature_level < schema.LEVEL_DELIVERY:
             return False
-        if not self._quota.needs_reclaiming and not self._policies().max_finished_bytes:
+        # The cluster's quota is never below this member's own.
+        if not self._quota.needs_reclaiming and not self._finished_limits():
             return False
 
-        deletions = self._plan(await self.meter.queues())
+        queues = await self.meter.queues(self._reclaiming_quota())
+        deletions = self._plan(self._reclaiming_quota(), queues)
         has_pruned = await self._task_pruner.prune(deletions.task_bytes)
         if not deletions.topic_key_bytes:
             return has_pruned
 
-        deletions = self._plan()  # plan again, since pruning the tasks may have freed enough
+        deletions = self._plan(self._reclaiming_quota())  # plan again, since pruning the tasks may have freed enough
         has_deleted = await self._topic_keys.reclaim(deletions.topic_key_bytes, deletions.topic_key_bytes_kept)
         return has_pruned or has_deleted
 

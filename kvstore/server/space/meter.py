@@ -79,8 +79,8 @@ class Meter:
             finished_bytes={prefix: finished_sizes.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes},
         )
 
-    async def queues(self) -> list[QueueUsage]:
-        """Return the queues that have tasks to prune."""
+    async def queues(self, quota_bytes: int) -> list[QueueUsage]:
+        """Return the queues that have tasks to prune. `quota_bytes` is the cluster's quota."""
         store = self._store
         if store.feature_level < schema.LEVEL_TASK_INDEX:
             # Without the index of tasks, all of them count as one nameless queue.
@@ -90,7 +90,7 @@ class Meter:
         for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
             if size:
                 prefixes = [quota.prefix for quota in queue_quotas(store.quotas, name)]
-                has_large_tenant = is_large(self._replica, self._store_quota.limit_bytes, name)
+                has_large_tenant = is_large(self._replica, quota_bytes, name)
                 queues.append(QueueUsage(name, size, tenant_of(store.quotas, name), prefixes, has_large_tenant))
             await budget.pause_if_spent()
         return queues

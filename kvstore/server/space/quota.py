@@ -18,12 +18,12 @@ from kvstore.errors import NO_SPACE
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType
 from kvstore.rpc.server.base import Call
 from kvstore.server.maintenance.alarms import Alarms
+from kvstore.server.members.own_limits import DEFAULT_BYTES
 from kvstore.server.replica import Replica
 from kvstore.server.space.retention import HIGH_SHARE, slack_bytes
 from kvstore.state.command import Op
 from kvstore.state.space_cost import PUT_OVERHEAD
 
-DEFAULT_BYTES: Final = 2 << 30
 # Subscribers may write their progress beyond the quota, until the store reaches this multiple of the quota.
 DRAINING_FACTOR: Final = 2
 Message = TypeVar("Message")

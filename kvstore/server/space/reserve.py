@@ -197,10 +197,12 @@ class Reserve:
         if self._replica.now() < self._log_at:
             return
         self._log_at = self._replica.now() + LOG_SECONDS
+        limits = self._replica.agreed_limits()
         log.warning(
             "refusing tasks or messages because the store is nearly full",
             used_bytes=self._quota.used_bytes,
             quota_bytes=self._quota.limit_bytes,
+            cluster_quota_bytes=limits.quota_bytes if limits else "not agreed",
             largest_queues=dict(Counter(self._replica.tasks.ledger.usage.stored).most_common(3)),
             what_to_do=_REMEDY,
         )

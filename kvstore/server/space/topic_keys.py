@@ -4,6 +4,8 @@ The newest message of a key is its value, which no compaction releases. So a top
 without end. Deleting a key leaves its messages in the history, where subscriptions read them. These deletions have a
 special author, by which subscriptions to topics recognise and skip them (common/topics.py).
 
+A deleted key's version counts from 0 again, so a topic that relies on versions has the policy `keep_keys`.
+
 Keys are not stored in order of age. A first pass therefore adds up their sizes by age, and a second pass deletes.
 """
 
@@ -106,7 +108,7 @@ class TopicKeys:
         return count
 
     async def _keys(self) -> AsyncGenerator[_Key, None]:
-        """Find the keys by scanning all current keys under the prefix. Keys that belong to no topic are skipped."""
+        """Find the keys by scanning all current keys under the prefix. Those that must stay are skipped."""
         store = self._replica.store
         budget = store.background_budget()
         first, end = schema.latest_rows(self._prefix, schema.after(self._prefix))
@@ -115,9 +117,10 @@ class TopicKeys:
             revoked_leases = store.ended
             if revoked_leases:  # their keys are gone for readers, but keep their rows for a while
                 values = [value for value in values if not hides(revoked_leases, value)]
+            kept_topics = self._kept_topics()
             for value in values:
                 kv = KeyValue.FromString(value)
-                if kv.mod_revision <= self._revision and split_key(kv.key) is not None:
+                if kv.mod_revision <= self._revision and _is_deletable(kv.key, kept_topics):
                     age = _rounded(self._revision - kv.mod_revision)
                     yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_OVERHEAD_BYTES)
 
@@ -140,10 +143,16 @@ class TopicKeys:
                     size = len(value) + KEY_OVERHEAD_BYTES
                     yield _Key(key, revision, age=0, size=size)  # `delete_all` ignores the age
 
+    def _kept_topics(self) -> set[str]:
+        return {limits.topic for limits in self._replica.store.history.topics if limits.keep_keys}
+
     async def _delete(self, keys: list[_Key]) -> None:
         """Delete each key unless it has changed. One nested txn per key keeps a changed key from failing the rest."""
         request = TxnRequest()
+        kept_topics = self._kept_topics()  # the policy may have been set since the keys were found
         for topic_key in keys:
+            if not _is_deletable(topic_key.key, kept_topics):
+                continue
             nested = request.success.add().request_txn
             nested.compare.add(
                 key=topic_key.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=topic_key.revision
@@ -179,6 +188,11 @@ class TopicKeyReclaimer:
         count = await keys.delete_oldest(size)
         log.warning("deleted the topic keys with the oldest messages because the quota is nearly reached", keys=count)
         return count > 0
+
+
+def _is_deletable(key: bytes, kept_topics: set[str]) -> bool:
+    topic_and_key = split_key(key)
+    return topic_and_key is not None and topic_and_key[0] not in kept_topics
 
 
 def _rounded(age: int) -> int:

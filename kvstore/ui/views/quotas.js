@@ -89,9 +89,10 @@ function finished({ finished_bytes: used = 0, max_finished_bytes: limit = 0 }) {
   return html`<div>${size(used)} ${Number(limit) ? `of ${size(limit)}` : nothing} <small>finished tasks</small></div>`;
 }
 
-function topicCells({ topic, max_age_ms: age, max_bytes: bytes, max_messages: messages }) {
+function topicCells({ topic, max_age_ms: age, max_bytes: bytes, max_messages: messages, keep_keys }) {
   const limit = (value, show) => (Number(value) ? show(Number(value)) : "no limit");
-  return [shownText(topic), limit(age, interval), limit(bytes, size), limit(messages, count)];
+  const name = keep_keys ? html`${shownText(topic)} <small>keeps its keys</small>` : shownText(topic);
+  return [name, limit(age, interval), limit(bytes, size), limit(messages, count)];
 }
 
 function userCells({ user, max_requests_per_second: rate = 0, watches, max_watches, rate_limited = 0 }) {

@@ -131,7 +131,8 @@ async def run_a_workflow(endpoints: list[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    "store_format", [7, pytest.param(8, marks=pytest.mark.long), 9, 10, 12, pytest.param(13, marks=pytest.mark.long)]
+    "store_format",
+    [7, pytest.param(8, marks=pytest.mark.long), 9, 10, 12, pytest.param(13, marks=pytest.mark.long), 14],
 )
 def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster, store_format):
     with (
@@ -197,4 +198,22 @@ def test_a_quota_of_format_13_keeps_its_rules_until_the_level_is_raised(make_clu
         wait_for(lambda: client.quotas().prefixes[0].finished_bytes or None, "the finished task to be counted")
         assert client.quotas().prefixes[0].backlog_bytes < 2000
         assert len(client.tasks.get("a").result) == 40_000
+        assert check_all_alike(cluster) == schema.FORMATS[-1]
+
+
+def test_a_cluster_of_format_14_agrees_on_its_limits_once_all_members_are_upgraded(make_cluster):
+    with old_cluster(make_cluster, FORMATS[14]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
+        for number in range(20):
+            client.publish("orders", bytes(50_000), key=str(number))
+        small, *others = cluster.members
+        small.flags = [*small.flags, "--quota-backend-bytes=1100000"]
+        upgrade(small)
+        with SyncClient(small.client_url, timeout=60) as upgraded:
+            assert upgraded.cluster_limits() is None
+        for member in others:
+            upgrade(member)
+        assert wait_for(client.cluster_limits).quota_bytes == 2 << 30
+        assert client.feature_level() == 8
+        client.set_topic_limits("ledger", keep_keys=True)
+        assert client.get("kvstore/topics/orders/", prefix=True, count_only=True).count == 20
         assert check_all_alike(cluster) == schema.FORMATS[-1]

@@ -27,6 +27,7 @@ from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.proposal import Proposal
+from kvstore.server.space.agreement import LimitAgreement
 from kvstore.server.space.history_pruning import HistoryPruner
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.server.space.quota import Quota
@@ -108,6 +109,7 @@ class FakeServer:
             lease_checkpoint=False,
             hold_feature_level=False,
             backup_dir=None,
+            backup_url="",
             auto_compaction_retention=0.0,
             data_dir=path,
             enable_grpc_reflection=False,
@@ -136,7 +138,7 @@ class FakeServer:
         self.cluster = SimpleNamespace(
             members=lambda: [Member(id=self.member_id, peer_urls=("http://p:1",), name="m1", client_urls=(self.url,))]
         )
-        self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list, name_of=str)
+        self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list, name_of=str, is_connected=bool)
         self.versions = ClusterVersions(self, self.leader_calls, self.peers)  # type: ignore[arg-type]
         self.published = asyncio.Event()
         self.published.set()
@@ -145,6 +147,8 @@ class FakeServer:
         self.peers.voters = self.cluster.members
         self.clocks = Clocks(self, self.leader_calls, self.peers, self.features, lambda: int(self.clock * 1e9))  # type: ignore[arg-type]
         self.alarms = Alarms(self, self.versions)  # type: ignore[arg-type]
+        self.limits = LimitAgreement(self, self.leader_calls, self.peers, self.published)  # type: ignore[arg-type]
+        self.agreed_limits = self.limits.agreed
         self.quota = Quota(self, self.alarms)  # type: ignore[arg-type]
         self.defragmenter = Defragmenter(self, self.compactor)  # type: ignore[arg-type]
         self.history = HistoryPruner(self, self.features)  # type: ignore[arg-type]

@@ -19,7 +19,7 @@ from kvstore.mvcc.leases import LeaseRow
 from kvstore.pb.auth_pb2 import Role, User
 from kvstore.pb.command_pb2 import HistoryState
 from kvstore.pb.lease_pb2 import Lease
-from kvstore.pb.quota_pb2 import ListQuotasResponse
+from kvstore.pb.quota_pb2 import ClusterLimits, ListQuotasResponse
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.state.cluster.alarms import alarm_row
 from kvstore.state.tasks.ledger.assignment import Ledger
@@ -131,6 +131,9 @@ def load_quotas(meta: dict[bytes, bytes], writer: StoreWriter) -> None:
     quotas = parse_row(ListQuotasResponse, etcd_schema.QUOTAS, meta.get(etcd_schema.QUOTAS, b""))
     for row, value in quota_rows(quotas):
         writer.put(row, value)
+    if etcd_schema.LIMITS in meta:
+        limits = parse_row(ClusterLimits, etcd_schema.LIMITS, meta[etcd_schema.LIMITS])
+        writer.put(store_schema.LIMITS, limits.SerializeToString(deterministic=True))
 
 
 def load_retention(meta: dict[bytes, bytes], writer: StoreWriter, compact_revision: int) -> None:

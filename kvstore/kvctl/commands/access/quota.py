@@ -11,8 +11,8 @@ import typer
 from kvstore.client.errors import ClientError, Unimplemented
 from kvstore.common.sizes import parse_bytes
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import base64_text, quote, say, size, write, write_json, write_table
-from kvstore.kvctl.session import NoFields, Session
+from kvstore.kvctl.formats import base64_text, duration, quote, say, size, write, write_json, write_table
+from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
@@ -132,6 +132,38 @@ async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User 
     if not removed:
         raise Failure(f"{subject} has no quota; `kvctl quota list` prints the quotas")
     session.show({"removed": True}, f"removed the quota of {subject}")
+
+
+async def quota_cluster(
+    session: SimpleOrJson,
+    lower: Annotated[
+        bool, typer.Option("--lower", help="Lower them to the present members' settings, which may delete data.")
+    ] = False,
+) -> None:
+    """Print or lower the limits by which the cluster deletes data.
+
+    Each limit is the most generous setting that any member has had. Lowering them requires root.
+
+    Examples:
+
+    kvctl quota cluster
+
+    kvctl quota cluster --lower
+    """
+    async with _quota_client(session) as client:
+        limits = await client.lower_cluster_limits() if lower else await client.cluster_limits()
+    if limits is None:
+        raise Failure(
+            "the cluster has not agreed on limits: a member is unreachable or runs an older release, "
+            "or the store exceeds the quota of every member"
+        )
+    retention = duration(limits.backup_log_retention) if limits.backup_log_retention else "none"
+    session.show(
+        asdict(limits),
+        f"quota: {size(limits.quota_bytes)}",
+        f"reclaiming: {'on' if limits.reclaims else 'off'}",
+        f"backup log retention: {retention}",
+    )
 
 
 def _require_prefix_or_user(subcommand: str, prefix: str | None, user: str | None) -> None:

@@ -68,6 +68,10 @@ def _needs_of_quotas(request: Request) -> Iterator[Need]:
         yield Need(levels.TRANSACTIONS, "topic limits")
     if quota.set.prefix.max_finished_bytes:
         yield Need(levels.FINISHED_LIMIT, "a limit for finished tasks")
+    if quota.set.topic.keep_keys:
+        yield Need(levels.AGREED_LIMITS, "keep_keys")
+    if quota.may_lower_limits:
+        yield Need(levels.AGREED_LIMITS, "the cluster's limits")
 
 
 def _needs_of_task_command(command: TaskCommand) -> Iterator[Need]:

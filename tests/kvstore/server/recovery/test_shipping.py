@@ -222,6 +222,21 @@ def test_shipping_recovers_after_an_outage_of_the_destination(
     assert "are missing from" in during.refusal() if is_long else len(during.keys()) == 11
 
 
+def test_a_restart_with_a_shorter_retention_deletes_no_base_backup(tmp_path: Path) -> None:
+    folder = tmp_path / "backups"
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "first")
+        oldest = wait_for(timelines(folder)[0].bases)[0]
+    with running(tmp_path / "data", backup_dir=str(folder), backup_log_retention="1ms") as client:
+        for key in "abcd":
+            revision = client.put(key, "").header.revision
+            wait_for(lambda: timelines(folder)[0].bases()[-1].revision == revision)  # noqa: B023
+        assert oldest in timelines(folder)[0].bases()
+        client.lower_cluster_limits()
+        client.put("last", "")
+        wait_for(lambda: oldest not in timelines(folder)[0].bases(), "the oldest base to be deleted")
+
+
 def test_base_backups_are_renewed_and_old_ones_pruned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base_writer, "RENEW_PARTS", 1)
     folder = tmp_path / "backups"

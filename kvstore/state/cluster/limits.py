@@ -1,0 +1,29 @@
+"""The cluster's limits, by which it deletes data: the most generous settings that any member has had.
+
+    c limits -> ClusterLimits; missing below feature level 9, and until the members have agreed on them
+
+Members propose their settings (server/space/agreement.py). Only an operator's request replaces the limits.
+"""
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.quota_pb2 import ClusterLimits
+
+
+def most_generous(candidates: list[ClusterLimits]) -> ClusterLimits:
+    """Return the limits that delete only what all candidates would delete."""
+    return ClusterLimits(
+        quota_bytes=max(limits.quota_bytes for limits in candidates),
+        reclaims=all(limits.reclaims for limits in candidates),
+        backup_log_retention_ms=max(limits.backup_log_retention_ms for limits in candidates),
+    )
+
+
+def apply_limits(group: WriteGroup, proposed: ClusterLimits, *, may_lower: bool) -> ClusterLimits:
+    candidates = [proposed]
+    row = group.get_cluster_row(schema.LIMITS)
+    if row is not None and not may_lower:
+        candidates.append(ClusterLimits.FromString(row))
+    limits = most_generous(candidates)
+    group.put_cluster_row(schema.LIMITS, limits.SerializeToString(deterministic=True))
+    return limits

@@ -1,0 +1,141 @@
+"""Only the limits that the cluster has agreed on delete data. tests/properties/test_space.py has random changes."""
+
+import pytest
+
+from kvstore.client import Client, ClusterLimits
+from kvstore.client.errors import ClientError, NoSpace, PermissionDenied
+from kvstore.client.topics import VersionConflict
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.state.command import Op
+from tests.kvstore.server.feature_support import create_as_older_release, levels, report_without, start
+from tests.kvstore.server.live import Live
+from tests.kvstore.server.space.clusters import join, restart, run_retention
+from tests.support.waiting import until
+
+ORDERS = 20
+SMALL = 1_100_000  # the orders nearly fill this quota
+LARGE = 8 * SMALL
+
+
+async def publish_orders(member):
+    async with Client(member.url, timeout=60) as client:
+        for number in range(ORDERS):
+            await client.publish("orders", bytes(50_000), key=str(number), expected=0)
+
+
+async def orders_left(live):
+    leader = await live.leader(healthy=False)
+    await run_retention(live)
+    async with Client(leader.url, timeout=60) as client:
+        return (await client.get("kvstore/topics/orders/", prefix=True, count_only=True)).count
+
+
+async def loses_orders(live):
+    return await orders_left(live) < ORDERS
+
+
+@pytest.fixture
+async def held(tmp_path):
+    """A member that holds feature level 8, with the orders in a large store."""
+    live = Live(tmp_path, 1, quota_backend_bytes=LARGE, hold_feature_level=True)
+    [member] = live.create()
+    await create_as_older_release(live)
+    await start(member)
+    await member.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=8).SerializeToString())
+    await publish_orders(member)
+    yield live
+    await live.__aexit__()
+
+
+async def test_limits_rise_with_any_member_and_fall_only_on_request(tmp_path):
+    async with Live(tmp_path, 1, quota_backend_bytes=2 * SMALL) as live:
+        [leader] = live.running
+        await publish_orders(leader)
+        await restart(leader, quota_backend_bytes=SMALL)
+        learner = await join(live, quota_backend_bytes=LARGE)
+        await until(lambda: leader.server.agreed_limits().quota_bytes == LARGE)
+        async with Client(leader.url, timeout=60) as client:
+            assert (await client.lower_cluster_limits()).quota_bytes == LARGE
+            await learner.stop()
+            with pytest.raises(ClientError, match="the settings of m2 are unknown"):
+                await client.lower_cluster_limits()
+            await client.member_remove(learner.id)
+            with pytest.raises(NoSpace):
+                await client.put("raises the alarm", bytes(200_000))
+            assert await orders_left(live) == ORDERS
+
+            assert await client.lower_cluster_limits() == ClusterLimits(SMALL, reclaims=True, backup_log_retention=0)
+            assert (await client.cluster_limits()).quota_bytes == SMALL
+            await until(lambda: loses_orders(live))
+            await until(lambda: not leader.server.quota.has_alarm)
+
+
+async def test_only_root_lowers_the_limits(tmp_path):
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url, timeout=60) as client:
+        for user in ("root", "ann"):
+            await client.auth.user_add(user, "secret")
+        await client.auth.user_grant_role("root", "root")
+        await client.auth.enable()
+        async with Client(live.running[0].url, timeout=60, user="ann", password="secret") as ann:
+            with pytest.raises(PermissionDenied):
+                await ann.lower_cluster_limits()
+
+
+async def test_a_restart_does_not_turn_reclaiming_on(tmp_path):
+    async with Live(tmp_path, 1, quota_backend_bytes=SMALL, auto_compaction_at_quota=False) as live:
+        await publish_orders(live.running[0])
+        await restart(live.running[0], auto_compaction_at_quota=True)
+        assert await orders_left(live) == ORDERS
+
+
+async def test_a_held_cluster_deletes_by_the_largest_quota_of_its_members(held):
+    [leader] = held.running
+    learner = await join(held)
+    await restart(leader, quota_backend_bytes=SMALL)
+    await until(leader.server.agreed_limits)
+    assert await orders_left(held) == ORDERS
+    await restart(learner, quota_backend_bytes=SMALL)
+    await until(lambda: loses_orders(held))
+    assert levels(held) == {8}
+    assert leader.server.store.get(schema.LIMITS) is None
+
+
+async def test_nothing_is_deleted_while_an_older_members_quota_is_unknown(held):
+    [leader] = held.running
+    learner = await join(held)
+    report_without(learner, "limits")
+    await restart(learner)
+    await restart(leader, quota_backend_bytes=SMALL)
+    await leader.server.limits.job.step()
+    assert await orders_left(held) == ORDERS
+
+
+async def test_a_quota_that_the_store_already_exceeds_is_adopted_only_on_request(held):
+    [member] = held.running
+    await restart(member, quota_backend_bytes=SMALL // 4, hold_feature_level=False)
+    assert await orders_left(held) == ORDERS
+    assert not member.server.store.history.first_revision
+    async with Client(member.url, timeout=60) as client:
+        assert await client.cluster_limits() is None
+        await client.lower_cluster_limits()
+    await until(lambda: loses_orders(held))
+
+
+async def test_a_topic_that_keeps_its_keys_refuses_a_duplicate_after_reclaiming(tmp_path):
+    async with (
+        Live(tmp_path, 1, quota_backend_bytes=2 * SMALL) as live,
+        Client(live.running[0].url, timeout=60) as client,
+    ):
+        assert (await client.set_topic_limits("orders", keep_keys=True)).keep_keys
+        with pytest.raises(ClientError, match="cannot have limits"):
+            await client.set_topic_limits("orders", max_messages=1)
+        await publish_orders(live.running[0])
+        for number in range(30):  # more than the store has room for
+            await client.publish("clicks", bytes(50_000), key=str(number))
+            await until(lambda: not live.running[0].server.quota.needs_reclaiming)
+        with pytest.raises(VersionConflict):
+            await client.publish("orders", "again", key="0", expected=0)
+
+        await client.set_topic_limits("orders", keep_keys=False)
+        assert not (await client.quotas()).topics
