@@ -1,4 +1,4 @@
-"""Clients that begin at one member, move on when it fails them, and record when they are served."""
+"""Models of etcd's clients, which depend on their member to send them away. They record when they are served."""
 
 import asyncio
 from collections import defaultdict
@@ -24,6 +24,7 @@ class Clients:
         """`timeout` is the number of seconds after which a client tries the next member."""
         self.served: defaultdict[str, list[float]] = defaultdict(list)
         self.failures: list[str] = []
+        self.leases: set[int] = set()
         self._world = world
         self._timeout = timeout
 
@@ -76,6 +77,7 @@ class Clients:
         """Like a watch, and like etcd's client, this one stays until its stream is closed."""
         grant = pb.LeaseGrantRequest(TTL=TTL).SerializeToString()
         lease = pb.LeaseGrantResponse.FromString(await order[0].link.call("/etcdserverpb.Lease/LeaseGrant", grant, 5))
+        self.leases.add(lease.ID)
         for member in cycle(order):
             stream = member.link.open("/etcdserverpb.Lease/LeaseKeepAlive", WITH_LEADER, lambda _: self._record(name))
             while not stream.ended.done():

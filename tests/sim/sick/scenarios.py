@@ -27,9 +27,10 @@ from tests.sim.member.world import World
 from tests.sim.sick import faults
 from tests.sim.sick.clients import KEY, RANGE, Clients
 from tests.sim.sick.faults import HELD_SECONDS, Fault
+from tests.sim.sick.programs import Programs, addresses_from, raise_feature_level
 
 PAUSE_SECONDS_MAX: Final = 5.0
-HEDGE_SECONDS: Final = 1.0  # after this time, the Python client tries the next member
+HEDGE_SECONDS: Final = 1.0  # after this time, an impatient client tries the next member
 PATIENT_SECONDS: Final = 60.0
 
 
@@ -85,6 +86,9 @@ async def one_is_sick(fault: Fault, expected: Condition, at_leader: bool, world:
     clients = await start(world, HEDGE_SECONDS)
     victim = next(member for member in world.members if member.leads == at_leader)
     witness = next(member for member in world.members if member is not victim)
+    await raise_feature_level(world)
+    programs = Programs(world, "Python", addresses_from(world, victim))
+    await asyncio.sleep(1)
     changes = witness.server.leader_changes
     victim.note("falls sick")
     with fault(world, victim):
@@ -94,9 +98,13 @@ async def one_is_sick(fault: Fault, expected: Condition, at_leader: bool, world:
         await victim.link.call(RANGE, RangeRequest(key=KEY, serializable=True).SerializeToString(), 0.5)
         pause, client = clients.longest_pause()
         assert pause <= PAUSE_SECONDS_MAX, f"the {client} paused for {pause:.1f} s"
+        for kind, pause in programs.longest_pauses().items():
+            assert pause <= PAUSE_SECONDS_MAX, f"the Python client's {kind} paused for {pause:.1f} s"
+        assert not programs.failures, programs.failures[0]
+        assert not programs.lost_locks, "a lock was lost"
     await until(lambda: all(condition_of(member) is Condition.FIT for member in world.members), "recovery")
     assert witness.server.leader_changes - changes == int(at_leader), "the leader changed needlessly"
-    assert not world.gone_at, "a lease was lost"
+    assert clients.leases.isdisjoint(world.gone_at), "a lease was lost"
 
 
 async def does_no_harm(trouble: Callable[[World, ExitStack], None], world: World) -> None:
