@@ -8,8 +8,7 @@ A member diverts clients while it is *unfit*, that is, in one of three condition
     leaderless   The other members may have no leader either, so callers wait, as in etcd. Only callers with the
                  metadata `hasleader` (etcd's WithRequireLeader) get the error "no leader". Their new calls get that
                  error even during an election.
-    slow         Callers are served, since they may know no other member. The streams of etcd's Go client are closed
-                 once. That client resumes them at its next endpoint, or at this member if it has no other endpoint.
+    slow         Callers are served, since they may know no other member.
 
 A caller with the metadata FAILOVER can go elsewhere, so it is refused in all three conditions, also during startup.
 """
@@ -143,27 +142,19 @@ class FitnessDiversion:
             self._streams.pop(key, None)
 
     def _on_fitness_check(self, fitness: Fitness) -> None:
-        has_become_slow = self._is_fit and fitness.condition is Condition.SLOW
         self._is_fit = fitness.condition is Condition.FIT
         if fitness.makes_progress and self._server.published.is_set():  # `published` means ready for clients
             self._has_started = True
         if not self._is_fit:
-            self._close_streams(has_become_slow)
+            self._close_streams()
 
-    def _close_streams(self, has_become_slow: bool) -> None:
+    def _close_streams(self) -> None:
         for key, stream in list(self._streams.items()):
-            error = self._stream_error(stream, has_become_slow)
+            # Treat the stream like a new call. Its empty request does not ask for stale data.
+            error = self.refusal(stream.method, stream.caller, request=b"")
             if error is not None:
                 self._streams.pop(key, None)
                 stream.close(error)
-
-    def _stream_error(self, stream: _OpenStream, has_become_slow: bool) -> KvError | None:
-        """Return the error with which to close the stream, or None if it stays open."""
-        is_go_client = bool(stream.caller.text(GO_CLIENT)) and not stream.caller.text(SELF_CALL)
-        if has_become_slow and is_go_client:
-            return GO_DIVERTED
-        # Treat the stream like a new call. Its empty request does not ask for stale data.
-        return self.refusal(stream.method, stream.caller, request=b"")
 
 
 def _accepts_stale_data(method: str, request: bytes) -> bool:
