@@ -1,25 +1,15 @@
 // Deletes finished tasks: one, or all that match a filter.
 
-import { html, nothing } from "../lit-html.js";
-import { ApiError, call } from "../lib/api.js";
+import { call } from "../lib/api.js";
 import { fromBase64, fromUtf8, prefixEnd, toBase64 } from "../lib/bytes.js";
-import { record } from "../lib/commands.js";
-import { count, plural } from "../lib/format.js";
 import { readJournal } from "../lib/journal.js";
-import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
-import { FAILED_PRECONDITION, isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
+import { isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, refusal, statusOf, unless } from "../lib/tasks.js";
 import { featureLevel } from "../lib/writes.js";
 
 const LISTS = 7; // the feature level of `if_state` and of lists by parent
-const CONCURRENCY = 4; // leaves some of the browser's six connections to the polls
 const NEEDS_LEVEL =
   `Deleting a completed task needs feature level ${LISTS}. ` +
   "Once all members are upgraded, run `kvctl feature-level --raise`.";
-
-const refusal = (message) => new ApiError({ message, code: FAILED_PRECONDITION });
-
-const statusOf = async (id) =>
-  (await call("tasks/get", { id, is_exact: true }).catch(unless([NOT_FOUND], {}))).status;
 
 /** Return all tasks that a request lists for the deletion of the task `id`. */
 async function listParts(id, request, isWanted) {
@@ -107,92 +97,23 @@ export async function deleteTask({ task, state, attempt: attempts }, level, spar
   if (state !== "DONE" && Number(attempts) && !isRun && task.name?.includes(".")) await deleteDjangoErrors(task);
 }
 
-/** The button that deletes by a filter. It first lists the tasks, so that the user confirms exactly those. */
-export class Deletion {
-  found = null; // the tasks that match, while they are listed and until they are deleted
-  phase = ""; // "listing", "confirming" or "deleting"
-  deleted = 0;
-  outcome = "";
-  #stop = new AbortController();
-
-  /** listing: returns a new Listing of the filter. command: the kvctl command. signal: aborts when the user leaves the view. */
-  constructor(listing, command, reload, signal) {
-    Object.assign(this, { listing, command, reload });
-    signal.addEventListener("abort", () => this.#stop.abort());
-  }
-
-  view(noun) {
-    const stop = (label) =>
-      html`<button @click=${() => (this.#stop.abort(), (this.phase = ""), update())}>${label}</button>`;
-    const total = plural(this.found?.length ?? 0, `finished ${noun}`);
-    if (this.phase === "listing") return html`<button disabled>Found ${total} …</button> ${stop("Cancel")}`;
-    if (this.phase === "deleting")
-      return html`<button disabled>Deleted ${count(this.deleted)} …</button> ${stop("Stop")}`;
-    if (this.phase === "confirming") {
-      const descendants = this.found.some(({ task }) => task.is_workflow) ? " and their descendants" : "";
-      const groups = this.found.some(({ task }) => task.waits_for) ? " with their groups" : "";
-      const label = `Delete ${total}${groups}${descendants}`;
-      return html`<button class="danger" @click=${() => this.#run(this.#delete)}>${label}</button>
-        ${stop("Cancel")}`;
-    }
-    return html`${this.outcome ? html`<span class="note" role="status">${this.outcome}</span>` : nothing}
-      <button title="Delete the finished ${noun}s that match the filters" @click=${() => this.#run(this.#list)}>
-        Delete finished …
-      </button>`;
-  }
-
-  #run(work) {
-    const { signal } = (this.#stop = new AbortController());
-    return attempt(() =>
-      work.call(this, signal).catch((error) => {
-        if (signal === this.#stop.signal) this.phase = "";
-        throw error;
-      }),
-    );
-  }
-
-  async #list(signal) {
-    const [listing, found] = [this.listing(), []];
-    Object.assign(this, { found, phase: "listing", outcome: "" });
-    await listing.fill(Infinity, Infinity, signal, () => {
-      // Payloads and results are dropped, because 100,000 of them might not fit into memory.
-      for (const { task, state, attempt } of listing.tasks.splice(0).filter(isFinished)) {
-        const { id, name, is_workflow, then, waits_for } = task;
-        found.push({ task: { id, name, is_workflow, then, waits_for, is_django: isDjango(task) }, state, attempt });
-      }
-      update();
-    });
-    if (listing.refusal)
-      throw new Error(`Nothing was deleted, because the filters cannot be applied: ${listing.refusal}`);
-    Object.assign(this, found.length ? { phase: "confirming" } : { phase: "", outcome: "Nothing finished matches." });
-  }
-
-  async #delete(signal) {
-    Object.assign(this, { phase: "deleting", deleted: 0 });
-    const [level, left, refusals] = [await featureLevel(), this.found, []];
-    const spares = ["DONE", "CANCELLED"].includes(this.listing().request.state);
-    let failure = null;
-    const work = async () => {
-      while (left.length && !failure && !signal.aborted) {
-        try {
-          await deleteTask(left.pop(), level, spares);
-          this.deleted += 1;
-        } catch (error) {
-          if ([FAILED_PRECONDITION, PERMISSION_DENIED].includes(error.code)) refusals.push(error.message);
-          else failure = error;
-        }
-        if (this.deleted % 50 === 0) update();
-      }
-    };
-    unfinished.add(this);
-    await Promise.all(Array.from({ length: CONCURRENCY }, work));
-    unfinished.delete(this);
-    Object.assign(this, { phase: "", outcome: `Deleted ${count(this.deleted)}.` });
-    if (failure) throw new Error(`Stopped after deleting ${count(this.deleted)}. ${messageOf(failure)}`);
-    if (left.length) throw new Error(`Stopped after deleting ${count(this.deleted)}; ${count(left.length)} are left.`);
-    if (this.deleted) record(this.command);
-    await this.reload();
-    if (refusals.length)
-      throw new Error(`${count(refusals.length)} could not be deleted, or only in part: ${refusals[0]}`);
-  }
-}
+/** The action of a BulkButton that deletes. */
+export const DELETION = {
+  words: { verb: "Delete", doing: "deleting", done: "Deleted", kind: "finished", back: "Cancel" },
+  selects: isFinished,
+  summary({ task, state, attempt }) {
+    const { id, name, is_workflow, then, waits_for } = task;
+    return { task: { id, name, is_workflow, then, waits_for, is_django: isDjango(task) }, state, attempt };
+  },
+  extent(found) {
+    const descendants = found.some(({ task }) => task.is_workflow) ? " and their descendants" : "";
+    const groups = found.some(({ task }) => task.waits_for) ? " with their groups" : "";
+    return groups + descendants;
+  },
+  async prepare(request) {
+    const level = await featureLevel();
+    const spares = ["DONE", "CANCELLED"].includes(request.state);
+    return (left) => deleteTask(left.pop(), level, spares);
+  },
+  refused: "could not be deleted, or only in part",
+};

@@ -9,7 +9,9 @@ import { mayChangeQueue, mayChangeSomeQueue } from "../lib/permissions.js";
 import { groupOf } from "../lib/reserved.js";
 import { address, attempt, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, isMessage, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
-import { Deletion } from "./deletion.js";
+import { BulkButton } from "./bulk-button.js";
+import { CANCELLATION } from "./cancellation.js";
+import { DELETION } from "./deletion.js";
 import { STATES, taskTable } from "./task-parts.js";
 import { empty, loading, showMore, tabs } from "./widgets.js";
 
@@ -35,8 +37,12 @@ export class TaskList {
     Object.assign(this, { name: view, filters, signal, group: groupOf(filters.queue) });
     const options = this.options();
     const finished = filters.until ? ["--finished-before=now"] : [];
-    const deleting = kvctl(["task", "delete", ...(options.length ? options : ["--all"]), ...finished]);
-    this.deletion = new Deletion(() => this.newListing(), deleting, this.reload, signal);
+    const selection = options.length ? options : ["--all"];
+    const button = (action, command) => new BulkButton(action, () => this.newListing(), command, this.reload, signal);
+    this.buttons = [
+      button(CANCELLATION, kvctl(["task", "cancel", ...selection])),
+      button(DELETION, kvctl(["task", "delete", ...selection, ...finished])),
+    ];
     record(kvctl(["task", "list", "-w", "table", ...(this.group === null ? [] : ["--order=id"]), ...options]));
     const listNames = async () => ({ names: this.names = [] } = await call("tasks/names", {}, signal));
     listNames().catch(() => {}); // the names are only suggestions, and the list reports the same errors
@@ -51,7 +57,7 @@ export class TaskList {
     return this.name === "runs" ? ["--workflows", ...options] : options;
   }
 
-  mayDelete() {
+  mayChange() {
     if (this.group !== null) return false;
     const { queue } = this.filters;
     return queue ? mayChangeQueue(utf8(queue)) : mayChangeSomeQueue();
@@ -179,6 +185,8 @@ export class TaskList {
     const others = tasks.filter(({ task }) => task.id !== exact?.task.id);
     const isById = refusal || (this.group !== null && filters.state !== "FAILED");
     const refresh = html`As of ${moment(this.readAt)}. <button @click=${() => attempt(this.reload)}>Refresh</button>`;
+    const active = this.buttons.filter(({ phase }) => phase);
+    const buttons = active.length ? active : this.buttons;
     const hint = filters.text ? " The search looks for words in IDs and in the JSON of arguments." : "";
     return html`
       ${refusal ? html`<p class="warning">These ${noun}s are in the order of their IDs, and the time filters do not apply: ${refusal}</p>` : nothing}
@@ -192,7 +200,7 @@ export class TaskList {
         <span class="note grow"
           >${isById ? "By ID." : "Newest first."} ${this.dueAt === Infinity && !isReading ? refresh : nothing}</span
         >
-        ${this.mayDelete() && !refusal ? this.deletion.view(noun) : nothing}
+        ${this.mayChange() && !refusal ? buttons.map((button) => button.view(noun)) : nothing}
       </div>
       ${others.length ? taskTable(others, queues, heading) : nothing}
       ${

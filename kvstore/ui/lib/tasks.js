@@ -21,6 +21,11 @@ export const unless = (codes, value) => (error) => {
   throw error;
 };
 
+export const refusal = (message) => new ApiError({ message, code: FAILED_PRECONDITION });
+
+export const statusOf = async (id) =>
+  (await call("tasks/get", { id, is_exact: true }).catch(unless([NOT_FOUND], {}))).status;
+
 /** Return the milliseconds for which the last attempt, or a whole run, has taken or is taking, or null if unknown. */
 export function durationOf(status) {
   const { task, state, started_ms: started, time_ms: finished } = status;

@@ -315,6 +315,25 @@ def test_a_django_task_is_deleted_with_the_keys_of_its_attempts(browser, client,
     assert [kv.key for kv in client.get("django/", prefix=True).kvs] == [b"django/tasks/mail%281%29/settings"]
 
 
+def test_confirmed_tasks_are_cancelled_if_they_still_match(browser, client):
+    def submit(id_, **options):
+        client.tasks.submit([make_task("resize", [], {}, {"id": id_, "queue": "images", **options})])
+
+    submit("image-1")
+    submit("image-2")
+    go(browser, "#/tasks?name=resize&state=WAITING")
+    browser.click("button", "Cancel unfinished")
+    browser.wait_text("Cancel 2 unfinished tasks", "main")
+    client.tasks.cancel("image-2")
+    submit("image-2", delay=3600)
+    submit("image-3")
+    browser.click("button", "Cancel 2 unfinished tasks")
+    browser.wait_text("Cancelled 1.", "main")
+    assert [task.state for task in client.tasks.find_all(queue="images")] == ["cancelled", "delayed", "waiting"]
+    client.tasks.cancel_all(queue="images")
+    client.tasks.delete_all(queue="images")
+
+
 def test_list_is_in_id_order_while_the_member_has_no_index(browser, client):
     for id_, name in (("old-1", "old"), ("old-2", "other"), ("old-3", "old")):
         client.tasks.submit([make_task(name, [], {}, {"id": id_})])

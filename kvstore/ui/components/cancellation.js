@@ -1,0 +1,22 @@
+// Cancels the unfinished tasks that match a filter.
+
+import { call } from "../lib/api.js";
+import { isFinished, NOT_FOUND, refusal, statusOf, unless } from "../lib/tasks.js";
+
+/** state: the state that the filter names, if any. The user may have confirmed long after the task was listed. */
+async function cancelTask(id, state) {
+  if (state && (await statusOf(id))?.state !== state) throw refusal(`The state of ${id} has changed.`);
+  const response = await call("tasks/cancel", { id, is_exact: true }).catch(unless([NOT_FOUND], {}));
+  if (!["CANCELLED", "RUNNING"].includes(response.state)) throw refusal(`${id} has finished meanwhile.`);
+}
+
+/** The action of a BulkButton that cancels. */
+export const CANCELLATION = {
+  words: { verb: "Cancel", doing: "cancelling", done: "Cancelled", kind: "unfinished", back: "Back" },
+  selects: (status) => !isFinished(status),
+  summary: ({ task }) => task.id,
+  extent: () => "",
+  // The newest task goes first, so that none starts because its predecessor was cancelled.
+  prepare: (request) => (left) => cancelTask(left.shift(), request.state),
+  refused: "could not be cancelled",
+};
