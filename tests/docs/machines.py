@@ -34,6 +34,7 @@ stop() { flock -n $MACHINE/running true || kill $1 $(cat $MACHINE/pid); flock $M
 start() (
   flock -n 9 || exit 0
   set -a; KVSTORE_DATA_DIR=$MACHINE/var/lib/kvstore/data; . $MACHINE/etc/kvstore/kvstore.env
+  [ ! -e $MACHINE/drop-ins.env ] || . $MACHINE/drop-ins.env
   cd /; kvstore serve </dev/null >>$MACHINE/journal 2>&1 &
   echo $! >$MACHINE/pid
 ) 9>$MACHINE/running
@@ -42,6 +43,7 @@ case "$*" in
   "stop kvstore" | "disable --now kvstore") stop ;;
   "restart kvstore") stop; start ;;
   "kill kvstore") stop -KILL ;;
+  daemon-reload) find $MACHINE/etc/systemd -name '*.conf' -exec sed -n s/^Environment=//p {} + >$MACHINE/drop-ins.env ;;
   *) echo "unexpected: systemctl $*"; exit 1 ;;
 esac
 """
@@ -79,7 +81,7 @@ class Machine:
     def __init__(self, root: Path, number: int, path: str, quiet: Quiet) -> None:
         self.root = root
         self.home = root / "home"
-        self._path = path
+        self._path = f"{root}/bin:{path}"  # a test may install other programs on one machine
         self._quiet = quiet
         self._number = number
         for folder in ("home/.config", "var/tmp", "var/lib/kvstore"):
@@ -90,6 +92,7 @@ class Machine:
     def _localized(self, text: str) -> str:
         text = re.sub(r"\Aname=m\d address=\S+", f"name={self.root.name} address=10.0.0.{self._number}", text)
         text = text.replace("/opt/kvstore/bin/", "").replace(" -g kvstore", "").replace("sleep 1;", "sleep 0.2;")
+        text = text.replace("/opt/kvstore/src", f"{self.root}/src")
         text = text.replace("127.0.0.1", f"10.0.0.{100 + self._number}").replace("10.0.0.", NETWORK)
         assert all(address.startswith(NETWORK) for address in re.findall(r"\b\d+\.\d+\.\d+\.\d+", text)), text
         # Add 127.0.0.1 to the certificates, because peers connect from that address in these tests.

@@ -18,8 +18,7 @@ BACKUP = "var/tmp/kvstore-backup.db"
 LOSE_DISK = "systemctl kill kvstore; rm -r /var/lib/kvstore/data"
 NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
-    "upgrade#rolling-upgrade:2",  # needs root and a package index; tests/e2e/upgrades does it with real members
-    "upgrade#rolling-upgrade:3",  # needs systemd; tests/e2e/upgrades/test_rollback.py lifts the hold of real members
+    *(block for block in page_blocks() if block.startswith("upgrade#")),  # test_upgrading.py runs these
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
     # These need authentication. tests/kvstore/kvctl/test_team.py and `make single-sign-on` run their commands.
     *(block for block in page_blocks() if block.startswith(("teams#", "single-sign-on#"))),
@@ -98,7 +97,7 @@ def restore(site: Machines, source: str, token: str, revision: str) -> None:
 
 
 def back_up_and_restore(site: Machines) -> None:
-    site.paste("m1", "upgrade#rolling-upgrade", "Backup saved", retry=True)
+    site.run("m1", HEALTHY)
     site.paste("m1", "backup-restore#take-a-backup", r"Backup saved.*\nVerified")
     site.paste("m1", "backup-restore#take-a-backup:2", "restored 1 keys")
     site.paste("m1", "backup-restore#take-a-backup:3", r"kvstore-backup.db \| 20")
