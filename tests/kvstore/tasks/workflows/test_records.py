@@ -78,7 +78,8 @@ def test_exception_is_restored_with_its_class_and_message(error):
 
 
 def test_class_that_was_made_at_run_time_and_is_missing_becomes_one_with_all_its_bases():
-    data = dump_error(type("Mixed", (KeyError, HttpError), {})("a")).replace(b"Mixed", b"Gone")
+    mixed = type("Mixed", (KeyError, HttpError), {"__init__": KeyError.__init__})
+    data = dump_error(mixed("a")).replace(b"Mixed", b"Gone")
     found = load_error(JournalEntry(data=data))
     assert (isinstance(found, KeyError), isinstance(found, HttpError), str(found)) == (True, True, "'a'")
 
