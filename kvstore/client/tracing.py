@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
 from kvstore.client.calls import Calls
+from kvstore.client.calls.kept_keys import Kept, kept_keys
 from kvstore.client.logs import Logger, log_once
 from kvstore.common import levels, topics
 from kvstore.common.task_rules import HANDLER_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX
@@ -145,17 +146,18 @@ def _send_spans(
     tasks_by_queue: dict[str, list[Task]], puts_by_topic: dict[str, list[AnyPut]], room: int
 ) -> Iterator[None]:
     """Keep a span open for each queue and topic, and add that span's context to what is sent there."""
+    contexts = (kept_keys.get() or Kept()).trace_contexts
     with ExitStack() as stack:
         for queue, tasks in tasks_by_queue.items():
             identity = {"messaging.message.id": tasks[0].id, "kvstore.task.name": tasks[0].name}
             span = stack.enter_context(_send_span(queue, len(tasks), identity))
-            headers = _headers_that_fit(carrier(span), room)
+            headers = contexts.setdefault(("queue", queue), _headers_that_fit(carrier(span), room))
             for task in tasks:
                 _add_to_task(task, headers)
 
         for topic, puts in puts_by_topic.items():
             span = stack.enter_context(_send_span(topic, len(puts), identity={}))
-            headers = _headers_that_fit(carrier(span), room)
+            headers = contexts.setdefault(("topic", topic), _headers_that_fit(carrier(span), room))
             for put in puts:
                 _add_to_message(put, headers)
         yield

@@ -30,6 +30,12 @@ def timed_key(log_time_ms: int, unique: str) -> str:
     return f"@{log_time_ms:012x}.{unique}"
 
 
+def is_out_of_time(key: str, log_time_ms: int) -> bool:
+    """Return whether a timed key is outside the three generations that kvstore/state/receipts.py keeps."""
+    key_time_ms = int(key[1 : key.index(".")], 16)
+    return abs(log_time_ms // RETENTION_MS - key_time_ms // RETENTION_MS) > 1
+
+
 @cache
 def warn_of_empty_key() -> None:
     """Warn once in the life of a member. Programs may rely on an empty key, so it is not refused."""

@@ -17,6 +17,7 @@ from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import hedge_delay
 from kvstore.client.calls.idempotency import KeySource, key_level
+from kvstore.client.calls.kept_keys import kept_keys
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.kinds import Write
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
@@ -60,7 +61,7 @@ class Dispatcher:
 
     def write_class(self, request: Any, is_idempotent: bool) -> type[Write[Any, Any]]:
         """Return the class of call for a write. If it may be sent twice, it gets an idempotency key if possible."""
-        may_be_sent_twice = self.retry_writes or is_idempotent
+        may_be_sent_twice = self.retry_writes or is_idempotent or kept_keys.get() is not None
         if may_be_sent_twice and key_level(request.__class__):
             return KeyedWrite
         return Write

@@ -12,11 +12,11 @@ import time
 from typing import Any, Final, NamedTuple, final
 
 from kvstore.client.calls.endpoint import Endpoint
-from kvstore.client.calls.kept_keys import KeptKey, kept_keys
+from kvstore.client.calls.kept_keys import kept_keys
 from kvstore.client.calls.statuses import has_no_route, rpc_error, to_client_error
 from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common import levels
-from kvstore.common.idempotency import KEY_LENGTH_MAX, RETENTION_MS, timed_key
+from kvstore.common.idempotency import KEY_LENGTH_MAX, is_out_of_time, timed_key
 from kvstore.common.rpcs import RPCS
 from kvstore.pb.peer_pb2 import FeaturesRequest
 
@@ -108,19 +108,22 @@ class KeySource:
 
     def key_for(self, request: object) -> str:
         """Return a new idempotency key, or the one that a retry loop has kept for this request (kept_keys.py)."""
-        key = self.new_key()
         kept = kept_keys.get()
         if kept is None:
-            return key
+            return self.new_key()
 
-        now_ms = self._prefix_ms
-        # The cluster may refuse a key whose timestamp is further away.
-        kept[:] = [earlier for earlier in kept if abs(now_ms - earlier.log_time_ms) < RETENTION_MS]
-        for earlier in kept:
-            if earlier.request == request:
-                return earlier.key
-        kept.append(KeptKey(request, key, now_ms))
+        kept.keys = {key: earlier for key, earlier in kept.keys.items() if not self.has_expired(key)}
+        for key, earlier in kept.keys.items():
+            if earlier == request:
+                return key
+        key = self.new_key()
+        kept.keys[key] = request
         return key
+
+    def has_expired(self, key: str) -> bool:
+        """Return whether the cluster refuses this generated key, so that no copy with it can be applied any more."""
+        log_time_ms = int((time.monotonic() + self._log_time_offset) * 1000)
+        return is_out_of_time(key, log_time_ms)
 
     def new_key(self) -> str:
         """Return a new idempotency key: a timestamp, random digits, and a one-digit counter.

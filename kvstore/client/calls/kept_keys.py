@@ -5,18 +5,22 @@ With a new key the repeat would be a second write, and the first could still be 
 
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import NamedTuple, TypeVar
+from dataclasses import dataclass, field
+from typing import TypeVar
 
 T = TypeVar("T")
 
 
-class KeptKey(NamedTuple):
-    request: object
-    key: str
-    log_time_ms: int  # the timestamp in the key
+@dataclass(slots=True)
+class Kept:
+    """What the tries of one retry loop share."""
+
+    keys: dict[str, object] = field(default_factory=dict)  # the request of each idempotency key
+    # A repeat must equal the first request, so it carries the first try's trace context. By queue or topic.
+    trace_contexts: dict[tuple[str, str], dict[str, str]] = field(default_factory=dict)
 
 
-kept_keys: ContextVar[list[KeptKey] | None] = ContextVar("kvstore kept keys", default=None)
+kept_keys: ContextVar[Kept | None] = ContextVar("kvstore kept keys", default=None)
 
 
 def keeping_keys(write: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
@@ -24,7 +28,7 @@ def keeping_keys(write: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]
 
     Plain puts and unconditional completions are not covered, since they may be sent in a batch.
     """
-    kept: list[KeptKey] = []
+    kept = Kept()
 
     async def send() -> T:
         outer = kept_keys.get()

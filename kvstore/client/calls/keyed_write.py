@@ -44,7 +44,7 @@ class KeyedWrite(Write[Q, R]):
     """A write with a generated idempotency key, or with the program's `own_key`. Each attempt has three steps:
 
     1. If in doubt, query whether the cluster supports keys (`_query_and_attempt`).
-    2. Choose the key (`_choose_key_and_attempt`). Once an attempt may have been applied, the key stays the same.
+    2. Choose the key (`_choose_key_and_attempt`). It stays the same while an earlier attempt may still land.
     3. The base class sends the request, to a second member too if the first is slow. `_send_once` adds the key.
 
     An attempt with an unknown outcome sets `Write._may_have_been_applied`. From then on, a retry *relies on the key*,
@@ -107,8 +107,8 @@ class KeyedWrite(Write[Q, R]):
 
     def _must_query_support(self) -> bool:
         """Return whether the member must first confirm that the cluster supports idempotency keys."""
-        if self._may_have_been_applied:
-            return self._retry_relies_on_key  # the cluster may have been downgraded since the first attempt
+        if self._retry_relies_on_key:
+            return True  # the cluster may have been downgraded since the first attempt
         if self._own_key and not self._key_source.is_supported:
             return True  # the cluster may have been upgraded
         return not self._key_source.is_fresh()
@@ -137,6 +137,8 @@ class KeyedWrite(Write[Q, R]):
         if not self._may_have_been_applied:
             self.may_be_hedged = self._key_source.is_honoured_by_all(self._request)
             self._key = self._choose_key()
+        elif self.is_idempotent and self._key and self._key_source.has_expired(self._key):
+            self._key = self._key_source.key_for(self._request)  # the earlier attempts can no longer land
         return super()._attempt(endpoint)
 
     def _choose_key(self) -> str | None:
@@ -187,13 +189,13 @@ class KeyedWrite(Write[Q, R]):
             return super()._plan_retry(error, endpoint)
 
         status = KvError(error.code, error.message)  # comparable with the server's constants
+        if status == KEY_OUT_OF_TIME and not (self._own_key or self._retry_relies_on_key):
+            self._key_source.forget()  # the machine was suspended, or the cluster's time jumped, so query it again
+            return self._start_short_backoff(error, endpoint)
         if self._may_have_been_applied:
             # These errors are not the write's result, so another attempt may still get its stored response.
             may_reveal_outcome = is_temporary(error) or status in (RESPONSE_DROPPED, NOT_SUPPORTED_FOR_LEARNER)
             return self._start_short_backoff(error, endpoint) if may_reveal_outcome else None
-        if status == KEY_OUT_OF_TIME and not self._own_key:
-            self._key_source.forget()  # the machine was suspended, or the cluster's time jumped, so query it again
-            return self._start_short_backoff(error, endpoint)
         return super()._plan_retry(error, endpoint)
 
     def _start_short_backoff(self, error: ClientError, endpoint: Endpoint) -> float | None:

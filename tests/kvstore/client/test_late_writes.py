@@ -7,12 +7,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
 
 from kvstore.client import Client, errors, txn
 from kvstore.client.calls.idempotency import KeySource
 from kvstore.client.calls.kept_keys import keeping_keys
+from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.kvctl.mirror_requests import Deadlines, Destination
+from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.server.live import Live
 
 
@@ -32,7 +36,7 @@ class Delay:
         if not call_class.is_write:
             return await call(call_class, method, request, *arguments, **options)
         del self._calls._dispatcher.call
-        key = self._calls._features.key_for(request)
+        key = self._calls._features.key_for(request) if call_class is KeyedWrite else None
         self._send = partial(self._calls.mutate, method, request, None, key)
         self.has_begun.set()
         if self._hangs:
@@ -46,8 +50,9 @@ class Delay:
 
 @pytest.fixture
 async def client(tmp_path: Path) -> AsyncIterator[Client]:
-    async with Live(tmp_path, 1) as live, Client(live.running[0].url, timeout=30) as client:
-        await client.put("ready", "")
+    """The library's own loops repeat a write even without `retry_writes`."""
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url, timeout=30, retry_writes=False) as client:
+        await client.put("ready", "", idempotency_key="ready")  # the client learns the cluster's time
         yield client
 
 
@@ -113,12 +118,14 @@ async def test_late_write_of_a_mirror_leaves_the_next_value(client: Client) -> N
 
 
 @pytest.mark.parametrize("join", [Client.consume, Client.subscribe])
-async def test_done_that_has_returned_false_does_not_commit_later(client: Client, join: Any) -> None:
+async def test_done_that_has_returned_false_does_not_commit_later(client: Client, join: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", TracerProvider(shutdown_on_exit=False))
     async with join(client, "readers", "message") as messages:
         await client.put("message", "")
         async for message in messages:
             commit = Delay(client)
-            assert not await messages.done(message, [txn.put("effect")], [txn.value("gate").equals("open")])
+            effects = [txn.put("effect"), Task(name="traced")]
+            assert not await messages.done(message, effects, [txn.value("gate").equals("open")])
             await client.put("gate", "open")
             await commit.land()
             break
@@ -131,7 +138,7 @@ async def test_kept_key_is_replaced_when_the_cluster_would_refuse_it() -> None:
     async def write() -> None:
         key = source.key_for("request")
         assert source.key_for("request") == key != source.key_for("another request")
-        source._log_time_offset += RETENTION_MS / 1000 + 1
+        source._log_time_offset += 2 * RETENTION_MS / 1000
         assert source.key_for("request") != key
 
     await keeping_keys(write)()
