@@ -206,7 +206,7 @@ def test_a_cluster_of_format_14_agrees_on_its_limits_once_all_members_are_upgrad
         for number in range(20):
             client.publish("orders", bytes(50_000), key=str(number))
         small, *others = cluster.members
-        small.flags = [*small.flags, "--quota-backend-bytes=1100000"]
+        small.arguments.append("--quota-backend-bytes=1100000")
         upgrade(small)
         with SyncClient(small.client_url, timeout=60) as upgraded:
             assert upgraded.cluster_limits() is None

@@ -12,7 +12,7 @@ from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster, Member
 from tests.support.writer import gap
 
-BEFORE = "2dfad5a9"  # the previous release, 0.3
+BEFORE = "786f80fd"  # the previous release, 0.4
 LEASE_SECONDS = 30
 
 

@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "6941403ecbbfe702d85a1dca1246045a66039ade"
+OLDEST = "d8d2ebe02de3ab2aadbd59c34a78da78db609515"
 
 
 def older_commit() -> str:
