@@ -51,7 +51,7 @@ class Contest:
                 world.complain(f"a lock has two holders: {other_key!r}, and now {key!r}")
 
         self._holders[key] = session
-        await asyncio.sleep(self._rng.choice([0.05, 0.5, 3]) * self._rng.random())
+        await asyncio.sleep(self._rng.choice([0.1, 1, 5]) * self._rng.random())
         result = await self._callers.persistently(lambda client: client.get(key))
         del self._holders[key]
         world.note("program", f"{key!r} releases")

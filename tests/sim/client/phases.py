@@ -23,8 +23,8 @@ from tests.sim.member.nemesis import SICK_SECONDS_MAX, Fault, Nemesis
 from tests.sim.member.phases import Phases
 from tests.sim.member.world import World
 
-WRITERS: Final = 10
-LOCKS: Final = 3
+WRITERS: Final = 8
+LOCKS: Final = 5
 CONTENDERS: Final = 2  # for each lock
 PATIENCE: Final = 90.0  # the virtual seconds that each wait without faults may take
 
