@@ -189,6 +189,9 @@ sim-programs: $(DEV_READY) ## sim: generated workflows against plain asyncio (FI
 sim-front-door: N = 100
 sim-front-door: $(DEV_READY) ## sim: raft.Member with crashes, partitions and lost disks (FIRST, N, SEED)
 	$(BIN)/python -m tests.sim.front_door $(SEEDS) $(ARGS)
+sim-client: N = 20
+sim-client: $(DEV_READY) ## sim: the real client against faulty members, with checks of what it saw (FIRST, N, SEED; ARGS=--trace)
+	$(BIN)/python -m tests.sim.client $(SEEDS) $(ARGS)
 sim-sick: N = 200
 sim-sick: $(DEV_READY) ## sim: slow, hung and cut-off members, whose clients must be served meanwhile (FIRST, N, SEED)
 	$(BIN)/python -m tests.sim.sick $(SEEDS) $(ARGS)

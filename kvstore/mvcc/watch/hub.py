@@ -38,7 +38,7 @@ class WatchHub:
         self.limits = limits
         self.store = store
         self.wake: Callable[[], None] = lambda: None  # the owner sets this to learn when `sync_unsynced` has work
-        self.streams: set[WatchStream] = set()
+        self.streams: dict[WatchStream, None] = {}  # an ordered set, so that simulations are deterministic
 
         self._recent_events = RecentEvents(store, limits)
         self._stored_events = StoredEvents(store, limits)
@@ -72,12 +72,12 @@ class WatchHub:
 
     def open_stream(self, sink: WatchSink) -> WatchStream:
         stream = WatchStream(self, self._registry, sink)
-        self.streams.add(stream)
+        self.streams[stream] = None
         self._next_report_at = 0.0  # so that the next tick schedules the stream's first report
         return stream
 
     def remove_stream(self, stream: WatchStream) -> None:
-        self.streams.discard(stream)
+        self.streams.pop(stream, None)
         self.starved.pop(stream.state, None)
 
     def notify(self, batch: list[RevisionEvents]) -> None:
