@@ -46,7 +46,8 @@ class CancellingCalls(FindingCalls):
         empty filter is an error, and no filter selects the messages of a subscription.
 
         A task is refused if it finishes meanwhile, if it has `is_partial_match`, or if the user may not change its
-        queue. The call is not atomic: after an error, repeat it.
+        queue. So is the child of an unfinished run, unless `parent` names that run: a cancelled run cancels its
+        children itself, and may start others to compensate. The call is not atomic: after an error, repeat it.
 
         everything: allow a call without filters, which cancels all unfinished tasks.
         among: refuse the tasks with other ids. Pass the `ids` of a dry run to select no more than it reported.
@@ -62,9 +63,11 @@ class CancellingCalls(FindingCalls):
                 return "the text may be a part of a longer word, number or address; cancel the task by id"
             if confirmed_ids is not None and task.id not in confirmed_ids:
                 return "it is not among the confirmed tasks"
-            if dry_run:
-                return None
             try:
+                if not filters.get("parent") and await self._has_unfinished_parent(task, timeout):
+                    return f"it is left to its unfinished run {task.parent}; cancel that run, or filter by parent"
+                if dry_run:
+                    return None
                 state = await self.cancel(task.id, force=force, exact=True, timeout=timeout)
             except (NotFound, PermissionDenied) as error:
                 return error.message
@@ -72,7 +75,7 @@ class CancellingCalls(FindingCalls):
 
         ids: list[str] = []
         reasons: dict[str, str] = {}
-        # In this order, the list never reaches the tasks that a cancelled run starts in order to compensate.
+        # In this order, the list never reaches the tasks that are submitted during the call.
         tasks = self.find_all(newest_first=True, timeout=timeout, **filters)
         async for batch in _unfinished_batches(tasks):
             # Let all requests finish before raising an error, so that none is sent after the call has failed.
@@ -85,6 +88,15 @@ class CancellingCalls(FindingCalls):
                 else:
                     reasons[task.id] = refusal
         return CancelledTasks(tuple(ids), reasons)
+
+    async def _has_unfinished_parent(self, task: TaskInfo, timeout: float | None) -> bool:
+        if not task.parent:
+            return False
+        try:
+            parent = await self.get(task.parent, exact=True, timeout=timeout)
+        except NotFound:
+            return False
+        return parent.state not in FINISHED
 
 
 def _check_filters(filters: TaskFilters, everything: bool) -> None:

@@ -3,8 +3,12 @@
 import { call } from "../lib/api.js";
 import { isFinished, NOT_FOUND, refusal, statusOf, unless } from "../lib/tasks.js";
 
-/** state: the state that the filter names, if any. The user may have confirmed long after the task was listed. */
-async function cancelTask(id, state) {
+/** request: the filter. The user may have confirmed long after the task was listed. */
+async function cancelTask({ id, parent }, request) {
+  const { state } = request;
+  // A cancelled run cancels its children itself, and may start others to compensate.
+  const run = parent && !request.parent && (await statusOf(parent));
+  if (run && !isFinished(run)) throw refusal(`${id} is left to its unfinished run ${parent}.`);
   if (state && (await statusOf(id))?.state !== state) throw refusal(`The state of ${id} has changed.`);
   const response = await call("tasks/cancel", { id, is_exact: true }).catch(unless([NOT_FOUND], {}));
   if (!["CANCELLED", "RUNNING"].includes(response.state)) throw refusal(`${id} has finished meanwhile.`);
@@ -14,9 +18,9 @@ async function cancelTask(id, state) {
 export const CANCELLATION = {
   words: { verb: "Cancel", doing: "cancelling", done: "Cancelled", kind: "unfinished", back: "Back" },
   selects: (status) => !isFinished(status),
-  summary: ({ task }) => task.id,
+  summary: ({ task }) => ({ id: task.id, parent: task.parent?.id }),
   extent: () => "",
   // The newest task goes first, so that none starts because its predecessor was cancelled.
-  prepare: (request) => (left) => cancelTask(left.shift(), request.state),
+  prepare: (request) => (left) => cancelTask(left.shift(), request),
   refused: "could not be cancelled",
 };

@@ -11,8 +11,11 @@ from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import Unavailable
 from kvstore.client.tasks import TaskCalls
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import Worker
+from kvstore.tasks.workflows import child
 from tests.kvstore.kvctl import in_process
 from tests.kvstore.kvctl.workflow_family import ids, run_family
+from tests.support.waiting import until
 
 app = in_process.app  # a fixture
 kvctl = in_process.kvctl  # a fixture
@@ -60,6 +63,26 @@ async def test_run_may_compensate_unless_it_is_forced(app, kvctl):
     assert await ids(app.client, state="cancelled") == []
     await kvctl("task", "cancel", "--all", "--force", "--yes")
     assert await ids(app.client, state="cancelled") == ["waiter"]
+
+
+async def test_child_is_left_to_its_run_unless_the_filter_names_that_run(app):
+    @app.task(queue="idle")
+    def refund() -> None: ...
+
+    @app.workflow(queue="sagas")
+    async def saga() -> None:
+        await (await child(refund)).result()
+
+    run = await app.submit(saga)
+    worker = Worker(app, queues=["sagas"])
+    working = asyncio.create_task(worker.run())
+    await until(lambda: ids(app.client, queue="idle"))
+    worker.stop()
+    await working
+    for _ in range(2):
+        result = await app.client.tasks.cancel_all(everything=True)
+        assert (result.ids, len(result.reasons)) == ((run.id,), 1)
+    assert (await app.client.tasks.cancel_all(parent=run.id)).ids == tuple(result.reasons)
 
 
 async def test_messages_and_dead_letters_of_a_subscription_are_not_selected(app):
