@@ -109,7 +109,7 @@ def _recent_bytes(usage: Usage, quota: int) -> int:
     return int(RECENT_SHARE * max(quota - usage.live_bytes, 0))
 
 
-def _is_compaction_enough(usage: Usage, quota: int) -> bool:
+def is_compaction_enough(usage: Usage, quota: int) -> bool:
     """Whether a compaction makes lasting room: even once the recent revisions have grown to their full share."""
     return _has_room(usage.live_bytes + _recent_bytes(usage, quota), quota)
 
@@ -120,14 +120,14 @@ def _old_bytes_kept(usage: Usage, quota: int) -> int | None:
     if not is_worthwhile:
         return None
     would_full_compaction_end_alarm = usage.has_alarm and _has_room(usage.live_bytes, quota)
-    if would_full_compaction_end_alarm and not _is_compaction_enough(usage, quota):
+    if would_full_compaction_end_alarm and not is_compaction_enough(usage, quota):
         return 0  # the recent revisions alone would keep the alarm active
     return _recent_bytes(usage, quota)
 
 
 def _topic_key_bytes_to_free(usage: Usage, quota: int) -> int:
     """Return how many bytes of topic keys must go to make room in the store."""
-    if _is_compaction_enough(usage, quota):
+    if is_compaction_enough(usage, quota):
         return 0
     return usage.live_bytes - int(TOPIC_TARGET_SHARE * quota)
 

@@ -154,8 +154,8 @@ async def quota_cluster(
         limits = await client.lower_cluster_limits() if lower else await client.cluster_limits()
     if limits is None:
         raise Failure(
-            "the cluster has not agreed on limits: a member is unreachable or runs an older release, "
-            "or the store exceeds the quota of every member"
+            "the cluster has no limits: this member runs an older release, or its quota would delete restored data; "
+            "raise quota-backend-bytes, or accept the deletion with --lower"
         )
     retention = duration(limits.backup_log_retention) if limits.backup_log_retention else "none"
     session.show(

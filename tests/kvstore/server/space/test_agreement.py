@@ -8,9 +8,9 @@ from kvstore.client.topics import VersionConflict
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.state.command import Op
-from tests.kvstore.server.feature_support import create_as_older_release, levels, report_without, start
+from tests.kvstore.server.feature_support import create_as_older_release, levels, start
 from tests.kvstore.server.live import Live
-from tests.kvstore.server.space.clusters import join, restart, run_retention
+from tests.kvstore.server.space.clusters import join, restart, restored, run_retention
 from tests.support.waiting import until
 
 ORDERS = 20
@@ -89,37 +89,32 @@ async def test_a_restart_does_not_turn_reclaiming_on(tmp_path):
         assert await orders_left(live) == ORDERS
 
 
-async def test_a_held_cluster_deletes_by_the_largest_quota_of_its_members(held):
+async def test_a_held_cluster_deletes_by_its_leaders_quota_even_if_a_member_is_down(held):
     [leader] = held.running
-    learner = await join(held)
-    await restart(leader, quota_backend_bytes=SMALL)
-    await until(leader.server.agreed_limits)
+    learner = await join(held, quota_backend_bytes=SMALL)
     assert await orders_left(held) == ORDERS
-    await restart(learner, quota_backend_bytes=SMALL)
+    await learner.stop()
+    await restart(leader, quota_backend_bytes=SMALL)
     await until(lambda: loses_orders(held))
     assert levels(held) == {8}
     assert leader.server.store.get(schema.LIMITS) is None
 
 
-async def test_nothing_is_deleted_while_an_older_members_quota_is_unknown(held):
-    [leader] = held.running
-    learner = await join(held)
-    report_without(learner, "limits")
-    await restart(learner)
-    await restart(leader, quota_backend_bytes=SMALL)
-    await leader.server.limits.job.step()
-    assert await orders_left(held) == ORDERS
-
-
-async def test_a_quota_that_the_store_already_exceeds_is_adopted_only_on_request(held):
-    [member] = held.running
-    await restart(member, quota_backend_bytes=SMALL // 4, hold_feature_level=False)
-    assert await orders_left(held) == ORDERS
-    assert not member.server.store.history.first_revision
-    async with Client(member.url, timeout=60) as client:
-        assert await client.cluster_limits() is None
-        await client.lower_cluster_limits()
-    await until(lambda: loses_orders(held))
+@pytest.mark.parametrize(("quota", "is_complete"), [(SMALL, True), (SMALL, False), (SMALL // 4, True)])
+async def test_a_quota_that_would_delete_from_an_older_backup_is_adopted_only_on_request(
+    held, tmp_path, quota, is_complete
+):
+    live = await restored(held.running[0], tmp_path / "restored", is_complete=is_complete, quota_backend_bytes=quota)
+    [member] = live.members.values()
+    await start(member)
+    try:
+        assert await orders_left(live) == ORDERS
+        async with Client(member.url, timeout=60) as client:
+            assert await client.cluster_limits() is None
+            await client.lower_cluster_limits()
+        await until(lambda: loses_orders(live))
+    finally:
+        await live.__aexit__()
 
 
 async def test_a_topic_that_keeps_its_keys_refuses_a_duplicate_after_reclaiming(tmp_path):
