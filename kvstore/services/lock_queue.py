@@ -8,8 +8,8 @@ one contender and not all of them.
 A call that fails or is cancelled withdraws its key. All calls with one lease share that key, and a withdrawal may reach
 the log at any later time, so two rules fence it:
 
-1. A call that finds the key adopts it by writing it again. A call withdraws only a key that it was the last to write.
-2. A call never withdraws an adopted key that holds the lock, because another call may have returned that lock.
+1. A call adopts a key that another has written by writing it again: when it joins, and before it returns the lock.
+2. A call withdraws only its own write, and not the adoption of a key that held the lock, which may have been returned.
 
 The Python client has the same queue (client/recipes/lock_queue.py).
 """
@@ -92,6 +92,10 @@ class Contender:
             RequestOp(request_put=PutRequest(key=self.key, value=value, lease=self.lease))
         )
 
+    async def adopt(self) -> TxnResponse:
+        """Write the key unchanged. `succeeded` is false if it was deleted or recreated meanwhile."""
+        return await self._if_key_unchanged(RequestOp(request_put=_rewrite(self.key)))
+
     async def delete(self) -> TxnResponse:
         """Leave the queue. Does nothing if the contender's key was deleted or recreated meanwhile."""
         return await self._if_key_unchanged(_deletion(self.key))
@@ -110,7 +114,7 @@ class Joined(NamedTuple):
     contender: Contender
     header: ResponseHeader  # of the txn that created or found the key
     is_first: bool
-    written_at: int  # the revision at which this call wrote the key, or 0 if it did not
+    written_at: int  # the revision at which this call wrote the key
 
 
 @final
@@ -128,29 +132,24 @@ class Queue:
         if not lease:
             lease = await new_lease(self._inner)
         put = PutRequest(key=b"%b%x" % (self._prefix, lease), value=value or b"", lease=lease)
-        rewrite = PutRequest(key=put.key, ignore_value=True, ignore_lease=True)
 
         # Adopting is a second txn, so that a txn that outlives its call cannot take the key from a later call.
         while True:
             creation = await self._put_if_unchanged(put, mod_revision=0)
-            own, oldest = _own_and_oldest(creation)
+            own, is_first = _own_key(creation)
             contender = Contender(self._inner, own.key, own.create_revision, lease)
-            is_first = oldest.create_revision == own.create_revision
             if creation.succeeded:
                 return Joined(contender, creation.header, is_first, written_at=own.mod_revision)
 
             keeps_value = value is None or value == own.value
-            is_fenced = is_first and own.version > 1  # no call can withdraw such a key
-            if keeps_value and is_fenced:
-                return Joined(contender, creation.header, is_first, written_at=0)
-
             try:
-                adoption = await self._put_if_unchanged(rewrite if keeps_value else put, own.mod_revision)
+                adoption = await self._put_if_unchanged(_rewrite(own.key) if keeps_value else put, own.mod_revision)
             except KvError as error:
                 if error == unknown(LEASE_NOT_FOUND):  # as in etcd, a key that has outlived its lease makes way
-                    await self._if_last_written_at(own.key, own.mod_revision, _deletion(own.key))
+                    await self._withdraw(own.key, own.mod_revision)
                 raise
             if adoption.succeeded:
+                _, is_first = _own_key(adoption)
                 return Joined(contender, creation.header, is_first, written_at=adoption.header.revision)
 
     async def _put_if_unchanged(self, put: PutRequest, mod_revision: int) -> TxnResponse:
@@ -173,28 +172,17 @@ class Queue:
 
     async def _withdraw_once_written(self, writing: "asyncio.Future[TxnResponse]") -> None:
         response = await writing
-        if response.succeeded:
-            own, _ = _own_and_oldest(response)
-            await self._withdraw(own.key, own.create_revision, own.mod_revision)
+        if not response.succeeded:
+            return
+        own, is_first = _own_key(response)
+        has_adopted_lock = is_first and own.version > 1
+        if not has_adopted_lock:
+            await self._withdraw(own.key, own.mod_revision)
 
-    async def _withdraw(self, key: bytes, created_at: int, written_at: int) -> None:
-        """Delete the key of an abandoned call, unless one of the module's two rules protects it."""
-        delete = _deletion(key)
-        is_adopted = written_at != created_at
-        if is_adopted:
-            no_key_is_older = Compare(
-                key=self._prefix,
-                range_end=self._range_end,
-                target=Compare.CREATE,
-                result=Compare.GREATER,
-                create_revision=created_at - 1,
-            )
-            delete = RequestOp(request_txn=TxnRequest(compare=[no_key_is_older], failure=[delete]))
-        await self._if_last_written_at(key, written_at, delete)
-
-    async def _if_last_written_at(self, key: bytes, revision: int, op: RequestOp) -> None:
-        compare = Compare(key=key, target=Compare.MOD, mod_revision=revision)
-        await self._inner.txn(TxnRequest(compare=[compare], success=[op]))
+    async def _withdraw(self, key: bytes, written_at: int) -> None:
+        """Delete the key of an abandoned call, unless another call has adopted it."""
+        compare = Compare(key=key, target=Compare.MOD, mod_revision=written_at)
+        await self._inner.txn(TxnRequest(compare=[compare], success=[_deletion(key)]))
 
     async def first(self) -> RangeResponse:
         """Read the oldest key, whose creator holds the lock or leads."""
@@ -212,12 +200,15 @@ class Queue:
             await self._wait_for_older_keys(contender.revision)
             own = await contender.get()
         except BaseException:
-            self._waiters.tidy(self._withdraw(contender.key, contender.revision, joined.written_at))
+            self._waiters.tidy(self._withdraw(contender.key, joined.written_at))
             raise
 
-        # A key that another call has created again is further back in the queue.
-        is_same_key = bool(own.kvs) and own.kvs[0].create_revision == contender.revision
-        return own.header if is_same_key else None
+        if not own.kvs:
+            return None
+        if own.kvs[0].mod_revision == joined.written_at:
+            return own.header
+        adoption = await contender.adopt()
+        return adoption.header if adoption.succeeded else None
 
     async def _wait_for_older_keys(self, revision: int) -> None:
         predecessor = self._one_key_request(sort_order=RangeRequest.DESCEND, max_create_revision=revision - 1)
@@ -293,7 +284,11 @@ def _deletion(key: bytes) -> RequestOp:
     return RequestOp(request_delete_range=DeleteRangeRequest(key=key))
 
 
-def _own_and_oldest(response: TxnResponse) -> tuple[KeyValue, KeyValue]:
-    """Return the two keys that `_put_if_unchanged` has read. The contender's key must exist."""
-    *_, own, oldest = response.responses
-    return own.response_range.kvs[0], oldest.response_range.kvs[0]
+def _rewrite(key: bytes) -> PutRequest:
+    return PutRequest(key=key, ignore_value=True, ignore_lease=True)
+
+
+def _own_key(response: TxnResponse) -> tuple[KeyValue, bool]:
+    """Return the contender's key that `_put_if_unchanged` has read, and whether it is the oldest. It must exist."""
+    own, oldest = [read.response_range.kvs[0] for read in response.responses[-2:]]
+    return own, own.create_revision == oldest.create_revision

@@ -120,7 +120,6 @@ async def locks(side: Side) -> None:
     await side.say("free", lock(0x10))
     await side.say("again", lock(0x10))
     await side.adopt(b"a/10")
-    await side.say("a third time", lock(0x10))
     await side.say("keys", side.keys(b"a/"))
     second = later(lock(0x11))
     await side.until(b"a/11")

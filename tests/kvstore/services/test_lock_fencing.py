@@ -151,8 +151,10 @@ async def test_waiting_call_does_not_take_a_newer_key_of_its_lease_for_its_own(c
     assert await second.has_lock
 
 
-async def test_only_the_first_repeat_of_a_holder_writes(client: InnerClient) -> None:
-    for _ in range(3):
-        assert await Call(client, HOLDER).has_lock
-    [kv] = (await client.range(pb.RangeRequest(key=b"a/1"))).kvs
-    assert kv.version == 2
+async def test_no_key_is_left_if_its_turn_comes_after_both_calls_were_abandoned(client: InnerClient) -> None:
+    first = await Call(client, CALLER, prompt_txns=1).abandoned()
+    repeat = await Call(client, CALLER, prompt_txns=2).abandoned()
+    await unlock(client, HOLDER)
+    await first.recover()
+    await repeat.recover()
+    assert await queued(client) == []

@@ -395,7 +395,7 @@ KNOWN: Final = {
     "repeated lock": Known(
         "A lock or campaign whose lease already has the key, with the same value",
         "Writes nothing, so the cleanup of the earlier call can release the lock",
-        "Writes the key again, unless it holds the lock and has been rewritten before (not sent)",
+        "Writes the key again (not sent)",
     ),
     "unix urls": Known(
         "A peer URL without a host, or with unix:// in a cluster on TCP",

@@ -126,9 +126,7 @@ class Waiting:
 def _only_adopts(message: Any, before: dict[bytes, KeyValue]) -> bool:
     """Return whether the call would write its unchanged key on kvstore alone ("repeated lock" in known.py)."""
     own = before.get(b"%b/%x" % (message.name, getattr(message, "lease", 0)))
-    if own is None or getattr(message, "value", own.value) != own.value:
-        return False
-    return own.version == 1 or any(pair.create_revision < own.create_revision for pair in before.values())
+    return own is not None and getattr(message, "value", own.value) == own.value
 
 
 def learn_lock(step: Step, key: bytes, names: Names) -> None:
