@@ -18,7 +18,7 @@ from kvstore.common.reserved import FAILOVER
 from kvstore.errors import Reason
 
 MAY_FAIL_OVER: Final = (FAILOVER, "true")
-DIVERSIONS_MAX: Final = 6  # a load balancer may choose the same member several times in a row
+DIVERSIONS_MAX: Final = 12  # a load balancer may choose the same member several times in a row
 CONNECT_SECONDS: Final = 0.5  # how long to wait for a connection to another member
 POLL_SECONDS: Final = 0.02
 
