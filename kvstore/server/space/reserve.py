@@ -204,5 +204,5 @@ class Reserve:
             quota_bytes=self._quota.limit_bytes,
             cluster_quota_bytes=limits.quota_bytes if limits else "not agreed",
             largest_queues=dict(Counter(self._replica.tasks.ledger.usage.stored).most_common(3)),
-            what_to_do=_REMEDY,
+            what_to_do=f"{_REMEDY}; `kvctl quota cluster` shows and lowers the limits by which space is reclaimed",
         )
