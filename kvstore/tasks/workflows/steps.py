@@ -72,6 +72,8 @@ class StepBase:
             function = function.func
 
         name = self._template.name or _name_of(function)
+        if self._grace is not None and inspect.iscoroutinefunction(function):
+            raise InvalidOption(f"grace waits for a step's thread, but {name} is async; make it an ordinary function")
         signature = _signature(name, function)
         try:
             identity = self._identity(run, name, function, signature.normalise(args, kwargs))

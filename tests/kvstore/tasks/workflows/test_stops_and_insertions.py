@@ -139,6 +139,20 @@ async def test_worker_stops_during_an_unlimited_grace(app):
         answered.set()
 
 
+async def test_async_step_refuses_a_grace(app):
+    async def charge(): ...
+
+    @app.workflow(strict=True)
+    async def order():
+        try:
+            await wf.step.using(grace=math.inf)(charge)
+        except InvalidOption as error:
+            return str(error)
+
+    async with working(app):
+        assert "is async" in await (await app.submit(order)).result()
+
+
 @pytest.mark.parametrize("grace", [-1, math.nan, "long", True])
 def test_invalid_grace_is_refused(grace):
     with pytest.raises(InvalidOption, match="grace"):
