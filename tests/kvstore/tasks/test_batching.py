@@ -43,9 +43,7 @@ async def test_completion_report_does_not_wait_for_a_long_running_attempt() -> N
     await asyncio.wait_for(linger.finished(), 20)
 
 
-async def test_submit_uses_an_idempotency_key_only_if_the_task_id_cannot_deduplicate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_every_submission_has_an_idempotency_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     keys: list[str] = []
     new_key = KeySource.new_key
 
@@ -57,7 +55,7 @@ async def test_submit_uses_an_idempotency_key_only_if_the_task_id_cannot_dedupli
     async with RunningMember(tmp_path) as member, App(member.url) as app:
         await member.server.features.require_level("this test")
         ping = app.task(name="ping")(lambda: None)
-        for function, count in ((ping, 0), (ping.using(unique_key="u"), 1), (ping.using(keep=1), 2)):
+        for function, count in ((ping, 1), (ping.using(unique_key="u"), 2), (ping.using(keep=1), 3)):
             await app.submit(function)
             assert len(keys) == count
 
