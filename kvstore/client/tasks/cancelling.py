@@ -46,8 +46,10 @@ class CancellingCalls(FindingCalls):
         empty filter is an error, and no filter selects the messages of a subscription.
 
         A task is refused if it finishes meanwhile, if it has `is_partial_match`, or if the user may not change its
-        queue. So is the child of an unfinished run, unless `parent` names that run: a cancelled run cancels its
-        children itself, and may start others to compensate. The call is not atomic: after an error, repeat it.
+        queue. The call is not atomic: after an error, repeat it.
+
+        A run may need its children to compensate. So the child of an unfinished run is left to that run if this call
+        cancels the run, and is otherwise refused unless `parent` names the run. With `force`, it follows its run.
 
         everything: allow a call without filters, which cancels all unfinished tasks.
         among: refuse the tasks with other ids. Pass the `ids` of a dry run to select no more than it reported.
@@ -58,26 +60,34 @@ class CancellingCalls(FindingCalls):
         _check_filters(filters, everything)
         confirmed_ids = None if among is None else frozenset(among)
 
+        ids: list[str] = []
+        reasons: dict[str, str] = {}
+        children: list[TaskInfo] = []  # of unfinished runs, the newest first
+
         async def cancel_or_refuse(task: TaskInfo) -> str | None:
             if task.is_partial_match:
                 return "the text may be a part of a longer word, number or address; cancel the task by id"
             if confirmed_ids is not None and task.id not in confirmed_ids:
                 return "it is not among the confirmed tasks"
+            if dry_run:
+                return None
             try:
-                if not filters.get("parent") and await self._has_unfinished_parent(task, timeout):
-                    return f"it is left to its unfinished run {task.parent}; cancel that run, or filter by parent"
-                if dry_run:
-                    return None
                 state = await self.cancel(task.id, force=force, exact=True, timeout=timeout)
             except (NotFound, PermissionDenied) as error:
                 return error.message
             return "it has finished meanwhile" if state in ("done", "failed") else None
 
-        ids: list[str] = []
-        reasons: dict[str, str] = {}
-        # In this order, the list never reaches the tasks that are submitted during the call.
-        tasks = self.find_all(newest_first=True, timeout=timeout, **filters)
-        async for batch in _unfinished_batches(tasks):
+        async def selected() -> AsyncIterator[TaskInfo]:
+            # In this order, the list never reaches the tasks that are submitted during the call.
+            async for task in self.find_all(newest_first=True, timeout=timeout, **filters):
+                if task.state in FINISHED:
+                    continue
+                if not filters.get("parent") and await self._has_unfinished_parent(task, timeout):
+                    children.append(task)
+                else:
+                    yield task
+
+        async def cancel_batch(batch: list[TaskInfo]) -> None:
             # Let all requests finish before raising an error, so that none is sent after the call has failed.
             refusals = await asyncio.gather(*map(cancel_or_refuse, batch), return_exceptions=True)
             for task, refusal in zip(batch, refusals, strict=True):
@@ -87,6 +97,18 @@ class CancellingCalls(FindingCalls):
                     ids.append(task.id)
                 else:
                     reasons[task.id] = refusal
+
+        async for batch in _batches(selected()):
+            await cancel_batch(batch)
+
+        families = set(ids)  # the cancelled tasks and their descendants
+        for child in reversed(children):
+            if child.parent not in families:
+                reasons[child.id] = f"its run {child.parent} has not finished; cancel that run, or filter by parent"
+                continue
+            families.add(child.id)
+            if force:
+                await cancel_batch([child])
         return CancelledTasks(tuple(ids), reasons)
 
     async def _has_unfinished_parent(self, task: TaskInfo, timeout: float | None) -> bool:
@@ -96,6 +118,8 @@ class CancellingCalls(FindingCalls):
             parent = await self.get(task.parent, exact=True, timeout=timeout)
         except NotFound:
             return False
+        except PermissionDenied:
+            return True  # for all that this user can tell
         return parent.state not in FINISHED
 
 
@@ -107,11 +131,10 @@ def _check_filters(filters: TaskFilters, everything: bool) -> None:
         raise InvalidOption("filters do not select the messages of a subscription; seek past them instead")
 
 
-async def _unfinished_batches(tasks: AsyncIterator[TaskInfo]) -> AsyncIterator[list[TaskInfo]]:
+async def _batches(tasks: AsyncIterator[TaskInfo]) -> AsyncIterator[list[TaskInfo]]:
     batch: list[TaskInfo] = []
     async for task in tasks:
-        if task.state not in FINISHED:
-            batch.append(task)
+        batch.append(task)
         if len(batch) == CONCURRENCY:
             yield batch
             batch = []

@@ -11,9 +11,9 @@ const CONCURRENCY = 4; // leaves some of the browser's six connections to the po
 /**
  * The button first lists the tasks, so that the user confirms exactly those. Besides its texts, an action has:
  *
- *   selects(status)    whether it applies to a task
- *   summary(status)    what it must remember of the task
- *   prepare(request)   returns the function that takes one task out of those that are left, and changes it
+ *   selects(status)           whether it applies to a task
+ *   summary(status)           what it must remember of the task
+ *   prepare(request, found)   returns the function that takes one task out of those that are left, and changes it
  */
 export class BulkButton {
   found = null; // the tasks that match, while they are listed and until they are changed
@@ -75,7 +75,7 @@ export class BulkButton {
   async #change(signal) {
     Object.assign(this, { phase: "working", changed: 0 });
     const { doing, done } = this.action.words;
-    const changeNext = await this.action.prepare(this.listing().request);
+    const changeNext = await this.action.prepare(this.listing().request, this.found);
     const left = this.found;
     const refusals = [];
     let failure = null;

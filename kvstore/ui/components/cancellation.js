@@ -4,11 +4,12 @@ import { call } from "../lib/api.js";
 import { isFinished, NOT_FOUND, refusal, statusOf, unless } from "../lib/tasks.js";
 
 /** request: the filter. The user may have confirmed long after the task was listed. */
-async function cancelTask({ id, parent }, request) {
+async function cancelTask({ id, parent }, request, selected) {
   const { state } = request;
   // A cancelled run cancels its children itself, and may start others to compensate.
+  if (selected.has(parent)) return;
   const run = parent && !request.parent && (await statusOf(parent));
-  if (run && !isFinished(run)) throw refusal(`${id} is left to its unfinished run ${parent}.`);
+  if (run && !isFinished(run)) throw refusal(`The run ${parent} of ${id} has not finished.`);
   if (state && (await statusOf(id))?.state !== state) throw refusal(`The state of ${id} has changed.`);
   const response = await call("tasks/cancel", { id, is_exact: true }).catch(unless([NOT_FOUND], {}));
   if (!["CANCELLED", "RUNNING"].includes(response.state)) throw refusal(`${id} has finished meanwhile.`);
@@ -21,6 +22,9 @@ export const CANCELLATION = {
   summary: ({ task }) => ({ id: task.id, parent: task.parent?.id }),
   extent: () => "",
   // The newest task goes first, so that none starts because its predecessor was cancelled.
-  prepare: (request) => (left) => cancelTask(left.shift(), request),
+  prepare(request, found) {
+    const selected = new Set(found.map(({ id }) => id));
+    return (left) => cancelTask(left.shift(), request, selected);
+  },
   refused: "could not be cancelled",
 };

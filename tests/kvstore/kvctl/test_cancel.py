@@ -79,10 +79,13 @@ async def test_child_is_left_to_its_run_unless_the_filter_names_that_run(app):
     await until(lambda: ids(app.client, queue="idle"))
     worker.stop()
     await working
+    cancel_all = app.client.tasks.cancel_all
+    [refused] = (await cancel_all(queue="idle")).reasons
     for _ in range(2):
-        result = await app.client.tasks.cancel_all(everything=True)
-        assert (result.ids, len(result.reasons)) == ((run.id,), 1)
-    assert (await app.client.tasks.cancel_all(parent=run.id)).ids == tuple(result.reasons)
+        result = await cancel_all(everything=True)
+        assert (result.ids, result.reasons) == ((run.id,), {})
+    assert (await cancel_all(parent=run.id, dry_run=True)).ids == (refused,)
+    assert (await cancel_all(everything=True, force=True)).ids == (run.id, refused)
 
 
 async def test_messages_and_dead_letters_of_a_subscription_are_not_selected(app):
