@@ -38,6 +38,7 @@ from kvstore.rpc import peer_calls
 from kvstore.server.audit.describe import Description
 from kvstore.server.audit.record import address_of, recording
 from kvstore.server.replica import Replica
+from raft.errors import Stopped
 from raft.transport.grpc import CHANNEL_OPTIONS, METADATA_KEYS, GrpcTransport, PeerIdentity
 
 Method: TypeAlias = Callable[[bytes], Awaitable[bytes]]  # the handler of an RPC; it may raise KvError
@@ -123,7 +124,10 @@ class LeaderCalls(ABC):
             raise unimplemented(f"{SERVICE}/{method}")
         if method not in ANSWERED_BY_ALL and not self._replica.leads:
             raise NOT_LEADER.fresh()
-        return await handler(request)
+        try:
+            return await handler(request)
+        except Stopped:  # the peer port opens before the node runs
+            raise TIMEOUT_CONNECTION_LOST.fresh() from None
 
     @abstractmethod
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
