@@ -20,7 +20,7 @@ from kvstore.server.members.member_views import query_members
 from kvstore.server.members.own_limits import limits_of
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
-from kvstore.server.space.retention import Usage, is_compaction_enough
+from kvstore.server.space.retention import HIGH_SHARE, Usage, is_compaction_enough
 from kvstore.server.space.runner import Job
 from kvstore.state.cluster.limits import most_generous
 from kvstore.state.command import Op
@@ -82,7 +82,7 @@ class LimitAgreement:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "the cluster has no limits yet and reclaims no space, because this member's quota would delete data",
+                "the cluster has no limits yet and reclaims no space, because this member's quota could delete data",
                 what_to_do="raise quota-backend-bytes, or accept the deletion with `kvctl quota cluster --lower`",
             )
 
@@ -93,9 +93,11 @@ class LimitAgreement:
     def _deletes_nothing(self, limits: ClusterLimits) -> bool:
         store = self._replica.store
         usage = Usage(live_bytes=store.live.keys + store.task_bytes)
-        if limits.reclaims and not is_compaction_enough(usage, limits.quota_bytes):
+        is_nearly_full = store.live.total + store.task_bytes >= HIGH_SHARE * limits.quota_bytes
+        if limits.reclaims and is_nearly_full and not is_compaction_enough(usage, limits.quota_bytes):
             return False
-        return store.history.HasField("budget") or history_bytes(store) <= limits.quota_bytes
+        # The quota is the default for the retention policy, and for the unread messages beyond a policy.
+        return history_bytes(store) <= store.history.budget.bytes + limits.quota_bytes
 
     def _recorded(self) -> ClusterLimits | None:
         row = self._replica.store.get(schema.LIMITS)
