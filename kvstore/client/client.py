@@ -77,7 +77,7 @@ class Client(
     make_channel: a function that returns a channel with the `grpc.aio` interface for an endpoint. `tls` does not apply
         to such channels.
     retry_writes: give each write an idempotency key and retry it until the deadline, if the cluster supports that. If
-        False, a write is sent only once unless it is idempotent by itself, as with etcd.
+        False, a put, delete or transaction of the program is sent only once, as it is to etcd.
     """
 
     def __init__(

@@ -191,7 +191,7 @@ class Queue:
     async def wait_first(self, joined: Joined) -> ResponseHeader | None:
         """Wait until the call's key is the oldest, and return the header of the response that confirms it.
 
-        Returns None if the key was deleted meanwhile. If the wait fails or is cancelled, the key is withdrawn.
+        Returns None if the key was deleted meanwhile. A wait that fails or is cancelled withdraws the call's write.
         """
         if joined.is_first:
             return joined.header

@@ -31,7 +31,8 @@ cd ~/kvstore
 touch requirements.lock deploy/kvstore.service
 printf 'build:\n\tmkdir -p dist; tar -cf dist/`git rev-parse HEAD`.whl Makefile $(wildcard kv*)\n' >Makefile
 printf '#!/bin/sh\nPYTHONPATH=$MACHINE/previous exec python -m kvstore "$@"\n' >kvstore
-printf '#!/bin/sh\nPYTHONPATH=$MACHINE/previous exec python -c "from kvstore.kvctl.main import main; main()" "$@"\n' >kvctl
+printf '#!/bin/sh\nPYTHONPATH=$MACHINE/previous exec python -c "from kvstore.kvctl.main import main; main()" "$@"\n' \
+    >kvctl
 chmod +x kv* $MACHINE/bin/pip
 git init -q -b main; git config user.name test; git config user.email test@example.com
 git add .; git commit -qm previous; git tag {release}
