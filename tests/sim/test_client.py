@@ -1,5 +1,7 @@
 """Runs the real client in the simulator. `make sim WHAT=client` runs more seeds, and `make mutants ARGS=C-` mutants."""
 
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -30,7 +32,15 @@ def test_programs_send_every_writing_rpc() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered([2, 3, 4, 5]))
 def test_seed_has_no_violation_and_does_the_same_twice(seed: int) -> None:
-    traces: list[list[str]] = [[], []]
-    for trace in traces:
-        assert run(seed, trace, seconds=6).violation == ""
-    assert traces[0] == traces[1]
+    # The simulation replaces the process's random numbers, of which a thread left by another test would take some.
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        first, second = process.map(trace_of, [seed, seed])
+    for lines in zip(first, second, strict=True):
+        assert lines[0] == lines[1]
+
+
+def trace_of(seed: int) -> list[str]:
+    trace: list[str] = []
+    violation = run(seed, trace, seconds=6).violation
+    assert not violation, violation
+    return trace

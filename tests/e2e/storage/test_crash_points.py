@@ -201,7 +201,7 @@ def check_found(member: OpenMember, before: Told, hashes: list[int], state_hash:
         if entry.index > store.applied_index and entry.kind is EntryKind.COMMAND
         for request in decode_batch(entry.data).requests
         # Leave out the requests that members send by themselves.
-        if request.WhichOneof("op") not in ("member_publish", "cluster_version", "feature_level")
+        if request.WhichOneof("op") not in ("member_publish", "cluster_version", "feature_level", "quota")
     ]
     stored = applied + len(missing)
     assert before.done <= stored <= before.sent, f"log and store know {stored} requests"

@@ -205,15 +205,12 @@ def test_a_cluster_of_format_14_agrees_on_its_limits_once_all_members_are_upgrad
     with old_cluster(make_cluster, FORMATS[14]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
         for number in range(20):
             client.publish("orders", bytes(50_000), key=str(number))
-        small, *others = cluster.members
-        small.arguments.append("--quota-backend-bytes=1100000")
-        upgrade(small)
-        with SyncClient(small.client_url, timeout=60) as upgraded:
-            assert upgraded.cluster_limits() is None
-        for member in others:
+        cluster.members[0].arguments.append(f"--quota-backend-bytes={3 << 30}")
+        for member in cluster.members:
             upgrade(member)
-        assert wait_for(client.cluster_limits).quota_bytes == 2 << 30
         assert client.feature_level() == 8
         client.set_topic_limits("ledger", keep_keys=True)
+        with SyncClient(cluster.members[1].client_url, timeout=60) as other:
+            wait_for(lambda: other.cluster_limits().quota_bytes == 3 << 30)
         assert client.get("kvstore/topics/orders/", prefix=True, count_only=True).count == 20
         assert check_all_alike(cluster) == schema.FORMATS[-1]
