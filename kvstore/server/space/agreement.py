@@ -1,7 +1,7 @@
 """Agrees on the cluster's limits. A member's own settings may refuse a request, but only these limits delete data.
 
 They are recorded in the replicated state (state/cluster/limits.py), and a member with a more generous setting raises
-them. The first record is the leader's settings, unless those would delete what a restored backup has brought. Below
+them. The first record is the leader's settings, unless those could delete what a restored backup has brought. Below
 feature level 9 there is no record, and the leader deletes by its own settings.
 """
 
@@ -93,7 +93,7 @@ class LimitAgreement:
     def _deletes_nothing(self, limits: ClusterLimits) -> bool:
         store = self._replica.store
         usage = Usage(live_bytes=store.live.keys + store.task_bytes)
-        is_nearly_full = store.live.total + store.task_bytes >= HIGH_SHARE * limits.quota_bytes
+        is_nearly_full = store.live.total + store.task_bytes + store.receipt_bytes >= HIGH_SHARE * limits.quota_bytes
         if limits.reclaims and is_nearly_full and not is_compaction_enough(usage, limits.quota_bytes):
             return False
         # The quota is the default for the retention policy, and for the unread messages beyond a policy.
