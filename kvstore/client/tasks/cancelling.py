@@ -106,9 +106,10 @@ class CancellingCalls(FindingCalls):
             if child.parent not in families:
                 reasons[child.id] = f"its run {child.parent} has not finished; cancel that run, or filter by parent"
                 continue
-            families.add(child.id)
             if force:
                 await cancel_batch([child])
+            if child.id not in reasons:
+                families.add(child.id)
         return CancelledTasks(tuple(ids), reasons)
 
     async def _has_unfinished_parent(self, task: TaskInfo, timeout: float | None) -> bool:
