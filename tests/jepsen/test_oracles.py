@@ -8,6 +8,7 @@ from kvstore.pb import kv_pb2, rpc_pb2
 from raft.storage.dump import LogImage
 from raft.types import HardState
 from tests.jepsen.checker_support import assert_complaint, call
+from tests.jepsen.checkers import resources
 from tests.jepsen.checkers.counter import check_counter
 from tests.jepsen.checkers.increments import check_increments
 from tests.jepsen.checkers.lease import SECOND, check_lease
@@ -362,6 +363,14 @@ def test_resource_checker_detects_leaked_tasks_sockets_and_memory(
 ) -> None:
     before = {"m1": Use(40, 8, 70 << 20), "m2": Use(30, 10, 70 << 20)}
     assert_complaint(compare(before, before | {"m3": Use(tasks, sockets, memory)}), why)
+
+
+@pytest.mark.parametrize(("tasks", "why"), [((50, 55), ""), ((55, 55), "55 tasks")])
+def test_resource_checker_tells_a_leak_from_a_periodic_job(monkeypatch: pytest.MonkeyPatch, tasks, why: str) -> None:
+    samples = iter(tasks)
+    monkeypatch.setattr(resources, "SETTLED_SECONDS", -1)
+    monkeypatch.setattr(resources, "uses", lambda cluster: {"m1": Use(next(samples), 8, 0)})
+    assert_complaint(resources.check_resources({"m1": Use(50, 8, 0)}, None), why)
 
 
 # Tasks

@@ -54,12 +54,19 @@ def compare(before: dict[str, Use], after: dict[str, Use]) -> list[str]:
 
 
 def check_resources(before: dict[str, Use], cluster: Cluster) -> list[str]:
-    def settled() -> bool:
-        return not compare(before, uses(cluster))
+    """A leak lasts, so the sample that ends the wait is the one that counts. A later one may catch a periodic job."""
+    complaints: list[str] = []
 
-    with suppress(AssertionError):
+    def settled() -> bool:
+        complaints[:] = compare(before, uses(cluster))
+        return not complaints
+
+    try:
         wait_for(settled, "what the clients had is given back", SETTLED_SECONDS)
-    return compare(before, uses(cluster))
+    except AssertionError:
+        if not complaints:
+            raise
+    return complaints
 
 
 def most(found: dict[str, Use]) -> str:
