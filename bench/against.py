@@ -1,43 +1,95 @@
-"""`make bench WHAT=against ARGS=CHECKOUT`: this checkout's rates beside those of another, in alternating turns."""
+"""`make bench WHAT=against ARGS=OTHER`: this checkout beside etcd or another checkout, in alternating turns."""
 
 import argparse
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from bench.__main__ import event_loop
-from bench.clusters import cluster
-from bench.measure import Effort, Scene, seed
-from bench.rows import MEASURES
-from bench.turns import Numbers, compare
+from bench.builds import BUILDS, OWN_BUILD, ROOT, update_compiled
+from bench.measure import Effort, Scene
+from bench.rows import MEASURES, ROWS, STAGES, Stage
+from bench.runner import staged
+from bench.turns import Numbers, Turn, compare
+from bench.workflows.systems import OURS, System
+
+ETCD: Final = "etcd"
+# The rows whose worker and caller keep running between turns: what the caller repeats, and how many at once.
+CALLS: Final = {
+    "submit-1": ("submit", 1),
+    "task-1": ("task", 1),
+    "task-20": ("task", 20),
+    "workflow-1": ("workflow", 1),
+}
+CALLER: Final = ROOT / "bench/tasks/in_turns.py"
 
 
-async def turn(scene: Scene, name: str) -> Numbers:
+async def measured(scene: Scene, name: str) -> Numbers:
     numbers = await MEASURES[name].run(scene)
-    if "rate" not in numbers:  # the row `tasks` has several rates
-        return numbers
-    return {f"{name}, per second": numbers["rate"], "members' CPU time, us": numbers["cpu_us"]}
+    units = {row.metric: row.unit for row in ROWS if row.measure == name}
+    return {f"{name}: {metric}, {unit}": numbers[metric] for metric, unit in units.items()}
+
+
+async def prepared(running: AsyncExitStack, scene: Scene, name: str) -> Turn:
+    if name in MEASURES:
+        return partial(measured, scene, name)
+    call, at_once = CALLS[name]
+    system = System(OURS, scene.leader_url, tuned_for=at_once, code=scene.members.code or ROOT, source=CALLER)
+    await running.enter_async_context(system.program("worker"))
+    caller = await running.enter_async_context(system.program(call))
+
+    async def turn() -> Numbers:
+        return {f"{name}: rate, /s": await caller.call("rate", 10, at_once, scene.effort.seconds)}
+
+    return turn
+
+
+async def run_stage(stage: Stage, names: Sequence[str], options: argparse.Namespace) -> None:
+    effort = Effort(seconds=options.seconds, warm_up=options.seconds / 5, keys=options.keys, seed=5000)
+    if options.round_trip_ms:
+        stage = replace(stage, delays_ms=(options.round_trip_ms / 2,) * stage.size)
+    flags = [f"--failpoints=walBeforeSync=sleep({options.fsync_ms})"] if options.fsync_ms else []
+    sides = {ETCD: ROOT} if options.other == ETCD else {"other": Path(options.other)}
+    sides |= BUILDS if options.build == "both" else {options.build: BUILDS[options.build]}
+    async with AsyncExitStack() as clusters:
+        scenes = {
+            side: await clusters.enter_async_context(staged(stage, ETCD if side == ETCD else OURS, code, effort, flags))
+            for side, code in sides.items()
+        }
+        for name in names:
+            async with AsyncExitStack() as programs:
+                turns = {side: await prepared(programs, scene, name) for side, scene in scenes.items()}
+                await compare(turns, options.turns)
 
 
 async def run(options: argparse.Namespace) -> None:
-    effort = Effort(seconds=options.seconds, warm_up=options.seconds / 5, keys=options.keys)
+    stages: dict[str, list[str]] = {}
     for name in options.row.split(","):
-        async with cluster("kvstore", code=options.checkout) as other, cluster("kvstore") as own:
-            scenes = {"other": Scene(*other, effort), "this": Scene(*own, effort)}
-            for scene in scenes.values():
-                await seed(scene, 5000)
-            await compare({side: partial(turn, scene, name) for side, scene in scenes.items()}, options.turns)
+        stages.setdefault("tasks" if name in CALLS else MEASURES[name].stage, []).append(name)
+    for stage, names in stages.items():
+        await run_stage(STAGES[stage], names, options)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.against", description=__doc__)
-    parser.add_argument("checkout", type=Path)
-    parser.add_argument("--row", default="put-1,put-50,get-lin-50", help="comma-separated names of rates")
+    parser.add_argument("other", help="a checkout, or `etcd` for the program in the variable ETCD")
+    parser.add_argument("--row", default="put-1,put-50,get-lin-50", help=f"measurements, or {', '.join(CALLS)}")
+    parser.add_argument("--build", choices=[*BUILDS, "both"], default=OWN_BUILD, help="the build of this checkout")
     parser.add_argument("--turns", type=int, default=32)
     parser.add_argument("--seconds", type=float, default=0.2, help="the length of a turn")
     parser.add_argument("--keys", type=int, default=Effort.keys, help="go-kubernetes has a hundredth as many objects")
+    parser.add_argument("--round-trip-ms", type=float, help="a delay between the members")
+    parser.add_argument("--fsync-ms", type=int, help="a delay of each fsync of every member's log; not with etcd")
     options = parser.parse_args()
-    if not (options.checkout / "kvstore").is_dir():
-        parser.error(f"{options.checkout} is not a checkout of kvstore")
+    if options.other != ETCD and not Path(options.other, "kvstore").is_dir():
+        parser.error(f"{options.other} is not a checkout of kvstore")
+    if unknown := set(options.row.split(",")) - {*MEASURES, *CALLS}:
+        parser.error(f"there is no measurement {min(unknown)}; there are: {', '.join([*MEASURES, *CALLS])}")
+    if options.build != "plain":
+        update_compiled()
     event_loop()(run(options))
 
 

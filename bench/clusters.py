@@ -36,7 +36,6 @@ LOG_LEVEL: Final = {"etcd": "error", "kvstore": "warn"}
 HEARTBEAT_MS, ELECTION_MS = 100, 1000  # both systems' default, given to both
 QUOTA_BYTES: Final = 8 << 30  # large values at full speed would exceed etcd's default of 2 GiB
 START_SECONDS: Final = 120.0
-TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 STATUS_PATH: Final = "/etcdserverpb.Maintenance/Status"
 MOVE_LEADER_PATH: Final = "/etcdserverpb.Maintenance/MoveLeader"
 
@@ -291,13 +290,8 @@ def resident_bytes(pid: int, field: str = "VmRSS") -> int:
 
 
 def cpu_seconds(pids: list[int]) -> float:
-    """User and system time that these processes have used, from /proc."""
-    ticks = 0
-    for pid in pids:
-        # The command's name may hold spaces and brackets; what follows the last bracket is in fixed places.
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / TICKS_PER_SECOND
+    """Return the CPU time that these processes have used. The ticks in /proc are too coarse for a short turn."""
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # the clock that clock_getcpuclockid(3) returns
 
 
 @contextlib.asynccontextmanager

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from bench.channel import CallFailedError, dial
-from bench.clusters import Members, State
+from bench.clusters import Members, State, cpu_seconds
 from bench.load import WARM_UP_SECONDS, Load, Measured, Operation, connect, disconnect
 from bench.messages import RANGE, Keys
 
@@ -170,6 +170,14 @@ async def idle(scene: Scene) -> Numbers:
     """Measure the memory of idle, empty members."""
     await asyncio.sleep(REST_SECONDS)
     return {"rss_mb": scene.members.rss_bytes() / MIB}
+
+
+async def idle_cpu(scene: Scene) -> Numbers:
+    """Measure the mean CPU time that an idle member takes in a second."""
+    pids = scene.members.pids
+    before = cpu_seconds(pids)
+    await asyncio.sleep(scene.effort.seconds)
+    return {"cpu_ms": (cpu_seconds(pids) - before) * 1000 / scene.effort.seconds / len(pids)}
 
 
 async def sizes(scene: Scene) -> Numbers:

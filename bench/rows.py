@@ -21,6 +21,7 @@ from bench.workflows import race as workflows
 MIB: Final = 1 << 20
 OPEN_LOOP_RATE: Final = 2000.0  # puts/s, well below what etcd can do on two cores
 PACED_RATE: Final = 300  # calls/s in the rows with a delay: several are in flight, and the CPU is mostly idle
+QUIET_RATE: Final = 100  # puts/s, so that each put finds the members asleep
 ROUNDS: Final = 3
 Run = Callable[[Scene], Awaitable[Numbers]]
 
@@ -133,6 +134,7 @@ def go(workload: str, clients: int, share: float = 0.0, *, follower: bool = Fals
 def _go_measures(prefix: str, stage: str) -> list[Measure]:
     return [
         Measure(f"{prefix}-put-1", stage, go("put", 1)),
+        Measure(f"{prefix}-put-paced", stage, go("put", 1, Rate=QUIET_RATE)),
         Measure(f"{prefix}-put-50", stage, go("put", 50)),
         Measure(f"{prefix}-get-50", stage, go("get", 50, 0.01)),
         Measure(f"{prefix}-kubernetes", f"{prefix}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
@@ -161,6 +163,7 @@ _MEASURES: Final = [
     *[one for name in NETWORKS for one in _network_measures(name)],
     Measure("objects", "objects", go_client.large_store),
     Measure("rss-idle", "memory", measure.idle),
+    Measure("cpu-idle", "memory", measure.idle_cpu),
     Measure("fsync", "memory", fsyncs.count),
     Measure("filled", "memory", partial(go_client.filled_store, share=0.2)),
     Measure("put-1", "small", closed(PUT, 1)),
@@ -215,7 +218,9 @@ def _go_rows(prefix: str, suffix: str = "") -> list[Row]:
         "get-50": "linearizable gets, 50 clients",
         "kubernetes": "updates as Kubernetes makes them",
     }
-    return [Row(f"{prefix}-{name}", what + suffix, f"{prefix}-{name}") for name, what in titles.items()]
+    rates = [Row(f"{prefix}-{name}", what + suffix, f"{prefix}-{name}") for name, what in titles.items()]
+    paced = f"{prefix}-put-paced"
+    return [*rates, Row(paced, f"median of puts 10 ms apart{suffix}", paced, "p50_ms", "ms")]
 
 
 def _network_rows(network: str) -> list[Row]:
@@ -303,6 +308,7 @@ ROWS: Final = [
     Row("h2load-put", "h2load: put of one key, 100 x 10", "h2load-put"),
     Row("h2load-get", "h2load: get of one key, 100 x 10", "h2load-get"),
     Row("failover", "write outage after `kill -9` of the leader", "failover", "gap_ms", "ms"),
+    Row("cpu-idle", "CPU time of an idle member in a second", "cpu-idle", "cpu_ms", "ms"),
     Row("rss-idle", "memory of an empty member", "rss-idle", "rss_mb", "MiB"),
     Row("rss-200k", "memory of a member with 200,000 keys", "filled", "rss_mb", "MiB"),
     Row("restart-200k", "restart with 200,000 keys", "filled", "restart_s", "s"),

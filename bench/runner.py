@@ -6,9 +6,10 @@ The other system and the builds of kvstore take turns, so that a slow minute of 
 import asyncio
 import os
 import time
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
+from pathlib import Path
 from typing import Final
 
 import psutil
@@ -20,7 +21,7 @@ from bench.external import NotInstalledError
 from bench.measure import Effort, Numbers, RefusedError, Scene, seed
 from bench.progress import Progress
 from bench.report import FAILURES, Result
-from bench.rows import MEASURES, STAGES, Row
+from bench.rows import MEASURES, STAGES, Row, Stage
 from tests.compat.clients.programs import Missing
 
 CLUSTERS: Final = ("etcd", *BUILDS)
@@ -61,6 +62,23 @@ def finished(results: list[Result], needed: Wanted) -> list[Result]:
         for one in results
         if all((system, name, one["round"]) in good for system, name in needed if name == one["measure"])
     ]
+
+
+@asynccontextmanager
+async def staged(
+    stage: Stage, system: str, code: Path, effort: Effort, flags: Sequence[str] = ()
+) -> AsyncIterator[Scene]:
+    """Yield a new cluster that is prepared as the stage says."""
+    if stage.has_user:
+        flags = [*flags, "--bcrypt-cost=4"]  # logins come before the measurement, and would only delay it
+    members = cluster(system, code=code, size=stage.size, tls=stage.tls, delays_ms=stage.delays_ms, flags=flags)
+    async with members as started:
+        scene = Scene(*started, effort)
+        if stage.seeded:
+            await seed(scene, effort.seed)
+        if stage.has_user:
+            await scene.members.enable_auth()
+        yield scene
 
 
 class Runner:
@@ -107,21 +125,11 @@ class Runner:
 
     async def _start(self, running: AsyncExitStack, name: str, system: str, todo: list[str]) -> Scene | None:
         """Start a system's cluster. If that fails, record the failure for each of its measurements."""
-        stage = STAGES[name]
-        members = cluster(
-            "kvstore" if system in BUILDS else system,
-            code=BUILDS.get(system, self._code),
-            size=stage.size,
-            tls=stage.tls,
-            delays_ms=stage.delays_ms,
-            flags=["--bcrypt-cost=4"] * stage.has_user,  # logins come before the measurement, and would only delay it
-        )
+        kind = "kvstore" if system in BUILDS else system
         try:
-            scene = Scene(*await running.enter_async_context(members), self._effort)
-            if stage.seeded:
-                await seed(scene, self._effort.seed)
-            if stage.has_user:
-                await scene.members.enable_auth()
+            scene = await running.enter_async_context(
+                staged(STAGES[name], kind, BUILDS.get(system, self._code), self._effort)
+            )
         except ERRORS as error:
             for one in todo:
                 self._add(system, one, _failure(error))

@@ -63,17 +63,20 @@ class System:
     python: str = sys.executable
     tuned_for: int = 0  # the number of runs at once for which the system is configured; 0 keeps its defaults
     code: Path = ROOT  # the folder of the build that the programs run
+    source: Path | None = None  # the programs' file, if it is not `on_NAME.py` in that folder
 
     @contextlib.asynccontextmanager
     async def program(self, role: str) -> AsyncIterator[Program]:
         """Start a program in one of the roles that its module has, and wait until it is ready."""
-        module = f"bench.workflows.on_{self.name}"
+        module = self.source.stem if self.source else f"bench.workflows.on_{self.name}"
         arguments = [module, role]
         if (self.name, role) == (OURS, "worker"):
             concurrency = [f"--concurrency={self.tuned_for}"] if self.tuned_for > 1 else []
             arguments = [OURS, role, f"{module}:app", "--log-level=error", *concurrency]
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("KV", "DBOS"))}
         environment |= {"BENCH_TARGET": self.target, "BENCH_TUNED_FOR": str(self.tuned_for)}
+        if self.source:
+            environment["PYTHONPATH"] = str(self.source.parent)
         with tempfile.TemporaryFile() as log:
             process = await asyncio.create_subprocess_exec(
                 *(self.python, "-m", *arguments),
