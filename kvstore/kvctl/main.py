@@ -155,6 +155,13 @@ class Group(HelpGroup):
     def list_commands(self, ctx: Any) -> list[str]:
         return list(self.commands)
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if not args and not ctx.resilient_parsing:
+            # Typer would put the help into a usage error, which `main` prints as one line.
+            typer.echo(ctx.get_help(), err=True)
+            raise typer.Exit(ExitCode.USAGE)
+        return super().parse_args(ctx, args)
+
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[Any, Any, list[str]]:
         name, command, rest = super().resolve_command(ctx, args)
         # In `kvctl history log`, the word "log" is a subcommand of the group, and not a key.
@@ -189,7 +196,7 @@ def build() -> Group:
     # Typer's completion options are needed only when a shell requests completions. Otherwise, leave them out, because
     # users run `kvctl completion` instead.
     completing = "_KVCTL_COMPLETE" in os.environ
-    app = typer.Typer(cls=Group, add_completion=completing, no_args_is_help=True, context_settings=_CONTEXT_SETTINGS)
+    app = typer.Typer(cls=Group, add_completion=completing, context_settings=_CONTEXT_SETTINGS)
     app.callback(help=f"The command-line client for kvstore and etcd clusters.\n\n{EXIT_CODES_HELP}")(root_options)
     root = typer.main.get_command(app)
     assert isinstance(root, Group)
@@ -203,7 +210,7 @@ def build() -> Group:
 
 
 def _build_group(name: str, text: str) -> Group:
-    group = typer.main.get_group(typer.Typer(name=name, cls=Group, no_args_is_help=True, help=text))
+    group = typer.main.get_group(typer.Typer(name=name, cls=Group, help=text))
     assert isinstance(group, Group)
     group.commands = _subcommand_factories(name)
     if name == "snapshot":
@@ -253,9 +260,8 @@ def main() -> NoReturn:
         # A usage error, such as an unknown option or a missing argument.
         context = getattr(error, "ctx", None)
         path = context.command_path if context else "kvctl"
-        # The message is empty if a group was run without a subcommand, because its help has already been printed.
         text = error.format_message().rstrip(".")
-        code = report(usage(f"{text}; see `{path} --help`")) if text else ExitCode.USAGE
+        code = report(usage(f"{text}; see `{path} --help`"))
     except typer.Abort:
         code = report(Failure("aborted"))
     end(code or 0)  # the code is None if the command simply returned

@@ -167,6 +167,12 @@ def test_completion_suggests_subcommands_and_options() -> None:
     assert "--prefix" in words("kvctl get --p")
 
 
+@pytest.mark.parametrize("words", [["kvctl"], ["kvctl", "lease"]])
+def test_group_without_a_subcommand_prints_its_help(words: list[str]) -> None:
+    done = run(*words)
+    assert (done.code, done.error) == (2, run(*words, "--help").ok().decode())
+
+
 def test_help_has_examples_and_exit_codes() -> None:
     top = run("kvctl", "--help").ok().decode()
     subcommands = [
