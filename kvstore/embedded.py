@@ -170,7 +170,8 @@ def _is_port_taken(error: BaseException) -> bool:
 
 
 def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind((HOST, 0))
-        port: int = probe.getsockname()[1]
-        return port
+    """Return a port in the state TIME_WAIT, which the member can bind, but Linux does not choose for another socket."""
+    with socket.create_server((HOST, 0)) as listener, socket.create_connection(listener.getsockname()):
+        accepted, _ = listener.accept()
+        accepted.close()
+        return int(listener.getsockname()[1])

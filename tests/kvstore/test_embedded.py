@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -45,6 +46,11 @@ def test_invalid_setting_raises_on_start(tmp_path: Path, monkeypatch: pytest.Mon
     with pytest.raises(SettingsError, match="--colour"):
         Member(colour="green").start()
     assert not list(tmp_path.iterdir())
+
+
+def test_chosen_port_stays_reserved_while_the_member_starts() -> None:
+    with socket.socket() as other, pytest.raises(OSError, match="already in use"):
+        other.bind((embedded.HOST, embedded._free_port()))
 
 
 def test_port_in_use_raises_if_given_and_is_retried_if_chosen_automatically(monkeypatch: pytest.MonkeyPatch) -> None:
