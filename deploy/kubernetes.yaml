@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 84c0e03b896b6e2b
+# Written by `make manifests` from chart/ c159d5463d9a5b2a
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

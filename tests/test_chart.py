@@ -352,8 +352,8 @@ def test_only_the_named_upgrade_skips_the_readiness_hook(tmp_path: Path, revisio
     assert job["metadata"]["annotations"]["helm.sh/hook"] == hooks
 
 
-def pod_specs(tmp_path: Path, values: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the pod specs of the members and of the four jobs."""
+def pod_specs(tmp_path: Path, values: dict[str, Any], part: str = "spec") -> list[dict[str, Any]]:
+    """Return the pod specs, or another part of the pods, of the members and of the four jobs."""
     option = "--set-json=" + ",".join(f"{name}={json.dumps(value)}" for name, value in values.items())
     backups = rendered(tmp_path, "backup.yaml", {}, option)
     owners = [
@@ -363,7 +363,15 @@ def pod_specs(tmp_path: Path, values: dict[str, Any]) -> list[dict[str, Any]]:
         backups["Job"],
         backups["CronJob"]["spec"]["jobTemplate"],
     ]
-    return [owner["spec"]["template"]["spec"] for owner in owners]
+    return [owner["spec"]["template"][part] for owner in owners]
+
+
+@pytest.mark.slow
+def test_all_pods_get_the_given_labels_and_annotations_as_strings(tmp_path: Path) -> None:
+    values = {"podLabels": {"team": "a"}, "podAnnotations": {"mesh.io/inject": False, "note": "a: b\nc"}}
+    for metadata in pod_specs(tmp_path, values, "metadata"):
+        assert metadata["labels"].items() >= {"team": "a", "app.kubernetes.io/name": "kvstore"}.items()
+        assert metadata["annotations"] == {"mesh.io/inject": "false", "note": "a: b\nc"}
 
 
 @pytest.mark.slow

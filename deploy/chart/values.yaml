@@ -27,6 +27,10 @@ serviceAccountName: "" # an existing service account; it needs no permissions
 nodeSelector: {}
 tolerations: []
 
+# Further labels and annotations of the pods of members and jobs.
+podLabels: {}
+podAnnotations: {}
+
 # The user and group ID of all pods and their volumes. `auto` lets the platform choose them, as OpenShift requires.
 userId: 10001
 

@@ -32,6 +32,22 @@ env:
   {{- end }}
 {{- end }}
 
+{{- /* The user's labels and annotations of all pods. This continues the map `labels`. */}}
+{{- define "kvstore.podMetadata" -}}
+{{- range $name, $value := .Values.podLabels }}
+  {{- if has $name (list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component") }}
+  {{- fail (printf "podLabels must not set %s, by which the chart selects its pods" $name) }}
+  {{- end }}
+  {{ quote $name }}: {{ quote $value }}
+{{- end }}
+{{- with .Values.podAnnotations }}
+annotations:
+  {{- range $name, $value := . }}
+  {{ quote $name }}: {{ quote $value }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
 {{- /* What all pods share. Service links are off because variables such as KVSTORE_PORT look like settings. */}}
 {{- define "kvstore.pod" -}}
 automountServiceAccountToken: false
@@ -66,6 +82,7 @@ capabilities: {drop: [ALL]}
 {{- define "kvstore.bind" -}}
 metadata:
   labels: {{- include "kvstore.labels" . | nindent 4 }}
+  {{- with include "kvstore.podMetadata" . }}{{ indent 2 . }}{{ end }}
 spec:
   restartPolicy: Never
   {{- include "kvstore.pod" . | nindent 2 }}

@@ -42,6 +42,7 @@ spec:
         metadata:
           labels: {{- include "kvstore.labels" . | nindent 12 }}
             app.kubernetes.io/component: backup
+          {{- with include "kvstore.podMetadata" . }}{{ indent 10 . }}{{ end }}
         spec:
           restartPolicy: Never
           {{- include "kvstore.pod" . | nindent 10 }}

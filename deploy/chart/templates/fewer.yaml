@@ -26,6 +26,7 @@ spec:
   template:
     metadata:
       labels: {{- include "kvstore.labels" . | nindent 8 }}
+      {{- with include "kvstore.podMetadata" . }}{{ indent 6 . }}{{ end }}
     spec:
       restartPolicy: Never
       {{- include "kvstore.pod" . | nindent 6 }}

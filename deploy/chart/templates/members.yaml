@@ -36,6 +36,7 @@ spec:
   template:
     metadata:
       labels: {{- include "kvstore.member" . | nindent 8 }}
+      {{- with include "kvstore.podMetadata" . }}{{ indent 6 . }}{{ end }}
     spec:
       terminationGracePeriodSeconds: 30
       {{- include "kvstore.pod" . | nindent 6 }}
