@@ -3,11 +3,15 @@
 The leader renews a whole batch after one read round (lease_renewals.py). A follower forwards a whole batch in one call
 to the leader, where it joins the leader's queue. All keep-alives that arrive meanwhile form the next batch.
 
+A batch takes as long as its slowest lease, so each member has two queues. Every keep-alive passes the *prompt* queue,
+which never waits for the log. If one of its leases has to wait, the keep-alive goes on to the second queue.
+
 While there is no leader, keep-alives stay queued and are retried until the request timeout, so clients do not notice a
 leader change.
 """
 
 import asyncio
+from functools import partial
 from typing import Final, final
 
 from google.protobuf.message import DecodeError
@@ -25,7 +29,7 @@ from kvstore.errors import (
 )
 from kvstore.pb.peer_pb2 import KeepAliveLeasesRequest, KeepAliveLeasesResponse
 from kvstore.rpc.server.base import UNEXPECTED
-from kvstore.server.lease_renewals import KeepAlive, Renewed, Renewer
+from kvstore.server.lease_renewals import NEEDS_LOG, KeepAlive, Renewed, Renewer
 from kvstore.server.lessor import Lessor
 from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES, LeaderCalls
 from kvstore.server.replica import Replica
@@ -39,8 +43,50 @@ TRANSIENT: Final = frozenset({NO_LEADER, NOT_LEADER, LEADER_CHANGED, TIMEOUT_LEA
 
 
 @final
-class KeepAliveQueue:
+class KeepAlives:
+    """The two queues of one member."""
+
     def __init__(self, replica: Replica, calls: LeaderCalls, lessor: Lessor, renewer: Renewer) -> None:
+        self._prompt = KeepAliveQueue(replica, calls, lessor, renewer, is_prompt=True)
+        self._behind_log = KeepAliveQueue(replica, calls, lessor, renewer, is_prompt=False)
+        calls.methods[KEEP_ALIVE_LEASES] = self._serve_forwarded
+
+    def add(self, ids: list[int], done: Renewed) -> None:
+        """Queue a renewal. `done` is called once, on the loop, with the TTLs in the order of `ids` or with an error."""
+        self._prompt.add(ids, partial(self._finish_or_wait, ids, done), forwarded=False)
+
+    def _finish_or_wait(self, ids: list[int], done: Renewed, ttls: list[int] | KvError) -> None:
+        if isinstance(ttls, KvError) or NEEDS_LOG not in ttls:
+            done(ttls)
+        else:
+            self._behind_log.add(ids, done, forwarded=False)
+
+    def waiting_leases(self) -> set[int]:
+        return self._prompt.waiting_leases() | self._behind_log.waiting_leases()
+
+    async def run(self) -> None:
+        await asyncio.gather(self._prompt.run(), self._behind_log.run())
+
+    def stop(self) -> None:
+        self._prompt.stop()
+        self._behind_log.stop()
+
+    async def _serve_forwarded(self, raw: bytes) -> bytes:
+        """Serve keep-alives that a follower has forwarded."""
+        answer: asyncio.Future[list[int] | KvError] = asyncio.get_running_loop().create_future()
+        request = KeepAliveLeasesRequest.FromString(raw)
+        queue = self._prompt if request.is_prompt else self._behind_log
+        queue.add(list(request.ids), Answer(answer), forwarded=True)
+        ttls = await answer
+        if isinstance(ttls, KvError):
+            raise ttls.fresh()
+        return KeepAliveLeasesResponse(ttls=ttls).SerializeToString()
+
+
+@final
+class KeepAliveQueue:
+    def __init__(self, replica: Replica, calls: LeaderCalls, lessor: Lessor, renewer: Renewer, is_prompt: bool) -> None:
+        self._is_prompt = is_prompt
         self._replica = replica
         self._calls = calls
         self._lessor = lessor
@@ -53,10 +99,8 @@ class KeepAliveQueue:
         # Delays a batch briefly while more keep-alives are expected, so that they share its read round.
         self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
         self._stopped = False
-        calls.methods[KEEP_ALIVE_LEASES] = self._serve_forwarded
 
-    def add(self, ids: list[int], done: Renewed, forwarded: bool = False) -> None:
-        """Queue a renewal. `done` is called once, on the loop, with the TTLs in the order of `ids` or with an error."""
+    def add(self, ids: list[int], done: Renewed, forwarded: bool) -> None:
         if self._stopped:
             done(STOPPED)
         elif not ids:
@@ -104,7 +148,7 @@ class KeepAliveQueue:
 
         try:
             if is_leader:
-                await self._renewer.renew(batch)
+                await self._renewer.renew(batch, self._is_prompt)
             else:
                 await self._forward(batch)
         except KvError as error:
@@ -140,7 +184,8 @@ class KeepAliveQueue:
         if not batch:
             return
 
-        request = KeepAliveLeasesRequest(ids=[id_ for keep_alive in batch for id_ in keep_alive.ids])
+        ids = [id_ for keep_alive in batch for id_ in keep_alive.ids]
+        request = KeepAliveLeasesRequest(ids=ids, is_prompt=self._is_prompt)
         response = await self._call_leader(request.SerializeToString())
         ttls = _decode_ttls(response, len(request.ids))
 
@@ -161,16 +206,6 @@ class KeepAliveQueue:
         finally:
             call.cancel()
         raise LEADER_CHANGED.fresh()
-
-    async def _serve_forwarded(self, request: bytes) -> bytes:
-        """Serve keep-alives that a follower has forwarded."""
-        answer: asyncio.Future[list[int] | KvError] = asyncio.get_running_loop().create_future()
-        ids = list(KeepAliveLeasesRequest.FromString(request).ids)
-        self.add(ids, Answer(answer), forwarded=True)
-        ttls = await answer
-        if isinstance(ttls, KvError):
-            raise ttls.fresh()
-        return KeepAliveLeasesResponse(ttls=ttls).SerializeToString()
 
 
 def _refuse_forwarded(batch: list[KeepAlive]) -> list[KeepAlive]:

@@ -4,8 +4,9 @@ Keep-alives are not logged. Instead the leader runs a read round (ReadIndex) tha
 proves that a quorum still followed this leader, so no successor can have revoked the leases that it renews, and a
 leader that is elected later gives every lease its full TTL again.
 
-Two kinds of lease have to wait for the log: one whose revocation has been proposed, and one with a *checkpoint*, which
-is a logged remaining TTL that a later leader would use instead of the full TTL.
+A *prompt* renewal needs nothing else, so it does not wait for apply. It leaves out a lease that is being granted or
+revoked, and one with a *checkpoint*, which is a logged remaining TTL that a later leader would use instead of the full
+TTL. These leases have to wait for the log.
 """
 
 import asyncio
@@ -14,17 +15,20 @@ from functools import partial
 from typing import Final, NamedTuple, final
 
 from kvstore.common import failpoints
-from kvstore.errors import LEADER_CHANGED, KvError
+from kvstore.errors import LEADER_CHANGED, STOPPED, TIMEOUT, KvError
 from kvstore.pb.command_pb2 import LeaseCheckpoints
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint
 from kvstore.server.lease_loader import LeaseLoader
+from kvstore.server.lease_lookahead import LeaseLookahead
 from kvstore.server.lessor import CHECKPOINTED, REVOKING, Lessor
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
+from raft.errors import Stopped
 
 RENEWALS_MAX: Final = 4000  # maximum renewals per event loop iteration (about 2 ms of work)
+NEEDS_LOG: Final = -1  # what a prompt renewal gives instead of a TTL if the lease has to wait for the log
 
 # A callback that gets each lease's TTL (0 if the lease does not exist), or an error
 Renewed = Callable[[list[int] | KvError], None]
@@ -73,16 +77,32 @@ class Renewer:
         self._replica = replica
         self._lessor = lessor
         self._loader = loader
+        self._lookahead = LeaseLookahead(replica, lessor)
 
-    async def renew(self, batch: list[KeepAlive]) -> None:
+    async def renew(self, batch: list[KeepAlive], is_prompt: bool) -> None:
         """Renew the leases of these keep-alives. Raises KvError, and renews none, if the leadership is in doubt."""
         await failpoints.fail_async("leaseBeforeRenew")
-        await self._loader.wait_until_current()  # runs the read round
+        if is_prompt:
+            await self._look_ahead()
+        else:
+            await self._loader.wait_until_current()  # runs the read round
         if not self._lessor.is_leader:
             raise LEADER_CHANGED.fresh()
-        await self._renew_in_slices(batch)
+        await self._renew_in_slices(batch, is_prompt)
 
-    async def _renew_in_slices(self, batch: list[KeepAlive]) -> None:
+    async def _look_ahead(self) -> None:
+        """Run a read round, and find the leases that the unapplied entries may change. Raises KvError."""
+        try:
+            async with asyncio.timeout(self._replica.config.request_timeout):
+                committed = await self._replica.node.read_index()
+                await self._lookahead.read_until(committed)
+        except TimeoutError:
+            raise TIMEOUT.fresh() from None
+        except Stopped:
+            raise STOPPED.fresh() from None
+        await self._loader.wait_until_loaded()
+
+    async def _renew_in_slices(self, batch: list[KeepAlive], is_prompt: bool) -> None:
         renewals = 0
         now = self._replica.now()
         checkpointed: list[_Checkpointed] = []
@@ -92,7 +112,10 @@ class Renewer:
                 keep_alive.done(LEADER_CHANGED)
                 continue
 
-            self._renew_leases(keep_alive, now, checkpointed)
+            if is_prompt:
+                keep_alive.done([self._renew_promptly(id_, now) for id_ in keep_alive.ids])
+            else:
+                self._renew_leases(keep_alive, now, checkpointed)
             renewals += len(keep_alive.ids)
             if renewals >= RENEWALS_MAX:
                 await asyncio.sleep(0)
@@ -100,6 +123,12 @@ class Renewer:
                 now = self._replica.now()
         if checkpointed:
             self._clear_checkpoints(checkpointed)
+
+    def _renew_promptly(self, id_: int, now: float) -> int:
+        outcome = self._lessor.renew(id_, now)  # in any case, so that the lease does not expire before its second try
+        if outcome in (REVOKING, CHECKPOINTED) or self._lookahead.may_change(id_):
+            return NEEDS_LOG
+        return outcome
 
     def _renew_leases(self, keep_alive: KeepAlive, now: float, checkpointed: list[_Checkpointed]) -> None:
         """Renew the leases of one keep-alive, and add those that have a checkpoint to `checkpointed`."""

@@ -19,7 +19,7 @@ from kvstore.errors import LEADER_CHANGED, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, 
 from kvstore.mvcc.leases import LeaseChange, keys_of
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
-from kvstore.server.keep_alives import RETRY_SECONDS, TRANSIENT, KeepAliveQueue
+from kvstore.server.keep_alives import RETRY_SECONDS, TRANSIENT, KeepAlives
 from kvstore.server.lease_loader import LeaseLoader
 from kvstore.server.lease_renewals import Renewed, Renewer
 from kvstore.server.lease_wheel import SLOT_SECONDS
@@ -59,7 +59,7 @@ class Leases:
         self.lessor = Lessor(replica.config.election_timeout / 1000, replica.config.lease_checkpoint)
         self.ttl_min = ttl_min(replica.config)
         self._loader = LeaseLoader(replica, self.lessor)
-        self._keep_alives = KeepAliveQueue(replica, calls, self.lessor, Renewer(replica, self.lessor, self._loader))
+        self._keep_alives = KeepAlives(replica, calls, self.lessor, Renewer(replica, self.lessor, self._loader))
         self._leads = asyncio.Event()  # lets `run_time` sleep while this member is a follower
         self._proposing: set[Op] = set()  # the kinds of proposals in flight
         calls.methods[TIME_TO_LIVE] = self._serve_time_to_live

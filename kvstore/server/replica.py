@@ -20,6 +20,7 @@ from kvstore.state.command import Op
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
 from raft.node import Node
+from raft.storage.base import LogStorage
 
 CONFIRM_SECONDS: Final = 3.0  # how long `try_linearizable` waits for a quorum by default
 # The errors that an election or a shutdown causes. Background work that is interrupted by them logs no warning.
@@ -37,6 +38,10 @@ class Replica(Protocol):
     tasks: Tasks
     receipts: Receipts
     wall_clock: Callable[[], int]  # nanoseconds since 1970; it may be wrong, so decisions use `agreed_time`
+
+    @property
+    def log(self) -> LogStorage:
+        """The Raft log."""
 
     @property
     def leader_id(self) -> int:

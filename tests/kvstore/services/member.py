@@ -75,6 +75,10 @@ class FakeNode(Node):
     def status(self) -> Any:
         return self._server.status()
 
+    async def read_index(self) -> int:
+        await self._server.linearizable()
+        return self._server.store.applied_index
+
     async def wait_applied(self, index: int) -> None:
         await self._server.wait_applied(index)
 
@@ -187,7 +191,8 @@ class FakeServer:
         raise error
 
     def status(self) -> Any:
-        return SimpleNamespace(commit=self.store.applied_index, term=self.raft_term)
+        index = self.store.applied_index
+        return SimpleNamespace(commit=index, applied=index, term=self.raft_term)
 
     def header_message(self, revision: int) -> pb.ResponseHeader:
         return pb.ResponseHeader(

@@ -68,6 +68,10 @@ class Holder:
             listed.stale = True  # every member responds from its own state, as in etcd
             await self._client.finish(listed, "LeaseLeases", pb.LeaseLeasesResponse, service="Lease")
         if rng.chance(0.4):
+            # A follower then acknowledges the revocation before the leader has applied it.
+            for member in world.members:
+                if member.leads and not world.calm:
+                    member.delay_apply(world.options.election_timeout / SECOND / 4)
             revoke = self._client.ask("revoke", rng.choice(world.members), pb.LeaseRevokeRequest(ID=lease))
             if await self._client.finish(revoke, "LeaseRevoke", pb.LeaseRevokeResponse, service="Lease") is not None:
                 log.revoked = revoke.returned

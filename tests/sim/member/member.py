@@ -286,6 +286,18 @@ class Member:
         log.save = timed_save  # type: ignore[method-assign]
         return log
 
+    def delay_apply(self, seconds: float) -> None:
+        """Make the next apply take this much longer, as a costly entry does. The rest of the member goes on."""
+        assert self.server is not None
+        machine: Any = self.server.node._state_machine
+
+        async def delayed(entries: list[Entry]) -> None:
+            del machine.apply
+            await asyncio.sleep(seconds)
+            await machine.apply(entries)
+
+        machine.apply = delayed
+
     def _power_gone(self, process: Process) -> None:
         if self.process is process:
             self._on_end(self, "power_gone", None)

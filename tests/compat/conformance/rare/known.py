@@ -90,7 +90,7 @@ RARE: Final = {
     "lease behind": Known(
         "TimeToLive and KeepAlive on a leader whose apply lags by more than a second",
         "Returns `request timed out, waiting for the applied index took too long`",
-        "Waits as long as other reads do, and responds",
+        "TimeToLive waits as long as other reads do, and KeepAlive responds at once",
         references=OLD,
         fits=lambda seen: (
             seen.etcd.endswith("waiting for the applied index took too long")
