@@ -27,5 +27,7 @@ FINISHED_LIMIT: Final = 8
 # Level 9: data is deleted for lack of space only by a limit that the cluster has agreed on, and more kinds of requests
 # honour idempotency keys.
 AGREED_LIMITS: Final = 9
+# Also level 9: a submission can be work under way, and a task with a retention of its own can allow pruning.
+UNDER_WAY: Final = 9
 
 NEWEST: Final = AGREED_LIMITS

@@ -539,6 +539,11 @@ class KeysTxnRequest(_message.Message):
     COMPARE_FIELD_NUMBER: _builtins.int
     SUCCESS_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    IS_UNDER_WAY_FIELD_NUMBER: _builtins.int
+    is_under_way: _builtins.bool
+    """The writes are the results of tasks. A nearly full store refuses them before other keys, and raises no alarm.
+    Ignored in a nested transaction, and by members of 0.4 or earlier.
+    """
     @_builtins.property
     def compare(self) -> _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Compare]:
         """The conditions. An empty list counts as true."""
@@ -557,10 +562,11 @@ class KeysTxnRequest(_message.Message):
         compare: _abc.Iterable[_rpc_pb2.Compare] | None = ...,
         success: _abc.Iterable[Global___KeysOp] | None = ...,
         failure: _abc.Iterable[Global___KeysOp] | None = ...,
+        is_under_way: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compare", b"compare", "failure", b"failure", "success", b"success"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compare", b"compare", "failure", b"failure", "is_under_way", b"is_under_way", "success", b"success"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -108,6 +108,7 @@ class Task(_message.Message):
     HEARTBEAT_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     START_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     KEEP_MS_FIELD_NUMBER: _builtins.int
+    IS_PRUNABLE_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
@@ -152,6 +153,10 @@ class Task(_message.Message):
     """The task is dead-lettered if no worker takes it within this time after it is due. 0: no limit."""
     keep_ms: _builtins.int
     """How long the status of the finished task is kept. 0: one day, or one week for a dead letter."""
+    is_prunable: _builtins.bool
+    """Lets the cluster prune the task although it has `keep_ms`. The id of a completed task then stays taken for that
+    time, even a generated one. Below feature level 9 the cluster drops this field instead of refusing the task.
+    """
     waits_for: _builtins.int
     """Makes this the final task of a group, and gives the number of tasks to wait for (at most 100,000). Each of those
     tasks names this one in `then`.
@@ -214,6 +219,7 @@ class Task(_message.Message):
         heartbeat_timeout_ms: _builtins.int = ...,
         start_timeout_ms: _builtins.int = ...,
         keep_ms: _builtins.int = ...,
+        is_prunable: _builtins.bool = ...,
         waits_for: _builtins.int = ...,
         then: _builtins.str = ...,
         order: _builtins.bytes = ...,
@@ -229,7 +235,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "failure", b"failure", "on_failure", b"on_failure", "parent", b"parent", "retries", b"retries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "allow_failures", b"allow_failures", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "deadline_ms", b"deadline_ms", "delay_ms", b"delay_ms", "failure", b"failure", "headers", b"headers", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "is_workflow", b"is_workflow", "keep_ms", b"keep_ms", "name", b"name", "on_failure", b"on_failure", "order", b"order", "parent", b"parent", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "submitted", b"submitted", "then", b"then", "trace_context", b"trace_context", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "allow_failures", b"allow_failures", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "deadline_ms", b"deadline_ms", "delay_ms", b"delay_ms", "failure", b"failure", "headers", b"headers", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "is_prunable", b"is_prunable", "is_workflow", b"is_workflow", "keep_ms", b"keep_ms", "name", b"name", "on_failure", b"on_failure", "order", b"order", "parent", b"parent", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "submitted", b"submitted", "then", b"then", "trace_context", b"trace_context", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
     _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
@@ -670,8 +676,13 @@ class TaskSubmitRequest(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
+    IS_UNDER_WAY_FIELD_NUMBER: _builtins.int
     SKIP_DUPLICATES_FIELD_NUMBER: _builtins.int
     KEYS_TXN_FIELD_NUMBER: _builtins.int
+    is_under_way: _builtins.bool
+    """A running task sends these tasks. As for those of Complete, a nearly full store refuses them later than new work,
+    and from feature level 9 on no quota refuses them. Ignored with `part`, or if the caller may not work on any queue.
+    """
     skip_duplicates: _builtins.bool
     """Commit the transaction even if some tasks are duplicates, as Complete does. To retry such a request safely, use an
     idempotency key or a compare. Needs feature level 4.
@@ -702,12 +713,13 @@ class TaskSubmitRequest(_message.Message):
         tasks: _abc.Iterable[Global___Task] | None = ...,
         txn: _rpc_pb2.TxnRequest | None = ...,
         part: Global___GroupPart | None = ...,
+        is_under_way: _builtins.bool = ...,
         skip_duplicates: _builtins.bool = ...,
         keys_txn: _keys_pb2.KeysTxnRequest | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["keys_txn", b"keys_txn", "part", b"part", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys_txn", b"keys_txn", "part", b"part", "skip_duplicates", b"skip_duplicates", "tasks", b"tasks", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_under_way", b"is_under_way", "keys_txn", b"keys_txn", "part", b"part", "skip_duplicates", b"skip_duplicates", "tasks", b"tasks", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3287,6 +3299,7 @@ class TaskDelivery(_message.Message):
 
     HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
     KEEP_MS_FIELD_NUMBER: _builtins.int
+    IS_PRUNABLE_FIELD_NUMBER: _builtins.int
     UNIQUE_KEY_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
@@ -3300,6 +3313,7 @@ class TaskDelivery(_message.Message):
     RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
+    is_prunable: _builtins.bool
     unique_key: _builtins.str
     progress: _builtins.str
     error: _builtins.str
@@ -3325,6 +3339,7 @@ class TaskDelivery(_message.Message):
         *,
         heartbeat_ms: _builtins.int = ...,
         keep_ms: _builtins.int = ...,
+        is_prunable: _builtins.bool = ...,
         unique_key: _builtins.str = ...,
         progress: _builtins.str = ...,
         error: _builtins.str = ...,
@@ -3339,7 +3354,7 @@ class TaskDelivery(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,12 +22,15 @@ class SubmittingCalls(TaskCallsBase):
         tasks: Sequence[Task],
         txn: AnyTxn | None = None,
         *,
+        is_under_way: bool = False,
         timeout: float | None = None,
     ) -> Submitted:
         """Submit up to 1,000 tasks, atomically with `txn` if one is given. Tasks without an id are given one.
 
         A task whose id already exists is skipped. If all ids exist, the request counts as a retry and `txn` does not
         run. Nor does `txn` run if a task's unique key is taken.
+
+        is_under_way: a running task sends these tasks, so quotas and a nearly full store treat them as its follow-ups.
         """
         await require_features(self._calls, tasks, txn, timeout)
 
@@ -36,7 +39,7 @@ class SubmittingCalls(TaskCallsBase):
                 task.id = new_id()
 
         txn_field = await self._txn_field(txn, timeout)  # raises if the cluster does not support the transaction
-        request = pb.TaskSubmitRequest(tasks=tasks, **txn_field)
+        request = pb.TaskSubmitRequest(tasks=tasks, is_under_way=is_under_way, **txn_field)
         with tracing.sending(request, self._calls):
             response = await self._write(lambda e: e.tasks.Submit, request, timeout)
 

@@ -12,6 +12,7 @@ from kvstore.common.transactions import AnyTxn, all_ops, has_signals, signals_in
 from kvstore.errors import KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import Request
+from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task, TaskCommand, TaskCompleteRequest, TaskSchedule
 from kvstore.state.checks import single_key
 from kvstore.state.draining import is_progress
@@ -37,8 +38,10 @@ class Demand:
 
     queues: Counter[str] = field(default_factory=Counter)  # bytes, by queue
     messages: Counter[bytes] = field(default_factory=Counter)  # bytes, by the message's key
-    # All remaining bytes. They count towards `size`, but a request that adds only these is not refused.
+    # All remaining bytes. They count towards `size`, but a request that adds only these is not refused,
+    # unless it `stores_results`.
     other_bytes: int = 0
+    stores_results: bool = False  # whether the request keeps the results of tasks in ordinary keys
     is_new_work: bool = False  # False if the request continues work that the cluster has accepted
     is_report: bool = False  # whether a worker reports the outcome of a task, which a refusal must not lose
 
@@ -54,6 +57,7 @@ def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Deman
     identity = Identity(request.user, request.auth_revision)
     demand = Demand(messages=_message_sizes(txn))
     demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)  # the txn's writes to ordinary keys
+    demand.stores_results = demand.other_bytes > 0 and _is_under_way(txn)
 
     if command.HasField("feed"):
         # This command dispatches messages to a consumer group. The dispatcher has already checked that there is room.
@@ -89,11 +93,15 @@ def task_bytes(task: Task) -> int:
 def key_cost(txn: AnyTxn | None) -> int:
     """Return the bytes with which a txn counts against the store's quota, and so may raise the NOSPACE alarm.
 
-    A txn with messages or signals counts as 0, because reserve.py refuses it earlier and without an alarm.
+    A txn with messages, signals or results counts as 0, because reserve.py refuses it earlier and without an alarm.
     """
-    if _message_sizes(txn) or has_signals(txn):
+    if _message_sizes(txn) or has_signals(txn) or _is_under_way(txn):
         return 0
     return txn_cost(txn)
+
+
+def _is_under_way(txn: AnyTxn | None) -> bool:
+    return isinstance(txn, KeysTxnRequest) and txn.is_under_way
 
 
 def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
@@ -125,13 +133,15 @@ def _message_sizes(txn: AnyTxn | None) -> Counter[bytes]:
 
 
 def _add_new_work(demand: Demand, store: MvccStore, command: TaskCommand, txn: AnyTxn | None) -> None:
-    """Add submitted tasks or a schedule. Like messages, they are new work unless the txn acknowledges messages."""
+    """Add submitted tasks or a schedule. Like messages, they are new work unless a worker or consumer sends them."""
     if command.HasField("set_schedule"):
         schedule = command.set_schedule.schedule
         demand.queues[schedule.task.queue] += schedule_growth(store, schedule)
     else:
         _add_tasks(demand, store, command.submit.tasks)
 
+    if command.submit.is_under_way:
+        return
     if demand.queues or demand.messages:
         demand.is_new_work = txn is None or not _acknowledges_messages(store, txn)
 

@@ -5,6 +5,7 @@ is under way may go further than new work, which gives it room to finish. A *ten
 other queue alone. A tenant with a large part of the store (tenants.py) is stopped first, so that it cannot stop others.
 
 For example, in a store that is 92 % full, a large tenant can store results but submit no tasks. Others can do both.
+Messages, and results that a client keeps in keys, belong to no tenant and have the shares of a small one.
 
 The store's quota is a setting, so each member checks its own clients' requests before it proposes them. It counts those
 that are still in flight, since otherwise a burst would be admitted before any of it is stored.
@@ -136,7 +137,7 @@ class Reserve:
 
         demand = self._net_demand(request)
         # The queues of built-in jobs are exempt, so that a nearly full store still runs backups.
-        is_exempt = not demand.messages and all(map(is_job_queue, demand.queues))
+        is_exempt = not (demand.messages or demand.stores_results) and all(map(is_job_queue, demand.queues))
         error = None if is_exempt else self._space_error(demand)
         if error is None or self._was_applied_before(proposal):
             self._in_flight.count_until_done(proposal, demand)

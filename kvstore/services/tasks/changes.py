@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, final
 
 from kvstore.auth.table import NOBODY, Identity
+from kvstore.common import levels
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import is_erased
@@ -38,7 +39,7 @@ from kvstore.services.tasks.checks import (
 from kvstore.services.tasks.completions import Completions
 from kvstore.services.tasks.new_tasks import prepare_schedule
 from kvstore.services.tasks.old_levels import check_for_old_levels
-from kvstore.services.tasks.space import admit_to_quota
+from kvstore.services.tasks.space import admit_to_quota, may_be_under_way
 from kvstore.services.tasks.write_requests import prepare_complete, prepare_complete_many, prepare_submit, txns_of
 from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_txn
@@ -154,8 +155,10 @@ class ChangeMethod:
         except KvError as error:
             return Proposal(Op.REFUSAL, encode_refusal(self._server, error, tag), done, who.user, who.revision, tag=tag)
 
+        if self._command_field == "submit" and request.is_under_way:
+            request.is_under_way = may_be_under_way(self._server, request, who)
         [command] = self._commands_of(request)
-        if store.feature_level < schema.LEVEL_TASK_INDEX:
+        if store.feature_level < levels.UNDER_WAY:
             check_for_old_levels(store, self._server.tasks.ledger, command, who)
         return Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision, request_id, tag)
 
@@ -169,7 +172,7 @@ class ChangeMethod:
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
 
         commands = self._commands_of(request)
-        if server.store.feature_level < schema.LEVEL_TASK_INDEX:
+        if server.store.feature_level < levels.UNDER_WAY:
             for command in commands:
                 check_for_old_levels(server.store, server.tasks.ledger, command, who)
 

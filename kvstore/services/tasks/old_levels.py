@@ -6,6 +6,7 @@ from functools import cache
 import structlog
 
 from kvstore.auth.table import Identity
+from kvstore.common import levels
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
@@ -27,6 +28,9 @@ from kvstore.state.tasks.tables.schedules import read_schedule
 
 def check_for_old_levels(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
     """Run the checks that apply skips at older feature levels. Call it before proposing. Raises KvError."""
+    if store.feature_level < levels.UNDER_WAY:
+        _drop_prunable(command)
+
     if store.feature_level < schema.LEVEL_TASK_INDEX:
         _drop_traces(command)
         if store.auth.enabled and command.HasField("set_schedule"):
@@ -42,10 +46,20 @@ def check_for_old_levels(store: MvccStore, ledger: Ledger, command: TaskCommand,
         check_room(command, rows, ledger)
 
 
+def _tasks_in(command: TaskCommand) -> list[Task]:
+    return with_handlers([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
+
+
+def _drop_prunable(command: TaskCommand) -> None:
+    """Keep `is_prunable` out of the log, as older members do, since they would apply the task without it."""
+    for task in _tasks_in(command):
+        if task.is_prunable:
+            task.is_prunable = False
+
+
 def _drop_traces(command: TaskCommand) -> None:
     """Remove the trace context from the command's tasks, since the feature level cannot store it."""
-    tasks = [*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]
-    for task in with_handlers(tasks):
+    for task in _tasks_in(command):
         if task.trace_context:  # clearing a field of an absent schedule would make the command set one
             task.ClearField("trace_context")
             warn_of_dropped_traces()

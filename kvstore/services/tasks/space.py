@@ -13,14 +13,18 @@ a worker can therefore complete a task with a result, but not with a follow-up t
 from collections.abc import Callable
 from typing import Any
 
+from kvstore.auth.table import Identity
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.common.transactions import txn_of
 from kvstore.errors import NO_SPACE
-from kvstore.pb.tasks_pb2 import TaskCommand
+from kvstore.mvcc import schema
+from kvstore.pb.tasks_pb2 import TaskCommand, TaskSubmitRequest
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
 from kvstore.server.space.demand import key_cost, schedule_growth
 from kvstore.state.space_cost import task_cost
+from kvstore.state.tasks.admission.permissions import refuse_taking_tasks
 from kvstore.state.tasks.commands.attempts import is_completed
 from kvstore.state.tasks.rows import TaskRows
 
@@ -38,6 +42,23 @@ def admit_to_quota(server: KvServer, calls: Calls, commands_of: CommandsOf) -> C
     if is_near_quota:
         return server.quota.admit(calls, lambda request: _written_key_bytes(server, commands_of(request)))
     return calls  # the active alarm is not about space
+
+
+def may_be_under_way(server: KvServer, request: TaskSubmitRequest, who: Identity) -> bool:
+    """Whether the submission may count as work under way. A mere producer must not get past a quota like that.
+
+    A user who may work on a queue gains nothing, since a completion could carry the same tasks.
+    """
+    if request.HasField("part"):
+        return False
+    table = server.store.auth
+    if not table.enabled:
+        return True
+    readable = table.readable(who.user, QUEUE_KEYS, schema.after(QUEUE_KEYS))
+    # If the user may work on any queue, the first such queue is at the start of one of these ranges.
+    starts = [start for start, _ in readable + table.writable(who.user) if start.startswith(QUEUE_KEYS)]
+    queues = [start.removeprefix(QUEUE_KEYS).decode(errors="replace") for start in starts]
+    return any(refuse_taking_tasks(table, who, [queue], server.tasks.ledger) is None for queue in queues)
 
 
 def _admit_during_alarm(server: KvServer, calls: Calls, commands_of: CommandsOf) -> Calls:

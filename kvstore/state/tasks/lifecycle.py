@@ -146,8 +146,8 @@ class Lifecycle(TaskStore):
             outcome.error_size = len(error.encode()) if self.level >= LEVEL_WRITES else 0
             # The outcome replaces the error of the previous attempt, which was counted until now.
             self.ledger.totals.bytes += len(result) + outcome.error_size - delivery.error_bytes
-        has_own_retention = has_options and options.keep_ms != 0  # such a task is never pruned early
-        store_outcome(self, queue, id_, delivery, outcome, is_kept=has_own_retention)
+        is_kept = has_options and options.keep_ms != 0 and not options.is_prunable
+        store_outcome(self, queue, id_, delivery, outcome, is_kept=is_kept)
 
         if has_options:
             self._notify_dependents(id_, options, outcome)

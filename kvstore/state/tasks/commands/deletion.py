@@ -114,8 +114,9 @@ def prune(lifecycle: Lifecycle, request: TasksPrune, now: int) -> None:
             continue
         task = read_task(lifecycle.rows, id_)
         begin_deleting_journal(lifecycle, task, now)
-        # No program will submit a generated id again, so such an id need not stay taken.
-        if outcome.state == CANCELLED or is_generated_at(id_, task.submitted):
+        # No program will submit a generated id again, so such an id stays taken only if the task asks for that.
+        keeps_id = task.is_prunable or not is_generated_at(id_, task.submitted)
+        if outcome.state == CANCELLED or not keeps_id:
             _delete(lifecycle, task, outcome, now)
         else:
             _keep_only_id(lifecycle, task, outcome)

@@ -11,6 +11,7 @@ staged group was discarded, or the txn has run but this member could not build i
 
 from collections.abc import Sequence
 
+from kvstore.common import levels
 from kvstore.common.transactions import txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
@@ -102,6 +103,8 @@ def _tasks_to_admit(
     instead, in which case this function raises KvError.
     """
     if write_group.quotas is None:
+        return []
+    if request.is_under_way and lifecycle.level >= levels.UNDER_WAY:
         return []
     if _moves_offset(write_group, request):
         level7_quotas.throttle(lifecycle, write_group, queues_of(new))

@@ -70,9 +70,9 @@ def listing_of(task: Task, size: int, submitted: int) -> bytes:
     """Return the listing of a task whose definition has `size` bytes."""
     id_ = task.id
     name = task.name
-    # Pruning deletes a task entirely if its id was generated. Any other task keeps its id and its name.
-    is_generated = is_generated_at(id_, submitted)
-    prunable_bytes = size + TASK_BYTES if is_generated else max(size - len(id_) - len(name), 0)
+    # A task that pruning does not delete entirely keeps its id and its name.
+    is_deleted = is_generated_at(id_, submitted) and not task.is_prunable
+    prunable_bytes = size + TASK_BYTES if is_deleted else max(size - len(id_) - len(name), 0)
 
     inverted_time = NEVER - submitted
     listing = _HEAD.pack(inverted_time, prunable_bytes) + ALL + selection(BY_NAME, name)

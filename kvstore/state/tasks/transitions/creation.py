@@ -68,6 +68,7 @@ def new_delivery(task: Task) -> Delivery:
         options = TaskDelivery(
             heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
         )
+        options.is_prunable = task.is_prunable
         delivery.task.CopyFrom(options)
     if task.HasField("parent"):
         delivery.task.parent.CopyFrom(task.parent)

@@ -6,6 +6,8 @@ from contextlib import aclosing
 import pytest
 
 from kvstore.client import Client, errors, txn
+from kvstore.common import levels
+from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.totals import count_totals
@@ -48,6 +50,55 @@ async def test_a_large_queue_is_refused_first_and_keys_last(client):
             await client.publish("orders", bytes(size))
     await client.put("key", bytes(40_000))
     assert not (await client.alarms()).alarms
+
+
+async def test_a_submission_under_way_goes_further_than_new_work(client):
+    await submit(client, "large", 89)
+    await submit(client, "large", 3, is_under_way=True)
+    with pytest.raises(errors.NoSpace):
+        await submit(client, "large", 2, is_under_way=True)
+
+
+async def test_results_in_keys_leave_the_reserve_and_raise_no_alarm(client):
+    async def write(**operation):
+        request = KeysTxnRequest(success=[operation], is_under_way=True)
+        await client._calls.mutate(lambda endpoint: endpoint.keys.Txn, request, None)
+
+    await write(request_put={"key": b"first", "value": bytes(970_000)})
+    for size in (15_000, 200_000):
+        with pytest.raises(errors.NoSpace):
+            await write(request_put={"key": b"second", "value": bytes(size)})
+    await client.put("key", bytes(15_000))
+    assert not (await client.alarms()).alarms
+    await write(request_delete_range={"key": b"first"})
+
+
+async def test_only_a_worker_submits_past_a_quota(member, client):
+    await client.set_prefix_quota("kvstore/tasks/q", max_bytes=1000)
+    await submit(client, "q", 1)
+    for name in ("root", "producer", "worker"):
+        await client.auth.user_add(name, "secret")
+        await client.auth.role_add(name)
+        await client.auth.user_grant_role(name, name)
+        await client.auth.role_grant_permission(name, "write", "kvstore/tasks/q")
+    await client.auth.role_grant_permission("worker", "readwrite", "kvstore/tasks/other")
+    await client.auth.enable()
+    async with Client(member.url, user="worker", password="secret", timeout=60) as worker:
+        await submit(worker, "q", 1, is_under_way=True)
+    async with Client(member.url, user="producer", password="secret", timeout=60) as producer:
+        with pytest.raises(errors.QuotaExceeded):
+            await submit(producer, "q", 1, is_under_way=True)
+
+
+async def test_level_8_applies_a_submission_as_its_older_members_do(tmp_path):
+    member = RunningMember(tmp_path)
+    member.level = levels.FINISHED_LIMIT
+    async with member, Client(member.url, timeout=60) as client:
+        await client.set_prefix_quota("kvstore/tasks/q", max_bytes=1000)
+        await client.tasks.submit([Task(id="a", queue="q", payload=bytes(2000), is_prunable=True)])
+        assert not (await client.tasks._definition("a")).is_prunable
+        with pytest.raises(errors.QuotaExceeded):
+            await submit(client, "q", 1, is_under_way=True)
 
 
 async def test_a_team_within_its_limits_is_not_large(client):

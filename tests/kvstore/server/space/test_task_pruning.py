@@ -49,6 +49,24 @@ async def test_a_full_store_prunes_the_largest_tenant_and_remembers_its_ids(monk
             await attempts.aclose()
 
 
+async def test_a_task_with_a_retention_is_pruned_only_if_it_allows_that_and_keeps_its_id(tmp_path):
+    member = RunningMember(tmp_path, quota_backend_bytes=1_000_000)
+    kept, prunable = [Task(payload=bytes(420_000), keep_ms=600_000, is_prunable=flag) for flag in (False, True)]
+    async with member, Client(member.url, timeout=60) as client, client.session(600) as session:
+        stream = client.tasks.work(session.lease, ["default"], 1)
+        tokens = (attempt.token async for response in stream for attempt in response.attempts)
+        for task in (kept, prunable):
+            await client.tasks.submit([task])
+            await client.tasks.complete(task.id, await anext(tokens), b"")
+        await tokens.aclose()
+        await client.set_prefix_quota("kvstore/tasks/", max_finished_bytes=1000)
+        member.server.clock += 61
+        await member.server.space.reclaim()
+        await until(lambda: member.server.quota.used_bytes < 500_000)
+        assert (await client.tasks._definition(kept.id)).payload
+        assert (await client.tasks.submit([prunable])).repeated
+
+
 @asynccontextmanager
 async def at_level_7(path):
     member = RunningMember(path)
