@@ -105,6 +105,14 @@ class Gossip:
             messages += self._spread_updates(now)
         return messages
 
+    def quiet_until(self, now: float) -> float:
+        """Return a time before which `tick` does nothing, unless a message arrives or the members change."""
+        has_news = bool(self.view.broadcasts and self.records)
+        awaits_ack = self._probe is not None and not self._probe.answered
+        if has_news or awaits_ack or self._indirect_pings or self.view.has_suspicions:
+            return now
+        return self._next_probe_at
+
     def _spread_updates(self, now: float) -> list[Message]:
         self._next_spread_at = now + self.config.spread_interval
         messages = []

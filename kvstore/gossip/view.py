@@ -63,6 +63,10 @@ class ClusterView:
     def cluster_size(self) -> int:
         return len(self.records) + 1  # this member has no record of itself
 
+    @property
+    def has_suspicions(self) -> bool:
+        return bool(self._suspicions)
+
     def is_reachable(self, member: int) -> bool:
         return self.records[member].state is not State.DEAD
 

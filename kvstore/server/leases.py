@@ -27,6 +27,7 @@ from kvstore.server.lessor import Lessor
 from kvstore.server.members.leader_calls import TIME_TO_LIVE, LeaderCalls
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
+from kvstore.server.rest import seconds_to_beat
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
@@ -153,7 +154,7 @@ class Leases:
                 self._propose_revocation(due.revokes)
             if due.checkpoints:
                 self._propose_checkpoints(due.checkpoints)
-            await asyncio.sleep(0 if due.more else SLOT_SECONDS)
+            await asyncio.sleep(0 if due.more else seconds_to_beat(SLOT_SECONDS))
 
     def _propose_revocation(self, ids: list[int]) -> None:
         term = self.lessor.term

@@ -65,6 +65,7 @@ from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.own_requests import OwnRequests
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
+from kvstore.server.rest import Changes, seconds_to_beat
 from kvstore.server.sinks import Sinks
 from kvstore.server.space import runner
 from kvstore.server.space.agreement import LimitAgreement
@@ -141,6 +142,7 @@ class KvServer:
         self._is_stalled = False
         self._timer: asyncio.TimerHandle | None = None
         self._background = Background()
+        self._changes = Changes()
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.leader_calls = self._make_grpc_leader_calls() if make_leader_calls is None else make_leader_calls(self)
 
@@ -236,6 +238,7 @@ class KvServer:
             housekeeper=self.housekeeper,
             quota=self.quota,
             space=self.space,
+            changes=self._changes,
             # The alarms come after the versions, which they read.
             cluster_caches=[self.peers, self.clocks, self.versions, self.alarms, self.eraser.local],
             on_results=lambda: None,
@@ -423,12 +426,14 @@ class KvServer:
         self._spawn(self.versions.run())
         self._spawn(self.features.remind_to_raise_level())
         self._spawn(self.autopilot.run())
-        self._spawn(self.clocks.run())
+        self._spawn(self.clocks.run(self._changes))
 
         # The timers of tasks, and the TTLs of keys
-        self._spawn(TaskClock(self, self.tasks, self.clocks.prepare_to_stamp, self.reserve.has_room).run())
+        self._spawn(
+            TaskClock(self, self.tasks, self.clocks.prepare_to_stamp, self.reserve.has_room, self._changes).run()
+        )
         self._spawn(schedule_check.run(self))
-        expiry = KeyExpiry(self, self.clocks.prepare_to_stamp)
+        expiry = KeyExpiry(self, self.clocks.prepare_to_stamp, self._changes)
         self._spawn(expiry.run())
         self._spawn(expiry.run_sweeps())
 
@@ -437,7 +442,7 @@ class KvServer:
         self._spawn(self.housekeeper.run_flushes(self.shipper.compact))
         self._spawn(self.housekeeper.run_deletions())
         for job in [self.limits.job, *self.space.all()]:
-            self._spawn(runner.run(self, job))  # repeats a job that measures or frees space
+            self._spawn(runner.run(self, job, self._changes))  # repeats a job that measures or frees space
         self._spawn(self.eraser.local.run_rows(self.hub))  # removes erased values from the store's rows
         self._spawn(self.eraser.local.run_files(self.compactor, self.shipper))  # and then from the files
 
@@ -498,7 +503,7 @@ class KvServer:
         self.peers.tick(now)
         self._leadership.check_election_timeout(now)
         self._rollback.exit_if_boot_reused(self._batcher.own.sequence)
-        self._timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_SECONDS, self._on_timer)
+        self._timer = asyncio.get_running_loop().call_later(seconds_to_beat(DEADLINE_CHECK_SECONDS), self._on_timer)
 
     async def _publish(self) -> None:
         """Tell the cluster our name, client URLs and instance. Repeated until it has been applied."""
@@ -536,6 +541,7 @@ class KvServer:
         self.raft_term = status.term
         self.headers.set_term(status.term)
         self._leadership.note_role(status)
+        self._changes.notify()
         self.leases.role_changed(status.role is Role.LEADER, status.term)
         if status.leader_id != self.leader_id:
             former_leader = self.leader_id

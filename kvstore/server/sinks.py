@@ -13,6 +13,7 @@ from kvstore.mvcc.watch import WatchHub
 from kvstore.server.leases import Leases
 from kvstore.server.replica import Replica
 from kvstore.server.requests.batcher import Batcher
+from kvstore.server.rest import Changes
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.server.space.quota import Quota
 from kvstore.server.state_machine import Housekeeper
@@ -35,6 +36,7 @@ class Sinks:
     housekeeper: Housekeeper
     quota: Quota
     space: SpaceJobs
+    changes: Changes
     cluster_caches: Sequence[ClusterCache]  # refreshed in this order
     on_results: Callable[[], None]  # called after results were passed to the clients' callbacks
 
@@ -65,6 +67,7 @@ class Sinks:
         self.housekeeper.wake_deletion_if_pending()
         self.quota.applied()
         self.space.applied()
+        self.changes.notify()
 
     def on_snapshot_installed(self) -> None:
         """A snapshot has replaced the state. Our requests whose entries it skipped will never get their results."""
@@ -73,3 +76,4 @@ class Sinks:
         last_own_request = store.seen.get(self.replica.member_id, (0, 0))  # its (boot, sequence)
         self.batcher.own.fail_skipped(last_own_request)
         self.batcher.own.fail_older_terms(store.applied_term)
+        self.changes.notify()

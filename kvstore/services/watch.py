@@ -20,6 +20,7 @@ from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc.server.base import Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import HELD_BYTES_MAX, LOGGED_OUT, Login
+from kvstore.server.rest import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
 
@@ -79,7 +80,7 @@ class WatchService:
         seconds = min(TICK_SECONDS_MAX, self._hub.limits.progress_seconds / TICKS_PER_PROGRESS_INTERVAL)
         while True:
             self._hub.tick(loop.time())
-            await asyncio.sleep(seconds)
+            await asyncio.sleep(seconds_to_beat(seconds))
 
 
 @final

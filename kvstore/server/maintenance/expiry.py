@@ -9,6 +9,7 @@ a TTL; its row then stays behind.
 """
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Final, final
 
@@ -17,6 +18,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.ttls import NEVER, deadline_row, split_deadline
 from kvstore.pb.keys_pb2 import KeysExpiry
 from kvstore.server.replica import Replica
+from kvstore.server.rest import Changes, Rest
 from kvstore.state.command import Op
 from kvstore.state.expiry import EXPIRED_KEYS_MAX
 
@@ -24,7 +26,9 @@ NS_PER_SECOND: Final = 1_000_000_000
 
 # All durations below are in seconds.
 WAIT_MIN: Final = 0.02  # the shortest wait for the next deadline, so that one log entry can delete several keys
-WAIT_MAX: Final = 0.1  # the longest wait, since a new TTL may be due earlier
+WAIT_MAX: Final = 0.1  # the longest wait after a change, since a new TTL may be due earlier
+DISTANT: Final = 2  # a deadline that is further away is distant
+QUIET_WAIT: Final = 1.0  # the longest wait for a distant deadline, since the log time may run fast or jump
 RETRY_DELAY: Final = 1.0  # the pause after a failed proposal
 
 # While expired keys are left, a proposal for *_KEYS of them is made every *_INTERVAL.
@@ -69,11 +73,12 @@ class _Load:
 class KeyExpiry:
     """Every member runs `run` and `run_sweeps`, but they act only while it leads."""
 
-    def __init__(self, replica: Replica, knows_time: Callable[[], bool]) -> None:
+    def __init__(self, replica: Replica, knows_time: Callable[[], bool], changes: Changes | None = None) -> None:
         """knows_time: returns False until a leader that has just started has learnt the cluster's time."""
         self._replica = replica
         self._store = replica.store
         self._knows_time = knows_time
+        self._rest = Rest(changes)
         self._load = _Load(replica)
         self._ttls_created = 0  # the store's count of created TTLs, as of the last proposal
 
@@ -96,14 +101,21 @@ class KeyExpiry:
             wait = self._seconds_until_due()
             if wait <= 0:
                 await self._delete_due()
-            await asyncio.sleep(max(wait, WAIT_MIN))
+            if wait == math.inf:
+                await self._rest.wait(WAIT_MAX, math.inf)
+            elif wait > DISTANT:
+                await self._rest.wait(WAIT_MAX, QUIET_WAIT)
+            else:
+                await asyncio.sleep(min(max(wait, WAIT_MIN), WAIT_MAX))
 
     def _seconds_until_due(self) -> float:
-        if not self._is_in_charge():
+        if not self._store.deadlines.is_used or not self._replica.leads:
+            return math.inf
+        if not self._knows_time():
             return WAIT_MAX
         log_time_ns = self._replica.log_time()
-        deadline_ns = self._store.deadlines.earliest(log_time_ns)
-        return min((deadline_ns - log_time_ns) / NS_PER_SECOND, WAIT_MAX)
+        deadline_ns = self._store.deadlines.earliest(log_time_ns + DISTANT * NS_PER_SECOND)
+        return (deadline_ns - log_time_ns) / NS_PER_SECOND
 
     async def _delete_due(self) -> None:
         self._ttls_created = self._store.deadlines.created

@@ -16,6 +16,7 @@ from kvstore.server.members.member_views import query_members
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.server.rest import seconds_to_beat
 from kvstore.state.cluster.alarms import read_alarms
 from kvstore.state.cluster.members import Member
 from raft.types import NO_NODE, NodeId
@@ -61,7 +62,7 @@ class AutopilotLoop:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(seconds_to_beat(POLL_SECONDS))
             if self._replica.leads:
                 await self._poll()
             else:

@@ -30,12 +30,14 @@ from kvstore.server.members.peers import Peers
 from kvstore.server.members.wall_clocks import WallClocks
 from kvstore.server.replica import Replica
 from kvstore.server.requests.entry_clock import SKEW_MAX_NS, EntryClock, Nanoseconds
+from kvstore.server.rest import Changes, Rest
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
 NS_PER_SECOND: Final = 1_000_000_000
 TICK_SECONDS: Final = 0.25
+QUIET_TICK_SECONDS: Final = 1.0  # replaces TICK_SECONDS while no entries are applied
 STARTING_TICK_SECONDS: Final = 0.05  # replaces TICK_SECONDS until this member knows the time
 READ_INTERVAL_SECONDS: Final = 2.0  # the time between two readings of a voter's clock
 START_SECONDS: Final = 2.0
@@ -178,14 +180,18 @@ class Clocks:
 
     # Following the wall clocks
 
-    async def run(self) -> None:
+    async def run(self, changes: Changes) -> None:
+        rest = Rest(changes)
         read_at = 0.0
         try:
             while True:
                 if self._replica.now() >= read_at or not self._knows_time:
-                    read_at = self._replica.now() + READ_INTERVAL_SECONDS
+                    read_at = self._replica.now() + READ_INTERVAL_SECONDS - TICK_SECONDS / 2  # the nearest tick
                     self._wall_clocks.read_voters_in_background()
-                await asyncio.sleep(TICK_SECONDS if self._knows_time else STARTING_TICK_SECONDS)
+                if self._knows_time:
+                    await rest.wait(TICK_SECONDS, QUIET_TICK_SECONDS)
+                else:
+                    await asyncio.sleep(STARTING_TICK_SECONDS)
                 self._tick()
         finally:
             await self._wall_clocks.stop()

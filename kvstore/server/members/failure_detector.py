@@ -14,6 +14,7 @@ from kvstore.errors import MALFORMED, KvError
 from kvstore.gossip.gossip import Gossip
 from kvstore.gossip.messages import Kind, Message, State, Update
 from kvstore.pb.peer_pb2 import GossipMessage, GossipMessages
+from kvstore.rpc.wire.session import TIMER_SLACK_SECONDS
 from kvstore.server.background import Background
 from kvstore.server.members.leader_calls import GOSSIP, LeaderCalls
 from kvstore.server.members.peers import Peers
@@ -38,6 +39,9 @@ class FailureDetector:
         self._gossip = Gossip(replica.member_id, boot * INCARNATIONS, rng.below, replica.now())
         self._gossip.on_change = self._changed
         self._sending = Background()
+        self._ticked_at = replica.now()
+        self._tick_due = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
         calls.methods[GOSSIP] = self.answer
 
     def is_reached(self, member: int) -> bool:
@@ -52,11 +56,22 @@ class FailureDetector:
     async def run(self) -> None:
         try:
             while True:
-                await asyncio.sleep(TICK_SECONDS)
+                self._set_timer()
+                await self._tick_due.wait()
+                self._tick_due.clear()
+                self._ticked_at = self._replica.now()
                 self._follow_members()
-                self._send(self._gossip.tick(self._replica.now()))
+                self._send(self._gossip.tick(self._ticked_at))
         finally:
             await self._sending.stop()
+
+    def _set_timer(self) -> None:
+        """Schedule the next tick. Call this whenever the protocol's state has changed."""
+        if self._timer is not None:
+            self._timer.cancel()
+        now = self._replica.now()
+        due_at = max(self._ticked_at + TICK_SECONDS, self._gossip.quiet_until(self._ticked_at) + TIMER_SLACK_SECONDS)
+        self._timer = asyncio.get_running_loop().call_later(due_at - now, self._tick_due.set)
 
     def _follow_members(self) -> None:
         """Gossip with all other members that have ever started."""
@@ -90,6 +105,7 @@ class FailureDetector:
 
         Raises DecodeError.
         """
+        self._follow_members()
         replies = []
         for message in _decode(data):
             for outgoing in self._gossip.receive(self._replica.now(), message):
@@ -97,6 +113,7 @@ class FailureDetector:
                     replies.append(outgoing)
                 else:
                     self._send([outgoing])
+        self._set_timer()
         return replies
 
     def _changed(self, member: int, before: State, state: State) -> None:

@@ -49,8 +49,6 @@ class SpaceJobs:
 
     def all(self) -> list[Job]:
         meter = self.meter
-        # Between two steps, a job sleeps for `pause_seconds`. If the step made no progress, the pause grows to
-        # `rest_factor` times the step's duration, and is followed by `idle_seconds` unless `wakeup` is set.
         jobs = [
             Job("count the existing keys and tasks", meter.count_existing, pause_seconds=0.005, idle_seconds=0.25),
             Job(

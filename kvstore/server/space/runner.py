@@ -8,13 +8,14 @@ from typing import Final
 import structlog
 
 from kvstore.errors import KvError
-from kvstore.server.background import is_set_within
 from kvstore.server.replica import INTERRUPTIONS, Replica
+from kvstore.server.rest import Changes, Rest
 
 log = structlog.get_logger(__name__)
 
 RETRY_SECONDS: Final = 1.0
 REST_SECONDS_MAX: Final = 10.0
+QUIET_SECONDS: Final = 2.0  # the least `idle_seconds` while the state does not change
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,15 +26,16 @@ class Job:
     step: Callable[[], Awaitable[bool | None]]  # returns True if it is making progress; raises KvError
     # The minimum time between two steps.
     pause_seconds: float = 0
-    # After a step that made no progress, the pause grows to `rest_factor` times the step's duration. The job then waits
-    # for another `idle_seconds`, or until `wakeup` is set.
+    # After a step that made no progress, the pause grows to `rest_factor` times the step's duration. Unless `wakeup` is
+    # set, the job also waits for the next beat of `idle_seconds` (server/rest.py).
     rest_factor: float = 0
     idle_seconds: float = 0
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-async def run(replica: Replica, job: Job) -> None:
+async def run(replica: Replica, job: Job, changes: Changes) -> None:
     """Run the job until this call is cancelled. A failure that repeats is logged once."""
+    rest = Rest(changes, job.wakeup)
     last_failure = ""
     while True:
         start = replica.now()
@@ -51,6 +53,7 @@ async def run(replica: Replica, job: Job) -> None:
             await asyncio.sleep(job.pause_seconds)
             continue
         rest_seconds = min(job.rest_factor * (replica.now() - start), REST_SECONDS_MAX)
-        await asyncio.sleep(max(job.pause_seconds, rest_seconds))
-        await is_set_within(job.wakeup, job.idle_seconds)
-        job.wakeup.clear()
+        pause_ends_at = replica.now() + max(job.pause_seconds, rest_seconds)
+        if job.idle_seconds:
+            await rest.wait(job.idle_seconds, max(job.idle_seconds, QUIET_SECONDS))
+        await asyncio.sleep(max(pause_ends_at - replica.now(), 0))

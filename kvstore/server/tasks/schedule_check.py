@@ -16,6 +16,7 @@ from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import ScheduleTime, TimeCommand
 from kvstore.pb.tasks_pb2 import TaskSchedule
 from kvstore.server.replica import Replica
+from kvstore.server.rest import seconds_to_beat
 from kvstore.server.tasks.cron import next_time
 from kvstore.server.tasks.timers import POLL_SECONDS, SCHEDULE_BUDGET_SECONDS
 from kvstore.state.command import Op
@@ -31,7 +32,7 @@ log = structlog.get_logger(__name__)
 async def run(replica: Replica) -> None:
     last_checked = (0, 0)  # the term and the time correction at the last complete check
     while True:
-        await asyncio.sleep(CHECK_SECONDS)
+        await asyncio.sleep(seconds_to_beat(CHECK_SECONDS))
         if not replica.leads or replica.store.feature_level < schema.LEVEL_ISOLATION:
             continue
         current = (replica.node.term, read_offset(replica.store))

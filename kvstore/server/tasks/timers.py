@@ -17,6 +17,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
+from kvstore.server.rest import Changes, Rest
 from kvstore.server.tasks.schedule_runs import HasRoom, ScheduleRuns, SkippedRuns
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
@@ -28,6 +29,8 @@ from kvstore.state.tasks.tables import schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
+QUIET_SECONDS: Final = 1.0  # the polling interval while nothing changes, and nothing is due within LOOK_AHEAD
+LOOK_AHEAD: Final = 1200 * MILLISECOND  # exceeds QUIET_SECONDS, since the log time may run a tenth fast
 RETRY_SECONDS: Final = 1.0  # the pause after a failure
 LOG_SECONDS: Final = 60.0  # the least time between two log lines about dead letters
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
@@ -79,6 +82,7 @@ class TaskClock:
         tasks: Tasks,
         knows_time: Callable[[], bool] = lambda: True,
         has_room: HasRoom = lambda *_: True,
+        changes: Changes | None = None,
     ) -> None:
         """`knows_time` returns whether this leader has learned the cluster's time. Until then, nothing is due.
 
@@ -88,6 +92,7 @@ class TaskClock:
         self._replica = replica
         self._knows_time = knows_time
         self._tasks = tasks
+        self._rest = Rest(changes)
         self._is_busy = False  # no poll runs while a proposal is in flight, or in the pause after a failure
         self._run_timeouts = _RunTimeouts()
         self._log_dead_letters_at = -math.inf
@@ -95,8 +100,20 @@ class TaskClock:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await self._rest.wait(POLL_SECONDS, self._quiet_seconds())
             self._poll()
+
+    def _quiet_seconds(self) -> float:
+        """Return for how long no poll is needed, unless the state or the leadership changes."""
+        store = self._replica.store
+        if not self._replica.leads or store.format < schema.FORMAT_TASKS:
+            return math.inf
+        ledger = self._tasks.ledger
+        if self._is_busy or ledger.running or not self._knows_time():
+            return POLL_SECONDS
+        soon = self._replica.log_time() + LOOK_AHEAD
+        next_timer = store.scan(schema.TASK + self._tasks.timers_from, schema.TASK + timers_until(soon)).first()
+        return POLL_SECONDS if next_timer or ledger.unblocked_queues(soon) else QUIET_SECONDS
 
     def _poll(self) -> None:
         if self._is_busy or not self._replica.leads:

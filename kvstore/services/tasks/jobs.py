@@ -24,6 +24,7 @@ from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
 from kvstore.server.audit.record import recording
 from kvstore.server.requests.proposal import Answer
+from kvstore.server.rest import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
@@ -68,7 +69,7 @@ class MemberJobs:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(seconds_to_beat(POLL_SECONDS))
             queues = await self._queues_to_join()
             if not queues:
                 continue

@@ -18,6 +18,7 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import Login
 from kvstore.server.background import Background
 from kvstore.server.fitness import Condition
+from kvstore.server.rest import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error, parsed
 from kvstore.services.permissions import check, check_unchanged
@@ -85,7 +86,7 @@ class TaskService:
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(TICK_SECONDS)
+            await asyncio.sleep(seconds_to_beat(TICK_SECONDS))
             self._workers.tick(loop.time())
             if self._server.node.fitness.condition is Condition.STALLED:
                 # A stalled member would not see the tasks finish, so respond to all waiting calls now. When the clients

@@ -8,6 +8,7 @@ import structlog
 from kvstore.errors import KvError
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.background import Background
+from kvstore.server.rest import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.topics.dispatch import Dispatcher, DispatcherRegistry
 from kvstore.state.queue_commands import TaskEvents
@@ -38,7 +39,7 @@ class Dispatchers:
             self._start_and_stop()
             for dispatcher in self._registry.waiting_for_room.values():
                 dispatcher.wake_if_room_or_stalled()
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(seconds_to_beat(POLL_SECONDS))
 
     def _start_and_stop(self) -> None:
         """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""

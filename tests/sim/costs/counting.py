@@ -1,0 +1,88 @@
+"""Counts the calls of the product's functions, and the turns of the event loop that make any, for each process."""
+
+import asyncio
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from types import FrameType
+from typing import Final
+
+from kvstore.client import Client
+from kvstore.pb.tasks_pb2 import Task
+from raft.testing.loop import SimLoop
+from tests.sim.costs.cluster import Cluster
+
+PACE_SECONDS: Final = 0.01
+_INLINED: Final = ("<listcomp>", "<setcomp>", "<dictcomp>")  # these are no calls from Python 3.12 on
+_TURN: Final = SimLoop._run_once.__code__
+
+
+@dataclass
+class Cost:
+    """What one role has done in `repeats` operations. Resuming a coroutine or a generator counts as a call."""
+
+    repeats: int
+    functions: Counter[str] = field(default_factory=Counter)
+    busy_turns: set[tuple[str, int]] = field(default_factory=set)  # the process, and the number of the turn
+
+    @property
+    def calls(self) -> float:
+        return self.functions.total() / self.repeats
+
+    @property
+    def turns(self) -> float:
+        return len(self.busy_turns) / self.repeats
+
+    def __str__(self) -> str:
+        lines = [f"{count / self.repeats:8.2f} {name}" for name, count in sorted(self.functions.items())]
+        return "\n".join([f"{self.calls:.1f} calls in {self.turns:.1f} turns", *lines])
+
+
+async def count(cluster: Cluster, operation: Callable[[], Awaitable[object]], repeats: int) -> dict[str, Cost]:
+    """Return the costs of the leader, of both followers together, and of the client."""
+    await operation()  # the first one connects and fills the caches
+    loop = cluster.env.loop
+    roles = dict.fromkeys(cluster.members, "followers") | {cluster.leader: "leader", loop.root: "client"}
+    costs: dict[str, Cost] = defaultdict(lambda: Cost(repeats))
+    turn = 0
+
+    def on_event(frame: FrameType, event: str, _: object) -> None:
+        nonlocal turn
+        if event != "call":
+            return
+        code = frame.f_code
+        module = frame.f_globals.get("__name__", "")
+        is_product = module.startswith(("kvstore.", "raft.")) and not module.startswith("raft.testing")
+        if code is _TURN:
+            turn += 1
+        elif is_product and code.co_name not in _INLINED:
+            cost = costs[roles[loop.current]]
+            cost.functions[f"{module}:{code.co_qualname}"] += 1
+            cost.busy_turns.add((loop.current.name, turn))
+
+    sys.setprofile(on_event)
+    try:
+        for _ in range(repeats):
+            await operation()
+    finally:
+        sys.setprofile(None)
+    return dict(costs)
+
+
+async def paced(request: Callable[[], Awaitable[object]]) -> None:
+    await request()
+    await asyncio.sleep(PACE_SECONDS)
+
+
+async def count_all(cluster: Cluster) -> dict[str, dict[str, Cost]]:
+    """Return the costs by operation. Those of a request include the members' other work during its pause."""
+    async with Client(f"{cluster.leader.name}:2379") as client:
+        put = await count(cluster, partial(paced, lambda: client.put("key", "value")), 50)
+        submission = await count(cluster, partial(paced, lambda: client.tasks.submit([Task(name="job")])), 50)
+        # A cluster must also rest while it has distant deadlines.
+        await client.put("expiring", "value", ttl=3600)
+        await client.tasks.submit([Task(name="job", delay_ms=3_600_000)])
+    idle = await count(cluster, partial(asyncio.sleep, 1), 10)
+    return {"put": put, "submission": submission, "idle second": idle}

@@ -1,0 +1,60 @@
+"""Resting jobs miss no change, and do their work as punctually as if they polled. All times are simulated."""
+
+import asyncio
+import math
+from collections.abc import Callable
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.server.rest import Changes, Rest
+from raft.testing.loop import SimLoop
+from tests.sim.costs.cluster import Cluster, simulate
+
+
+@pytest.mark.parametrize(
+    ("changed_at", "quiet_interval", "next_step_at"),
+    [(1.2, math.inf, 2), (6.5, math.inf, 7), (2.5, 5, 3), (60, 5, 5)],
+    ids=["during a step", "during the pause", "before the quiet beat", "after the quiet beat"],
+)
+def test_step_follows_a_change(changed_at: float, quiet_interval: float, next_step_at: float) -> None:
+    loop = SimLoop()
+    changes = Changes()
+
+    async def job() -> None:
+        rest = Rest(changes)
+        await rest.wait(1, quiet_interval)
+        await asyncio.sleep(0.4)
+        await rest.wait(1, quiet_interval)
+
+    loop.call_at(changed_at, changes.notify)
+    loop.run_until_complete(job())
+    assert loop.time() == pytest.approx(next_step_at)
+    loop.bury()
+
+
+async def check_becomes_true(condition: Callable[[], bool], seconds: float) -> None:
+    await asyncio.sleep(seconds - 0.01)
+    assert not condition()
+    await asyncio.sleep(0.13)
+    assert condition()
+
+
+def test_idle_cluster_meets_its_deadlines() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        server = cluster.members[cluster.leader].server
+        async with Client(f"{cluster.leader.name}:2379") as client:
+            for seconds in (0.2, 3.4, 3.4):
+                await client.put("key", "value", ttl=seconds)
+                await check_becomes_true(lambda: server.store.get_latest(b"key") is None, seconds)
+                await client.tasks.submit([Task(queue="q", delay_ms=round(1000 * seconds))])
+                await check_becomes_true(lambda: not server.tasks.ledger.queues["q"].row.delayed, seconds)
+
+            await client.put("key", "value", ttl=3)
+            await asyncio.sleep(1)
+            cluster.leader.spawn(server.node.transfer_leadership())
+            await check_becomes_true(lambda: server.store.get_latest(b"key") is None, 2)
+            assert not server.leads
+
+    simulate(scenario)
