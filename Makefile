@@ -308,6 +308,8 @@ bench-python: $(DEV_READY) ## bench: Client and SyncClient beside the etcd clien
 	$(BIN)/python -m bench.python_clients $(or $(ARGS),others)
 bench-fairness: $(DEV_READY) ## bench: a quiet user's p99 and lease beside a flooding user (ARGS="--calls 4000 --seconds 5")
 	$(BIN)/python -m bench.fairness $(ARGS)
+bench-storms: $(DEV_READY) ## bench: a bystander in eight storms, and goodput in overload, beside etcd (root; ETCD=PROGRAM; ARGS=--users)
+	ETCD="$(ETCD)" $(BIN)/python -m bench.storms $(ARGS)
 bench-library: $(DEV_READY) ## bench: raft.Member beside PySyncObj: commands per second, failover, and lost commands
 	$(BIN)/python -m bench.library $(ARGS)
 bench-audit: $(DEV_READY) ## bench: the cost of the audit stream to put-50

@@ -198,19 +198,22 @@ class Members:
             await self.ask(leader, MOVE_LEADER_PATH, pb.MoveLeaderRequest(targetID=state.member_id).SerializeToString())
         return await self.settled()
 
-    async def enable_auth(self, keys: Sequence[tuple[bytes, bytes]] = USER_RANGES) -> None:
-        """Turn authentication on, with a user who may use only these ranges of keys. The cluster must have TLS.
+    async def enable_auth(
+        self, keys: Sequence[tuple[bytes, bytes]] = USER_RANGES, users: Sequence[str] = (USER,)
+    ) -> None:
+        """Turn authentication on, with users who may use only these ranges of keys. The cluster must have TLS.
 
-        The user has the name in the client certificate, so that requests for a member's status need no token.
+        USER is the name in the client certificate, so that requests for a member's status need no token.
         """
         pair = self.certificates.client
         name = USER
         ranges = [{"key": key, "range_end": end, "permType": "READWRITE"} for key, end in keys]
         for method, request in [
-            *[("UserAdd", pb.AuthUserAddRequest(name=one, password=PASSWORD)) for one in ("root", name)],
+            *[("UserAdd", pb.AuthUserAddRequest(name=one, password=PASSWORD)) for one in ("root", *users)],
             *[("RoleAdd", pb.AuthRoleAddRequest(name=one)) for one in ("root", name)],
             *[("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name=name, perm=one)) for one in ranges],
-            *[("UserGrantRole", pb.AuthUserGrantRoleRequest(user=one, role=one)) for one in ("root", name)],
+            ("UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root")),
+            *[("UserGrantRole", pb.AuthUserGrantRoleRequest(user=one, role=name)) for one in users],
             ("AuthEnable", pb.AuthEnableRequest()),
         ]:
             await self.ask(0, f"/etcdserverpb.Auth/{method}", request.SerializeToString())

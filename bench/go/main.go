@@ -1,7 +1,7 @@
 // The benchmark's load through etcd's own Go client. bench/go_client.py runs it.
 //
 // The only argument is a Task as JSON, and the output is one line of JSON with the figures. Every call has a deadline.
-// A call that fails or returns the wrong content ends the program with exit code 1.
+// A call that fails or returns the wrong content ends the program with exit code 1, unless the workload counts failures.
 package main
 
 import (
@@ -53,6 +53,19 @@ var workloads = map[string]func(Task) Figures{
 	"objects":    largeStore,
 	"delay":      delay,
 	"pauses":     pauses,
+
+	"bystander":    bystander,
+	"mutex":        storm((*greedy).mutex),
+	"transactions": storm((*greedy).transactions),
+	"values":       storm((*greedy).values),
+	"lists":        storm((*greedy).lists),
+	"watchers":     storm((*greedy).watchers),
+	"reconnects":   storm((*greedy).reconnects),
+	"expiry":       storm((*greedy).expiry),
+	"logins":       storm((*greedy).logins),
+
+	"goodput-transactions": goodput((*greedy).transact),
+	"goodput-puts":         goodput((*greedy).put),
 }
 
 func main() {
@@ -81,8 +94,7 @@ func call[T any](method func(context.Context) (T, error)) T {
 	return response
 }
 
-// connect opens one connection for each client.
-func (task Task) connect(url string, count int) []*etcd.Client {
+func (task Task) config(url string) etcd.Config {
 	config := etcd.Config{Endpoints: []string{url}, Logger: zap.NewNop()}
 	if login := task.Login; login != nil {
 		pair, err := tls.LoadX509KeyPair(login.Cert, login.Key)
@@ -93,6 +105,12 @@ func (task Task) connect(url string, count int) []*etcd.Client {
 		config.TLS.RootCAs.AppendCertsFromPEM(authority)
 		config.Username, config.Password = login.User, login.Password
 	}
+	return config
+}
+
+// connect opens one connection for each client.
+func (task Task) connect(url string, count int) []*etcd.Client {
+	config := task.config(url)
 	clients := make([]*etcd.Client, count)
 	forEach(count, count, func(i int) {
 		client, err := etcd.New(config)

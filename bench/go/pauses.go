@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"os"
 	"strconv"
 	"sync"
@@ -30,8 +29,12 @@ type probes struct {
 	Lost   []string                `json:"lost"`
 }
 
+func newProbes() *probes {
+	return &probes{Served: map[string][][2]float64{}, Failed: map[string]int{}, Lost: []string{}}
+}
+
 func pauses(task Task) Figures {
-	all := &probes{Served: map[string][][2]float64{}, Failed: map[string]int{}, Lost: []string{}}
+	all := newProbes()
 	prefix := "~" + newPrefix()
 	go all.put("feed.feeder", dialAll(task.Members), prefix+"clock")
 	for route, endpoints := range task.Paths {
@@ -40,16 +43,19 @@ func pauses(task Task) Figures {
 		go all.watch("watch."+route, dialAll(endpoints), prefix+"clock")
 		go all.lock("lock."+route, dialAll(endpoints), prefix+"locks/"+route)
 	}
+	all.report(probeKinds*len(task.Paths) + 1)
+	return nil
+}
+
+// report waits until this number of clients have been served, and prints how they have fared when the input closes.
+func (all *probes) report(clients int) {
 	began := time.Now()
-	for count := 0; count <= probeKinds*len(task.Paths); time.Sleep(thinkTime) {
+	for count := 0; count < clients; time.Sleep(thinkTime) {
 		require(time.Since(began) < callTimeout, "a client was never served")
 		all.locked(func() { count = len(all.Served) })
 	}
-	fmt.Println("ready")
-	_, err := io.ReadAll(os.Stdin)
-	check(err)
+	ready()
 	all.locked(func() { check(json.NewEncoder(os.Stdout).Encode(all)) })
-	return nil
 }
 
 func dialAll(endpoints []string) *etcd.Client {

@@ -68,24 +68,31 @@ def full_disk(system: System, member: Member) -> Iterator[None]:
 
 @contextmanager
 def throttled_cpu(share: float, system: System, member: Member) -> Iterator[None]:
+    with cpu_quota(share, member.pid, f"{system.network.prefix}/{member.name}") as group:
+        before = _throttled_periods(group)
+        yield
+    assert _throttled_periods(group) > before, f"{member.name} was never throttled"
+
+
+@contextmanager
+def cpu_quota(share: float, pid: int, name: str) -> Iterator[Path]:
+    """Limit a process to a share of a core, and yield its control group. `name` is below a guard's prefix."""
     is_version_1 = (CGROUPS / "cpu").is_dir()
     root = CGROUPS / "cpu" if is_version_1 else CGROUPS
     line = r":cpu(?:,cpuacct)?:/(.*)" if is_version_1 else r"0::/(.*)"
-    home = root / re.search(line, Path(f"/proc/{member.pid}/cgroup").read_text())[1]
-    parent = root / system.network.prefix
-    group = parent / member.name
+    home = root / re.search(line, Path(f"/proc/{pid}/cgroup").read_text())[1]
+    group = root / name
+    parent = group.parent
     group.mkdir(parents=True, exist_ok=True)
     if not is_version_1:
         (parent / "cgroup.subtree_control").write_text("+cpu")
     # With a high weight, the quota is the only limit, also on a busy machine.
     (parent / ("cpu.shares" if is_version_1 else "cpu.weight")).write_text("100000" if is_version_1 else "10000")
     quota = group / ("cpu.cfs_quota_us" if is_version_1 else "cpu.max")
-    before = _throttled_periods(group)
     quota.write_text(str(round(share * CPU_PERIOD_US)))
-    (group / "cgroup.procs").write_text(str(member.pid))
-    yield
-    (home / "cgroup.procs").write_text(str(member.pid))
-    assert _throttled_periods(group) > before, f"{member.name} was never throttled"
+    (group / "cgroup.procs").write_text(str(pid))
+    yield group
+    (home / "cgroup.procs").write_text(str(pid))
 
 
 def _throttled_periods(group: Path) -> int:
