@@ -54,11 +54,13 @@ class Trait(Flag):
     """The exceptions to how a member treats a call."""
 
     NONE = 0
-    OPERATOR = auto()  # It inspects or repairs a member, so an unfit member serves it too.
+    OPERATOR = auto()  # It inspects or repairs a member, so it waits for no turn, and an unfit member serves it.
     LEARNER = auto()  # A learner serves it.
     OWN_STATUS = auto()  # It reports the member's own status, so a learner serves it, even before it has caught up.
     NO_QUORUM = auto()  # It passes neither the log nor a read barrier, so its access rule is the final decision.
     ENDLESS = auto()  # This stream waits for events, so an unfit member closes it.
+    VITAL = auto()  # It keeps a lease or a worker alive, so it never waits for a turn.
+    WAITS = auto()  # It waits for an event, so it holds no place of a working call.
     UNLIMITED = auto()  # It has no rate limit, because it lifts limits or is a health probe.
     UNCOUNTED = auto()  # The watch quota omits this stream: its watches count instead, or it must never be refused.
     STARTS_JOBS = auto()  # It can start a backup job, which is audited as an administrative act.
@@ -109,7 +111,9 @@ _SERVICES: Final = {
     "etcdserverpb.Lease": {
         "LeaseGrant": Rpc("any_user", "write", _I.KEYED, ["/v3/lease/grant"], _T.NONE),
         "LeaseRevoke": Rpc("any_user", "write", _I.KEYED, ["/v3/lease/revoke", "/v3/kv/lease/revoke"], _T.NONE),
-        "LeaseKeepAlive": Rpc("by_message", "write", _I.HARMLESS, ["/v3/lease/keepalive"], _T.ENDLESS | _T.UNCOUNTED),
+        "LeaseKeepAlive": Rpc(
+            "by_message", "write", _I.HARMLESS, ["/v3/lease/keepalive"], _T.VITAL | _T.ENDLESS | _T.UNCOUNTED
+        ),
         "LeaseTimeToLive": Rpc(
             "any_user", "read", _I.READ, ["/v3/lease/timetolive", "/v3/kv/lease/timetolive"], _T.NONE
         ),
@@ -156,11 +160,11 @@ _SERVICES: Final = {
         "RoleRevokePermission": Rpc("root", "admin", _I.KEYED, ["/v3/auth/role/revoke"], _T.NONE),
     },
     "v3lockpb.Lock": {
-        "Lock": Rpc("inside", "write", _I.UNKEYED, ["/v3/lock/lock"], _T.NONE),
+        "Lock": Rpc("inside", "write", _I.UNKEYED, ["/v3/lock/lock"], _T.WAITS),
         "Unlock": Rpc("inside", "write", _I.UNKEYED, ["/v3/lock/unlock"], _T.NONE),
     },
     "v3electionpb.Election": {
-        "Campaign": Rpc("inside", "write", _I.UNKEYED, ["/v3/election/campaign"], _T.NONE),
+        "Campaign": Rpc("inside", "write", _I.UNKEYED, ["/v3/election/campaign"], _T.WAITS),
         "Proclaim": Rpc("inside", "write", _I.UNKEYED, ["/v3/election/proclaim"], _T.NONE),
         "Leader": Rpc("inside", "read", _I.READ, ["/v3/election/leader"], _T.NONE),
         "Observe": Rpc("inside", "read", _I.READ, ["/v3/election/observe"], _T.ENDLESS | _T.UNCOUNTED),
@@ -173,7 +177,7 @@ _SERVICES: Final = {
         "Follow": Rpc("range", "read", _I.READ, ["/v3/history/follow"], _T.ENDLESS),
         "Budget": Rpc("retention_policy", "admin", _I.KEYED_FROM_9, ["/v3/history/budget"], _T.NONE),
         "Digest": Rpc("every_key", "read", _I.READ, ["/v3/history/digest"], _T.NONE),
-        "Erase": Rpc("root", "admin", _I.KEYED, ["/v3/history/erase"], _T.NONE),
+        "Erase": Rpc("root", "admin", _I.KEYED, ["/v3/history/erase"], _T.WAITS),
         "Erasures": Rpc("root", "read", _I.READ, ["/v3/history/erasures"], _T.NONE),
     },
     "kvstore.v1.Peers": {
@@ -197,7 +201,7 @@ _SERVICES: Final = {
     },
     "kvstore.v1.Tasks": {
         "Submit": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/submit"], _T.STARTS_JOBS | _T.HOT_TASK_IDS),
-        "Work": Rpc("by_message", "write", _I.UNKEYED, ["/v3/tasks/work"], _T.ENDLESS),
+        "Work": Rpc("by_message", "write", _I.UNKEYED, ["/v3/tasks/work"], _T.VITAL | _T.ENDLESS),
         "Complete": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/complete"], _T.HOT_TASK_IDS),
         "CompleteMany": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/tasks/complete/many"], _T.HOT_TASK_IDS),
         "Fail": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/fail"], _T.HOT_TASK_IDS),
@@ -240,3 +244,7 @@ KEYED_METHODS: Final = frozenset(path for path, rpc in RPCS.items() if rpc.key_l
 def with_trait(traits: Trait) -> frozenset[str]:
     """Return the paths of the RPCs that have any of these traits."""
     return frozenset(path for path, rpc in RPCS.items() if rpc.traits & traits)
+
+
+# The methods whose calls take turns while a member is busy (rpc/server/waiting).
+TAKE_TURNS: Final = RPCS.keys() - with_trait(Trait.VITAL | Trait.OPERATOR | Trait.WAITS | Trait.ENDLESS)

@@ -31,6 +31,8 @@ log = structlog.get_logger("kvstore")
 
 STOP_GRACE_SECONDS: Final = 2.0  # how long a stop waits for calls in flight; watches are closed at once
 NEW_MEMBER_SECONDS: Final = 3.0  # maximum wait for a new member to catch up before its client port opens
+# This only bounds memory. It exceeds the limits of all kinds of waiting calls together, which refuse by client.
+OPEN_CALLS_MAX: Final = 80_000
 STREAMS_MAX: Final = 2**31 - 1  # HTTP/2's maximum; etcd's default is higher and means "no limit"
 
 
@@ -123,6 +125,7 @@ def _make_ports(config: ServerConfig, server: KvServer, rpc_implementation: str)
     options = ServerOptions(
         max_request_bytes=config.max_request_bytes,
         max_concurrent_streams=min(config.max_concurrent_streams, STREAMS_MAX),
+        pending_calls_max=OPEN_CALLS_MAX,
         tls=tls,
         relays=config.relays,
         addresses=len(config.listen_client_urls),

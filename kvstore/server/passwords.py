@@ -1,8 +1,8 @@
 """Hashes and checks passwords with bcrypt, in threads.
 
-bcrypt is slow on purpose (50 ms at the default cost) and releases the GIL while it computes. There are few threads and
-a bounded queue, so a flood of logins delays or fails other logins and nothing else. A login with an unknown user name
-takes as long as one with a wrong password, so the time does not tell which names exist.
+bcrypt is slow on purpose (50 ms at the default cost) and releases the GIL while it computes. There are few threads, so
+a flood of logins delays other logins and nothing else. A login with an unknown user name takes as long as one with a
+wrong password, so the time does not tell which names exist.
 """
 
 import asyncio
@@ -11,10 +11,9 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar, final
 
-from kvstore.errors import PASSWORD_TOO_LONG, STOPPED, TOO_MANY_REQUESTS
+from kvstore.errors import PASSWORD_TOO_LONG, STOPPED
 
 THREADS: Final = 2
-WAITING_MAX: Final = 64  # maximum number of hashes that are queued or running
 BYTES_MAX: Final = 72  # bcrypt ignores the rest of a longer password
 
 T = TypeVar("T")
@@ -25,7 +24,6 @@ class Passwords:
     def __init__(self, cost: int) -> None:
         self._cost = cost
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="bcrypt")
-        self._waiting = 0
         self._dummy_hash = b""  # the hash that is checked for a user who does not exist
         self._stopped = False
 
@@ -60,21 +58,10 @@ class Passwords:
             return False  # the stored value is not a bcrypt string, so no password matches
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` in a thread. Raises KvError when too many are waiting already."""
+        """Run `work` in a thread, unless the caller gives up before it begins. Raises KvError."""
         if self._stopped:
             raise STOPPED.fresh()
-        if self._waiting >= WAITING_MAX:
-            raise TOO_MANY_REQUESTS.fresh()
-        self._waiting += 1
-        done = asyncio.get_running_loop().run_in_executor(self._threads, work)
-        # If the caller gives up, the work continues, and counts in `_waiting` until it is done.
-        done.add_done_callback(self._done)
-        return await asyncio.shield(done)
-
-    def _done(self, done: "asyncio.Future[T]") -> None:
-        self._waiting -= 1
-        if not done.cancelled():
-            done.exception()  # marks the exception as retrieved, in case the caller is gone
+        return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
     def stop(self) -> None:
         self._stopped = True

@@ -77,6 +77,7 @@ from kvstore.server.state_machine import Housekeeper, Machine, read_configuratio
 from kvstore.server.tasks import schedule_check
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.server.user_quotas import UserQuotas
+from kvstore.server.waiting_room import make_waiting_room
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster.members import OTHER_INSTANCE
@@ -150,6 +151,7 @@ class KvServer:
         self._make_membership(member, runtime)
         self._make_maintenance(member)
         self._make_request_path(member)
+        self.waiting_room = make_waiting_room(self, self.auth, runtime)
         self._make_storage(member)
         self.overview = Overview(self, self.leader_calls, self.peers, self.autopilot, self.shipper.status)
         self._make_sinks()

@@ -85,7 +85,7 @@ class UserQuotas:
         return Limit(limit.client, limit.per_second + MESSAGES_PER_SECOND + RENEWALS_PER_SECOND * self._count_leases())
 
     def _request_limit(self, sender: Sender) -> Limit | None:
-        user = _user_of(self._auth, sender)
+        user = user_of(self._auth, sender)
         quota = self.quota_of(user)
         if quota is None or not quota.max_requests_per_second:
             return None
@@ -93,7 +93,7 @@ class UserQuotas:
 
     def refused(self, sender: Sender) -> None:
         """Count and log a call that has exceeded its rate."""
-        user = _user_of(self._auth, sender)
+        user = user_of(self._auth, sender)
         self.rate_limited[user] += 1
         if self._now() >= self._log_at:
             self._log_at = self._now() + LOG_SECONDS
@@ -106,7 +106,7 @@ class UserQuotas:
 
     @contextmanager
     def _count_stream(self, method: str, sender: Sender) -> Iterator[None]:
-        user = _user_of(self._auth, sender)
+        user = user_of(self._auth, sender)
         client = Client.of(user, sender)
         self._check_room(client, sender)
         with self._slots.take(method, _client_name(user, sender)):
@@ -172,10 +172,10 @@ class UserQuotas:
 
 def client_of(auth: Auth, sender: Sender) -> str:
     """Return the name of the caller's client, for services that limit their own calls by client."""
-    return _client_name(_user_of(auth, sender), sender)
+    return _client_name(user_of(auth, sender), sender)
 
 
-def _user_of(auth: Auth, sender: Sender) -> str:
+def user_of(auth: Auth, sender: Sender) -> str:
     """Return the caller's user, or "" if it has none or its credentials are invalid."""
     try:
         return auth.identify(sender).user

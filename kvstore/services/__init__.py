@@ -75,6 +75,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     # The RPC server uses this to check that every method has an access rule.
     rpc.declares = METHODS.__contains__
     rpc.guard = server.auth
+    rpc.waiting_room = server.waiting_room
     server.user_quotas.guard(rpc)
 
     services = Services(server)

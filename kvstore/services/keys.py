@@ -32,7 +32,7 @@ from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error, parsed
 from kvstore.services.permissions import check
-from kvstore.services.reads.long_reads import LONG_READS_MAX
+from kvstore.services.reads.long_reads import long_read_turn
 from kvstore.services.writes import Writes
 from kvstore.state.checks import check_put, check_ttl
 from kvstore.state.command import Op
@@ -67,7 +67,6 @@ class KeysService:
         self._server = server
         self._writes = writes
         self._background = background
-        self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_calls("/kvstore.v1.Keys/Put", self._put)
@@ -124,7 +123,7 @@ class KeysService:
         server = self._server
         with fail_on_error(call, "could not read keys"):
             await server.linearizable()
-            async with self._long_reads:
+            async with long_read_turn(server, call):
                 await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
                 with server.store.view() as view, Meter(server.store.responses) as meter:
                     body = await read(view, server.auth.identify(call), meter)

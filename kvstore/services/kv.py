@@ -107,6 +107,7 @@ class KvService:
             result = await self._server.propose_one(
                 Op.COMPACTION, call.request, who.user, who.revision, request_id=request_id_of(call), tag=tag
             )
+            call.leave_place()
             target = self._server.store.first_revision
             while self._server.compactor.done_revision < target and not call.cancelled:  # noqa: ASYNC110
                 await asyncio.sleep(COMPACTION_POLL_SECONDS)

@@ -16,6 +16,7 @@ from kvstore.pb.rpc_pb2 import PutResponse
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.waiting.window import Place
 from kvstore.server.server import KvServer
 from kvstore.services.calls import parsed
 
@@ -131,6 +132,12 @@ class _Put:
     @property
     def cancelled(self) -> bool:
         return self._batch.call.cancelled
+
+    def holding(self, place: Place) -> Call:
+        raise AssertionError("the call of the whole batch holds the place")
+
+    def leave_place(self) -> None:
+        return
 
     def reply(self, response: bytes) -> None:
         self._end(PutResponse.FromString(response).header.revision, error=None)

@@ -24,7 +24,7 @@ _RANGE_RESPONSE_TAG: Final = b"\x0a"  # the protobuf tag of RangeStreamResponse.
 class RangeStreamService:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._reads = asyncio.Semaphore(READS_MAX)
+        self._lane = server.waiting_room.lane("/etcdserverpb.KV/RangeStream", calls_max=READS_MAX)
 
     def register(self, rpc: RpcServer) -> None:
         add_range_stream = one_stream("etcdserverpb.KV", "RangeStream", RangeRequest.FromString)
@@ -43,7 +43,7 @@ class RangeStreamService:
         chunks = range_stream(self._server.store, request, self._server.config.max_request_bytes, skips_expired)
         async with aclosing(chunks):
             while True:
-                async with self._reads:
+                async with self._lane.turn(ContextCaller(context), time_remaining=None):
                     await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
                     chunk = await anext(chunks)
                 header = self._server.header(chunk.revision) if chunk.last else b""

@@ -4,7 +4,6 @@ The checks use this member's current state, which may have changed by the time o
 early. Apply enforces its own limits on the cost (mvcc/entry_cost.py).
 """
 
-import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, final
 
@@ -22,7 +21,6 @@ from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error
 from kvstore.state.txn import measure_txn
 
-MEASURED_MAX: Final = 16  # maximum number of concurrent cost measurements; each holds a view and uses loop time
 CHUNK: Final = 1024  # keys counted in one step
 TTL_AND_KEEP: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_ms or keep_ttl")
 
@@ -32,7 +30,6 @@ class WriteLimits:
     def __init__(self, server: KvServer, background: Background) -> None:
         self._server = server
         self._background = background
-        self._measuring_slots = asyncio.Semaphore(MEASURED_MAX)
 
     def check_or_fail(self, call: Call, txns: Sequence[AnyTxn]) -> bool:
         """Make the checks that need no waiting. If one refuses a txn, fail the call and return False."""
@@ -53,10 +50,11 @@ class WriteLimits:
 
     async def _measure_and_propose(self, call: Call, costly: Sequence[AnyTxn], propose: Callable[[], None]) -> None:
         with fail_on_error(call, "could not measure a transaction"):
-            async with self._measuring_slots:
-                permitted = [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
-                await self._measure(permitted)
-            if not call.cancelled:
+            permitted = [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
+            await self._measure(permitted)
+            if call.cancelled:
+                call.leave_place()
+            else:
                 propose()
 
     async def _measure(self, txns: Sequence[AnyTxn]) -> None:

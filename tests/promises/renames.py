@@ -31,6 +31,13 @@ RENAMES = {
         ".enforce()": ".drop_messages()",
         ".server.history.prune()": ".server.space.prune_history()",
     },
+    "kvstore/server/waiting_room.py": {
+        "        self.user_quotas = ": (
+            "        from kvstore.server.waiting_room import Runtime, make_waiting_room\n"
+            "        self.waiting_room = make_waiting_room(self, self.auth, Runtime())\n"
+            "        self.user_quotas = "
+        ),
+    },
     "kvstore/services/topics/window.py": {
         "dispatch.fed(": "dispatch.queue_length(",
         "topics.dispatch import fed": "topics.window import queue_length as fed",

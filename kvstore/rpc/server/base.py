@@ -12,6 +12,7 @@ from typing import Final, Protocol, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, warn_of_empty_key
 from kvstore.errors import Code, KvError
+from kvstore.rpc.server.waiting.window import Place
 
 # What a client gets when a handler has a bug. The traceback goes to the log.
 UNEXPECTED: Final = KvError(Code.INTERNAL, "etcdserver: internal error; see the member's log")
@@ -91,18 +92,30 @@ class Call(Rpc, Protocol):
     @abstractmethod
     def fail(self, error: KvError) -> None: ...
 
+    def holding(self, place: Place) -> "Call":
+        """Return this call, or a wrapper of it, that leaves the place when its service responds.
+
+        A cancellation does not stop the work, so it frees no place. A service must respond to a cancelled call too.
+        """
+        return WatchedCall(self, answered=None).holding(place)
+
+    def leave_place(self) -> None:
+        """Leave the place before the response, because the call only waits from now on."""
+        return
+
 
 @final
 class WatchedCall(Call):
     """Wraps a call and runs a callback when it is answered."""
 
-    __slots__ = ("_answered", "_call", "request")
+    __slots__ = ("_answered", "_call", "_place", "request")
 
-    def __init__(self, call: Call, answered: Callable[[KvError | None], None]) -> None:
+    def __init__(self, call: Call, answered: Callable[[KvError | None], None] | None) -> None:
         """`answered` is called once, just before the response is sent, with the error or None."""
         self.request = call.request
         self._call = call
-        self._answered: Callable[[KvError | None], None] | None = answered
+        self._answered = answered
+        self._place: Place | None = None
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
@@ -142,7 +155,17 @@ class WatchedCall(Call):
         self._notify(error)
         self._call.fail(error)
 
+    def holding(self, place: Place) -> Call:
+        self._place = place
+        return self
+
+    def leave_place(self) -> None:
+        if self._place is not None:
+            self._place.leave()
+            self._place = None
+
     def _notify(self, error: KvError | None) -> None:
+        self.leave_place()
         answered = self._answered
         self._answered = None
         if answered is not None:

@@ -10,6 +10,7 @@ The checks are hooks in the server's `Rules`. A unary call passes them in this o
     limiter     refuses or postpones a call if its client sends too many
     diversion   refuses a request while this member is unfit to serve it, so that the client tries another member
     guard       checks the caller's permissions
+    turns       lets the call wait while the member has enough work (waiting/)
 
 The limiter and the guard return the calls that may proceed now. Their last argument is a callback for the calls that
 they postpone, so each call takes the next step only once.
@@ -19,13 +20,15 @@ A stream has another order: diversion, guard, audit, and then the quota of open 
 
 import asyncio
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
+from functools import partial
 from typing import final
 
 import structlog
 
 from kvstore.common.histogram import Histogram
 from kvstore.common.reserved import HEARTBEAT_SECONDS, HEARTBEATS
+from kvstore.common.rpcs import RPCS, TAKE_TURNS, Idempotency
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.rpc.server.base import (
     UNEXPECTED,
@@ -49,12 +52,13 @@ log = structlog.get_logger(__name__)
 class Gate:
     """The server's rules, applied to one method."""
 
-    __slots__ = ("_is_declared", "audit", "method", "rules")
+    __slots__ = ("_is_declared", "_room", "audit", "method", "rules")
 
     def __init__(self, rules: Rules, method: str) -> None:
         self.rules = rules
         self.method = method
         self._is_declared = rules.declares(method)
+        self._room = rules.waiting_room if method in TAKE_TURNS else None
         self.audit = rules.audit(method)  # None if the method is not audited
 
     def refusal(self) -> KvError | None:
@@ -65,6 +69,19 @@ class Gate:
         """Return the error that sends the caller to another member, or None."""
         diversion = self.rules.diversion
         return None if diversion is None else diversion.refusal(self.method, caller, request)
+
+    def in_turns(self, handler: CallHandler) -> CallHandler:
+        """Return a handler that passes each call to `handler` at its turn."""
+        if self._room is None:
+            return handler
+        is_read = RPCS[self.method].idempotency is Idempotency.READ
+        return self._room.lane(self.method, partial(handle, handler=handler), is_read=is_read).enter
+
+    def turn(self, caller: Sender, time_remaining: float | None, request: bytes) -> AbstractAsyncContextManager[None]:
+        """Return a context that begins at the turn of a call to a generated servicer. Entering may raise KvError."""
+        if self._room is None:
+            return nullcontext()
+        return self._room.lane(self.method).turn(caller, time_remaining, request)
 
 
 @final

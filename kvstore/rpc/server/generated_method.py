@@ -73,7 +73,8 @@ class GeneratedMethod:
         async with _CallOutcome(self._gate, self._counts, context) as outcome:
             outcome.begin_audit(request)
             await self._admit(request, context)
-            message = await self._servicer_method(self._parse(request), context)
+            async with self._gate.turn(ContextCaller(context), context.time_remaining(), request):
+                message = await self._servicer_method(self._parse(request), context)
             outcome.response = self._serialize(message)
         return outcome.response
 

@@ -118,7 +118,7 @@ class CallCollector:
     def __init__(self, handler: CallHandler, gate: Gate, counts: MethodCounts, unread: UnreadResponses) -> None:
         self._unread = unread
         self._counts = counts
-        self._admission = CallAdmission(gate, handler, counts)
+        self._admission = CallAdmission(gate, gate.in_turns(handler), counts)
         self._calls: list[Call] = []
         self._loop = asyncio.get_running_loop()
 

@@ -43,12 +43,13 @@ class LocalUnaryMethod(_Method):
     """A fast-path unary method."""
 
     def __init__(self, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
-        self._admission = CallAdmission(gate, handler, counts)
+        self._admission = CallAdmission(gate, gate.in_turns(handler), counts)
+        self._admission_of_parts = CallAdmission(gate, handler, counts)
         self.counts = counts
 
     def deliver(self, calls: list[Call]) -> None:
-        """Start calls as if they came from the network. The caller records in `counts` how each of them ends."""
-        self._admission.deliver(calls)
+        """Start the parts of a call that has had its turn. The caller records in `counts` how each of them ends."""
+        self._admission_of_parts.deliver(calls)
 
     async def call(self, request: bytes, origin: Origin) -> bytes:
         call = LocalCall(request, origin)

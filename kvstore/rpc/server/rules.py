@@ -23,6 +23,7 @@ from typing import Protocol
 from kvstore.errors import KvError
 from kvstore.rpc.server.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory
 from kvstore.rpc.server.rate_limits import RateLimiter, Sender
+from kvstore.rpc.server.waiting.room import WaitingRoom
 
 
 class Guard(Protocol):
@@ -107,6 +108,7 @@ class Rules:
         # Set these before adding any method.
         self.declares: IsDeclared = lambda method: True  # a method without declared permissions is refused
         self.audit: FindAudit = lambda method: None  # finds a method's audit
+        self.waiting_room: WaitingRoom | None = None
 
         # Set these before the server starts.
         self.refusal: WhyUnavailable = lambda method: None  # refuses all callers, whereas a diversion chooses

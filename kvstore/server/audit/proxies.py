@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from typing import Any, Final, final
 
 from kvstore.errors import KvError
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.waiting.window import Place
 from kvstore.server.audit.event import Event
 from kvstore.server.audit.policy import HEAD_BYTES
 
@@ -58,6 +60,13 @@ class AuditedCall(Event, RpcProxy):
     @property
     def cancelled(self) -> bool:
         return self._caller.cancelled  # type: ignore[no-any-return]
+
+    def holding(self, place: Place) -> Call:
+        self._caller = self._caller.holding(place)
+        return self
+
+    def leave_place(self) -> None:
+        self._caller.leave_place()
 
     def reply(self, response: bytes) -> None:
         self.end(error=None, response=response)

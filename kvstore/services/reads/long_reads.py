@@ -14,6 +14,7 @@ from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.reads.range import range_, response_parts
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.waiting.tickets import Ticket
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error
@@ -26,12 +27,17 @@ MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS
 MEMORY_POLL_SECONDS: Final = 0.1
 
 
+def long_read_turn(server: KvServer, call: Call) -> Ticket:
+    """Move a call to the lane of long reads. They run in slices, so the short calls of their methods need not wait."""
+    call.leave_place()
+    return server.waiting_room.lane("long reads", calls_max=LONG_READS_MAX).turn(call, call.time_remaining)
+
+
 @final
 class LongReads:
     def __init__(self, server: KvServer, background: Background) -> None:
         self._server = server
         self._background = background
-        self._slots = asyncio.Semaphore(LONG_READS_MAX)
         self._memory_wait_lock = asyncio.Lock()
 
     def start(self, call: Call, request: Read, arrived: float) -> None:
@@ -64,7 +70,7 @@ class LongReads:
 
     async def _try_read_from_view(self, call: Call, request: Query) -> bool:
         """Serve the read from a view. Returns False if other responses leave no memory for it. Raises KvError."""
-        async with self._slots:
+        async with long_read_turn(self._server, call):
             await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
             meter = Meter(self._server.store.responses, is_cancelled=lambda: call.cancelled)
             try:

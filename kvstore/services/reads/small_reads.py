@@ -93,6 +93,7 @@ class SmallReads:
         prefetched = store.read_unexpired(plain_gets)
         for call, request in reads:
             if call.cancelled:
+                call.leave_place()
                 continue
             try:
                 if has_auth:

@@ -40,6 +40,7 @@ class TaskWaiters:
         server.store.on_swap.append(self._on_snapshot_installed)
 
     def add(self, task_id: str, call: Call, login: Login) -> None:
+        call.leave_place()
         waiter = Waiter(call, login, since=asyncio.get_running_loop().time())
         self._waiting.setdefault(task_id, []).append(waiter)
         self.count += 1

@@ -34,12 +34,14 @@ from kvstore.server.space.quota import Quota
 from kvstore.server.space.reserve import Reserve
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.server.user_quotas import UserQuotas
+from kvstore.server.waiting_room import make_waiting_room
 from kvstore.services import register
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op, encode_batch, encode_request
 from raft.fitness.rule import Fitness
 from raft.node import Node
+from raft.runtime import Runtime
 from tests.kvstore.state.support import Entry
 
 AUTH = AuthSettings(bcrypt_cost=4)
@@ -160,6 +162,7 @@ class FakeServer:
         self.space = SpaceJobs(self, self.quota, self.history)  # type: ignore[arg-type]
         self.leases.role_changed(True, self.raft_term)
         self.auth = Auth(self, auth)  # type: ignore[arg-type]
+        self.waiting_room = make_waiting_room(self, self.auth, Runtime())
         self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
         self._applier = Applier(
             self.store, self.member_id, 1, self, lease_sink=self.leases.changed, token_sink=self.auth.changed

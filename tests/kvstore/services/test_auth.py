@@ -25,7 +25,6 @@ from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub, LeaseStub, WatchStub
 from kvstore.rpc import make_channel
 from kvstore.rpc.server.base import Stream
 from kvstore.server import auth as auth_module
-from kvstore.server import passwords as passwords_module
 from kvstore.server.auth import callers
 from kvstore.server.auth.authenticator import Authenticator
 from kvstore.server.passwords import Passwords
@@ -118,15 +117,8 @@ async def test_password_hash_sent_by_a_client_is_ignored(peer: Peer) -> None:
     assert b"canary" not in peer.server.proposed[-1].raw
 
 
-async def test_logins_beyond_the_bounded_queue_are_refused(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passwords_module, "WAITING_MAX", 4)
-    results = await asyncio.gather(*(peer.log_in("ann") for _ in range(40)), return_exceptions=True)
-    refusals = [one for one in results if isinstance(one, grpc.aio.AioRpcError)]
-    assert {(one.code(), one.details()) for one in refusals} == {
-        (grpc.StatusCode.RESOURCE_EXHAUSTED, errors.TOO_MANY_REQUESTS.message)
-    }
-    assert 4 <= len(results) - len(refusals) < 40
-    assert await peer.log_in("ann")
+async def test_logins_beyond_the_window_wait_for_their_turns(peer: Peer) -> None:
+    assert all(await asyncio.gather(*(peer.log_in("ann") for _ in range(80))))
 
 
 async def test_missing_user_costs_a_bcrypt_check_so_that_timing_reveals_nothing(
@@ -223,15 +215,14 @@ async def revoke(peer: Peer) -> None:
 
 async def test_queued_read_is_authorized_when_it_runs(peer: Peer) -> None:
     ann = (("token", await peer.log_in("ann")),)
-    semaphore = peer.member._services.kv._reads._long_reads._slots
-    for _ in range(LONG_READS_MAX):
-        await semaphore.acquire()
+    lane = peer.server.waiting_room.lane("long reads", calls_max=LONG_READS_MAX)
+    place = lane.window.enter(1, int(lane.window.size), now=0)
     get = pb.TxnRequest(success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))])
     reading = asyncio.ensure_future(peer.kv.Txn(get, metadata=ann))
-    while not semaphore._waiters:  # until the call has arrived
+    while not lane.users:  # until the call has arrived
         await asyncio.sleep(0.001)
     await revoke(peer)
-    semaphore.release()
+    place.leave()
     assert await refused(reading) == errors.PERMISSION_DENIED
 
 

@@ -338,7 +338,7 @@ class SimRpc(NativeServer):  # type: ignore[misc]
 
     def add_calls(self, method: str, handler: CallHandler) -> None:
         super().add_calls(method, handler)
-        self._calls[method] = handler
+        self._calls[method] = Gate(self, method).in_turns(handler)
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
         super().add_stream(method, factory)

@@ -23,6 +23,7 @@ from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.fast_path.caller import FastPathRpc
 from kvstore.rpc.server.gate import CallAdmission, Gate
 from kvstore.rpc.server.session import ServerSession
+from kvstore.rpc.server.waiting.window import Place
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET
 from kvstore.rpc.wire.framing import PREFIX_BYTES, Deframer, is_one_message
@@ -42,6 +43,7 @@ class UnaryCall(FastPathRpc):
         "_has_message",
         "_is_batched",
         "_method",
+        "_place",
         "_stream_id",
         "deadline",
         "request",
@@ -57,6 +59,7 @@ class UnaryCall(FastPathRpc):
         self._has_message = False  # the deframer has produced `request`, but the stream may still be open
         self._is_batched = False  # the request is complete and valid, and goes to the service
         self._cancelled = False
+        self._place: Place | None = None
         self._deadline_bucket = NO_BUCKET  # the handle with which the deadline is removed
 
         shared = session.shared
@@ -127,7 +130,7 @@ class UnaryCall(FastPathRpc):
             self.request = b""  # frees a complete message that was waiting for the end of the stream
         if self._session is not None:
             self._cancelled = True
-            self.fail(error)
+            self._send_error(error)
 
     def is_awaiting_response(self, method: "UnaryMethod") -> bool:
         return self._method is method and self._session is not None and self._is_batched
@@ -149,7 +152,17 @@ class UnaryCall(FastPathRpc):
     def cancelled(self) -> bool:
         return self._cancelled
 
+    def holding(self, place: Place) -> Call:
+        self._place = place
+        return self
+
+    def leave_place(self) -> None:
+        if self._place is not None:
+            self._place.leave()
+            self._place = None
+
     def reply(self, response: bytes) -> None:
+        self.leave_place()
         session = self._session
         if session is None:
             return
@@ -163,6 +176,7 @@ class UnaryCall(FastPathRpc):
         session.flush_unary_response(self._stream_id)
 
     def reply_in_parts(self, parts: list[bytes]) -> None:
+        self.leave_place()
         session = self._session
         if session is None:
             return
@@ -177,6 +191,10 @@ class UnaryCall(FastPathRpc):
 
     def fail(self, error: KvError) -> None:
         """Respond with an error status."""
+        self.leave_place()
+        self._send_error(error)
+
+    def _send_error(self, error: KvError) -> None:
         session = self._session
         if session is not None:
             self._count_failure(error.code)
@@ -209,7 +227,7 @@ class UnaryMethod(Method):
         self.counts = counts
         counts.derive_successes(self._count_in_progress)
         self._shared = shared
-        self._admission = CallAdmission(gate, handler, counts)  # checks permissions and rate limits
+        self._admission = CallAdmission(gate, gate.in_turns(handler), counts)
         self._batch: list[Call] = []
 
     def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream:

@@ -1,0 +1,220 @@
+"""Keeps the calls that wait for their turn, and refuses those that cannot wait. A refused call was not applied.
+
+Each method has a *lane* with a window of its own, because the time of a get says nothing about that of a login.
+"""
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, NamedTuple, final
+
+import structlog
+
+from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.rpc.server.base import Call, CallHandler
+from kvstore.rpc.server.rate_limits import Sender
+from kvstore.rpc.server.waiting.tickets import Ticket, wake
+from kvstore.rpc.server.waiting.turns import Line, Turns, Waiter
+from kvstore.rpc.server.waiting.window import CALL_WEIGHT, Window, WorkClocks
+
+log = structlog.get_logger(__name__)
+
+CALLS_MAX: Final = 20_000
+KEPT_SHARE: Final = 15 / 16  # a full room is cleared to this share, so that not each call searches for the largest user
+SWEEP_SECONDS: Final = 0.2
+OVERLOAD_SECONDS: Final = 0.5  # a member is overloaded if a call has waited this long, or if the room is full
+REPORT_SECONDS: Final = 30.0  # an overload is reported for this long, so that a scrape sees it, and logged this often
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Host:
+    """What the room needs to know about its member."""
+
+    clocks: WorkClocks
+    bytes_max: int  # for the waiting requests
+    request_timeout: float
+    user_of: Callable[[Sender], str]  # "" for a caller without a user
+    is_cut_off: Callable[[], bool]  # whether the calls in progress wait for a leader
+
+
+class Source(NamedTuple):
+    """Where the calls of a line come from."""
+
+    user: str
+    peer: str
+    method: str
+
+
+@final
+class WaitingRoom:
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self.lanes: dict[str, Lane] = {}
+        self.refused: Counter[str] = Counter()  # calls by user
+        self._used_bytes = 0
+        self._call_bytes_min = host.bytes_max // CALLS_MAX  # this makes one limit of the bytes and the number
+        self._is_sweep_scheduled = False
+        self._overloaded_by: Source | None = None
+        self._reported_until = 0.0
+
+    def lane(
+        self, name: str, handler: CallHandler = wake, *, is_read: bool = False, calls_max: int | None = None
+    ) -> "Lane":
+        """Return the lane of this name, which the first call creates. Without a handler, use it with `turn`."""
+        if name not in self.lanes:
+            self.lanes[name] = Lane(self, handler, Window(self.host.clocks, calls_max), is_read)
+        return self.lanes[name]
+
+    @property
+    def overloaded_by(self) -> Source | None:
+        """The largest line of the largest user, if the member has recently been overloaded."""
+        return self._overloaded_by if self.host.clocks.now() < self._reported_until else None
+
+    def lines(self) -> list[tuple[Source, Line]]:
+        lines = []
+        for method, lane in self.lanes.items():
+            for user, connections in lane.users.queues.items():
+                lines += [(Source(user, peer, method), line) for peer, line in connections.queues.items() if line]
+        return lines
+
+    # The room's space
+
+    def add(self, waiter: Waiter) -> None:
+        self._used_bytes += self._bytes_of(waiter)
+        if not self._is_sweep_scheduled:
+            self._schedule_sweep()
+
+    def remove(self, waiter: Waiter) -> None:
+        self._used_bytes -= self._bytes_of(waiter)
+
+    def _bytes_of(self, waiter: Waiter) -> int:
+        return max(len(waiter.call.request), self._call_bytes_min)
+
+    def refuse_if_full(self) -> None:
+        """Refuse the newest calls of the largest user, beginning with half of its largest line."""
+        if self._used_bytes <= self.host.bytes_max:
+            return
+        self._report_overload()
+        while self._used_bytes > self.host.bytes_max:
+            for _, line in self._largest_lines():
+                kept_calls = len(line) // 2
+                while len(line) > kept_calls and self._used_bytes > KEPT_SHARE * self.host.bytes_max:
+                    self.refuse(line.pop())
+
+    def _largest_lines(self) -> list[tuple[Source, Line]]:
+        """Return the largest line of the largest user, followed by its lines of more than half that size."""
+        lines = dict(self.lines())
+        line_bytes = Counter({source: sum(map(self._bytes_of, line)) for source, line in lines.items()})
+        user_bytes: Counter[str] = Counter()
+        for source, size in line_bytes.items():
+            user_bytes[source.user] += size
+        [(user, _)] = user_bytes.most_common(1)
+        ranked = [(source, size) for source, size in line_bytes.most_common() if source.user == user]
+        _, largest_bytes = ranked[0]
+        return [(source, lines[source]) for source, size in ranked if 2 * size > largest_bytes]
+
+    def refuse(self, waiter: Waiter) -> None:
+        self.remove(waiter)
+        self.refused[waiter.user] += 1
+        waiter.call.fail(TOO_MANY_REQUESTS)
+
+    # While calls are waiting
+
+    def _schedule_sweep(self) -> None:
+        self._is_sweep_scheduled = True
+        asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
+
+    def _sweep(self) -> None:
+        self._is_sweep_scheduled = False
+        now = self.host.clocks.now()
+        is_cut_off = self.host.is_cut_off()
+        lines = self.lines()
+        if not is_cut_off and any(now - line[0].since >= OVERLOAD_SECONDS for _, line in lines):
+            self._report_overload()
+        seconds_max = self.host.request_timeout if is_cut_off else math.inf
+        for _, line in lines:
+            while line and (line[0].waits_in_vain(now) or now - line[0].since >= seconds_max):
+                self.refuse(line.popleft())
+
+        for lane in list(self.lanes.values()):
+            if lane.users:
+                lane.window.reclaim(before=now - self.host.request_timeout)
+                lane.let_in()
+        if self._used_bytes and not self._is_sweep_scheduled:
+            self._schedule_sweep()
+
+    def _report_overload(self) -> None:
+        now = self.host.clocks.now()
+        is_due = now >= self._reported_until - 2 * OVERLOAD_SECONDS  # early, so that the reports leave no gap
+        if is_due:
+            source, _ = self._largest_lines()[0]
+            self._overloaded_by = source
+            self._reported_until = now + REPORT_SECONDS
+            log.warning("this member is overloaded, so clients take turns", **source._asdict())
+
+
+@final
+class Lane:
+    """The calls of one method, on their way to its handler."""
+
+    def __init__(self, room: WaitingRoom, handler: CallHandler, window: Window, is_read: bool) -> None:
+        self.window = window
+        self.users: Turns[Turns[Line]] = Turns(lambda: Turns(Line))
+        self._room = room
+        self._host = room.host
+        self._handler = handler
+        self._is_read = is_read
+
+    def turn(self, sender: Sender, time_remaining: float | None, request: bytes = b"") -> Ticket:
+        return Ticket(self.enter, sender, request, time_remaining)
+
+    def enter(self, calls: list[Call]) -> None:
+        """Pass each call to the handler, now or at its turn, or refuse it."""
+        if not calls:
+            return
+        now = self._host.clocks.now()
+        weight = CALL_WEIGHT * len(calls)
+        for call in calls:
+            weight += len(call.request)
+        if not self.users.queues and weight <= self.window.free(now):
+            self._start(calls, weight, now)
+            return
+
+        for call in calls:
+            waiter = Waiter(call, self._host.user_of(call), CALL_WEIGHT + len(call.request), now)
+            connections = self.users.join(waiter.user, waiter.weight)
+            connections.join(call.peer, waiter.weight).append(waiter)
+            self._room.add(waiter)
+        self.let_in()
+        self._room.refuse_if_full()
+
+    def let_in(self) -> None:
+        """Fill the window. The last call may exceed it, so that no request is too large."""
+        now = self._host.clocks.now()
+        free = self.window.free(now)
+        # A serializable read needs no leader, so it must not wait behind the reads that do.
+        admits_all = self._is_read and self._host.is_cut_off()
+        calls = []
+        weight = 0
+        while (weight < free or admits_all) and (waiter := self.users.take(now)):
+            if waiter.waits_in_vain(now):
+                self._room.refuse(waiter)
+            else:
+                self._room.remove(waiter)
+                calls.append(waiter.call)
+                weight += waiter.weight
+
+        self.window.on_leave = self._let_in_soon if self.users else None
+        if calls:
+            self._start(calls, weight, now)
+
+    def _let_in_soon(self) -> None:
+        """Calls leave in the middle of apply, where no handler may run."""
+        self.window.on_leave = None
+        asyncio.get_running_loop().call_soon(self.let_in)
+
+    def _start(self, calls: list[Call], weight: int, now: float) -> None:
+        place = self.window.enter(len(calls), weight, now)
+        self._handler([call.holding(place) for call in calls])

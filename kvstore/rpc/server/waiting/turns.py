@@ -1,0 +1,98 @@
+"""Decides which waiting call is next. Users take turns, and so do the connections of each user.
+
+This is fair queueing (Demers, Keshav and Shenker): each gets the same weight, so one large request uses up the turns of
+many small ones.
+"""
+
+import heapq
+import math
+from collections import deque
+from collections.abc import Callable
+from itertools import count
+from typing import Final, Generic, Protocol, TypeVar, final
+
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.waiting.window import PROMPT_SECONDS
+
+NEEDED_SECONDS: Final = 1.5 * PROMPT_SECONDS  # what a call needs after its turn while the window is full
+
+
+@final
+class Waiter:
+    __slots__ = ("call", "deadline", "since", "user", "weight")
+
+    def __init__(self, call: Call, user: str, weight: int, now: float) -> None:
+        self.call = call
+        self.user = user
+        self.weight = weight
+        self.since = now
+        time_remaining = call.time_remaining
+        self.deadline = math.inf if time_remaining is None else now + time_remaining
+
+    def is_past_half_time(self, now: float) -> bool:
+        return now - self.since > self.deadline - now
+
+    def waits_in_vain(self, now: float) -> bool:
+        """Whether the caller has gone, or is about to. Unlike a timeout, a refusal says that nothing was applied."""
+        is_too_late = self.deadline - now < NEEDED_SECONDS and self.is_past_half_time(now)
+        return is_too_late or self.call.cancelled
+
+
+@final
+class Line(deque[Waiter]):
+    """The waiting calls of one connection, oldest first."""
+
+    def take(self, now: float) -> Waiter | None:
+        if not self:
+            return None
+        # If more calls arrive than can be served, then in their own order each would begin just before its deadline.
+        return self.pop() if self[0].is_past_half_time(now) else self.popleft()
+
+
+class _Queue(Protocol):
+    def __len__(self) -> int: ...
+    def take(self, now: float) -> Waiter | None: ...
+
+
+Queue = TypeVar("Queue", bound=_Queue)
+
+
+@final
+class Turns(Generic[Queue]):
+    """Named queues that take turns. A queue is forgotten when its turn finds or leaves it empty."""
+
+    def __init__(self, new_queue: Callable[[], Queue]) -> None:
+        self.queues: dict[str, Queue] = {}
+        self._new_queue = new_queue
+        self._share = 0.0  # the weight that a queue would have got if it had always been waiting
+        self._due: list[tuple[float, int, str]] = []  # a heap of the share at which each queue has its next turn
+        self._tiebreakers = count()
+
+    def __len__(self) -> int:
+        return len(self.queues)
+
+    def join(self, name: str, weight: int) -> Queue:
+        """Return the queue to which a call of this weight is to be added."""
+        if name not in self.queues:
+            self.queues[name] = self._new_queue()
+            heapq.heappush(self._due, (self._share + weight, next(self._tiebreakers), name))
+        return self.queues[name]
+
+    def take(self, now: float) -> Waiter | None:
+        while self._due:
+            due, _, name = heapq.heappop(self._due)
+            queue = self.queues[name]
+            waiter = queue.take(now)
+            if waiter is None:
+                del self.queues[name]
+                continue
+
+            # The share stays within this turn, or newcomers would drift ahead of the others or behind them.
+            share = self._share + waiter.weight / len(self.queues)
+            self._share = min(max(share, due - waiter.weight), due)
+            if queue:
+                heapq.heappush(self._due, (due + waiter.weight, next(self._tiebreakers), name))
+            else:
+                del self.queues[name]
+            return waiter
+        return None

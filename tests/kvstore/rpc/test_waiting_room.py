@@ -1,0 +1,208 @@
+"""Tests the waiting room in virtual time, in front of a model of a member that works on one call at a time."""
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+
+import pytest
+
+from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.origin import LocalCall, Origin
+from kvstore.rpc.server.waiting.room import Host, WaitingRoom
+from kvstore.rpc.server.waiting.window import CALL_WEIGHT, UNMEASURED, WorkClocks
+from raft.testing.loop import SECOND, SimLoop
+
+PLACES = UNMEASURED // CALL_WEIGHT
+MEGABYTE = bytes(1 << 20)
+
+
+class Model:
+    """A client is named "user/connection"."""
+
+    def __init__(self) -> None:
+        self.loop = SimLoop()
+        self.cost = 0.01  # the CPU seconds for a small call; each 100 KB cost as much again
+        self.delay = 0.0  # the seconds for which a call then waits for disks and peers
+        self.is_cut_off = False
+        self.started: list[Call] = []
+        self.latencies: dict[str, list[float]] = defaultdict(list)  # of successful calls, by client
+        self._busy_until = 0.0
+        self._work = 0.0
+        host = Host(
+            clocks=WorkClocks(lambda: self.loop.now, self._computed),
+            bytes_max=256 << 20,
+            request_timeout=7,
+            user_of=lambda sender: sender.peer.partition("/")[0],
+            is_cut_off=lambda: self.is_cut_off,
+        )
+        self.room = WaitingRoom(host)
+        self.lane = self.room.lane("put", self.serve)
+
+    def _computed(self) -> int:
+        return int(SECOND * (self._work - max(0, self._busy_until - self.loop.time())))
+
+    def serve(self, calls: list[Call]) -> None:
+        self.started += calls
+        for call in calls:
+            cost = self.cost * (1 + len(call.request) / 100_000)
+            self._work += cost
+            self._busy_until = max(self._busy_until, self.loop.time()) + cost
+            self.loop.call_at(self._busy_until + self.delay, call.reply, b"")
+
+    def send(self, client: str, count: int, request: bytes = b"", timeout: float | None = None) -> list[LocalCall]:
+        async def enter() -> list[LocalCall]:
+            calls = [LocalCall(request, Origin(peer=client, timeout=timeout)) for _ in range(count)]
+            self.lane.enter(list(calls))
+            return calls
+
+        return self.loop.run_until_complete(enter())
+
+    def keep_calling(self, client: str, callers: int, request: bytes = b"", timeout: float | None = None) -> None:
+        def call_again() -> None:
+            call = LocalCall(request, Origin(peer=client, timeout=timeout))
+            began = self.loop.time()
+
+            def ended(_: object) -> None:
+                if not call.cancelled and call.answer.result() == b"":
+                    self.latencies[client].append(self.loop.time() - began)
+                call_again()
+
+            call.answer.add_done_callback(ended)
+            if timeout is not None:
+                self.loop.call_later(timeout, call.answer.cancel)
+            self.lane.enter([call])
+
+        for _ in range(callers):
+            self.loop.call_soon(call_again)
+
+    def run(self, seconds: float) -> None:
+        self.latencies.clear()
+        self.loop.run_until_complete(asyncio.sleep(seconds))
+
+
+@pytest.fixture
+def model() -> Iterator[Model]:
+    model = Model()
+    yield model
+    assert not model.loop.errors
+    model.loop.bury()
+
+
+def refusals(calls: list[LocalCall]) -> int:
+    return sum(call.answer.done() and call.answer.result() == TOO_MANY_REQUESTS for call in calls)
+
+
+def test_users_share_equally_and_then_their_connections(model: Model) -> None:
+    for connection in range(20):
+        model.keep_calling(f"greedy/{connection}", 20)
+    model.keep_calling("ann/large", 200)
+    model.keep_calling("ann/small", 30)
+    model.keep_calling("bob/1", 1)
+    model.run(2)
+    model.run(4)
+    assert max(model.latencies["bob/1"]) < 0.4
+    assert len(model.latencies["ann/large"]) == pytest.approx(97, abs=5)
+    assert len(model.latencies["ann/small"]) == pytest.approx(97, abs=5)
+    assert model.room.overloaded_by.user == "greedy"
+
+
+def test_small_call_does_not_wait_for_the_large_calls_of_many_connections(model: Model) -> None:
+    for connection in range(100):
+        model.keep_calling(f"/{connection}", 1, MEGABYTE)
+    model.keep_calling("/small", 1)
+    model.run(30)
+    assert max(model.latencies["/small"]) < 1
+    assert len(model.latencies) == 101, "a connection starves"
+
+
+@pytest.mark.parametrize("connections", [1, 20, 500])
+def test_calls_keep_succeeding_at_five_times_the_capacity(model: Model, connections: int) -> None:
+    for connection in range(connections):
+        model.keep_calling(f"/{connection}", 500 // connections, timeout=1)
+    model.run(5)
+    assert sum(map(len, model.latencies.values())) >= 0.7 * 500
+
+
+@pytest.mark.parametrize("delay", [0.06, 1.5])
+def test_waiting_for_peers_or_disks_holds_no_call_back(model: Model, delay: float) -> None:
+    model.cost = 0.00005
+    model.delay = delay
+    model.keep_calling("/1", 500)
+    model.run(3.5 * delay)
+    model.run(3 * delay)
+    assert max(model.latencies["/1"]) < 1.03 * delay
+
+
+def test_window_forgets_cheap_calls_of_the_past(model: Model) -> None:
+    model.cost = 0.00005
+    model.send("/1", 1000)
+    model.run(3)
+    model.cost = 0.01
+    model.send("/1", 1000)
+    assert len(model.started) == 1000 + PLACES
+
+
+def test_call_whose_caller_has_gone_is_dropped_unless_it_is_in_progress(model: Model) -> None:
+    for call in model.send("/1", 2 * PLACES):
+        call.answer.cancel()
+    assert model.lane.window.used == UNMEASURED
+    model.run(2)
+    assert (len(model.started), model.lane.window.used, model.room.lines()) == (PLACES, 0, [])
+
+
+def test_full_room_refuses_its_largest_user(model: Model) -> None:
+    greedy = [call for connection in range(20) for call in model.send(f"greedy/{connection}", 10, MEGABYTE)]
+    other = model.send("ann/1", 100, MEGABYTE)
+    assert refusals(greedy) >= 43
+    assert model.room.refused == Counter(greedy=refusals(greedy))
+    model.run(90)
+    assert len(model.started) == len(greedy) + len(other) - refusals(greedy), "a refused call was served"
+    assert model.room.overloaded_by is None
+
+
+def test_call_is_refused_before_it_times_out(model: Model) -> None:
+    model.delay = 60
+    calls = model.send("/1", PLACES + 3, timeout=1)
+    model.run(0.99)
+    assert refusals(calls) == 3
+
+
+@pytest.mark.parametrize("is_read", [True, False])
+def test_without_a_leader_reads_pass_and_writes_do_not_wait_for_ever(model: Model, is_read: bool) -> None:
+    model.lane = model.room.lane("other", model.serve, is_read=is_read)
+    model.delay = 60
+    model.is_cut_off = True
+    calls = model.send("/1", PLACES + 3)
+    model.run(8)
+    assert (len(model.started), refusals(calls)) == ((PLACES + 3, 0) if is_read else (PLACES, 3))
+    assert model.room.overloaded_by is None
+
+
+def test_calls_that_hang_do_not_block_their_method(model: Model) -> None:
+    model.delay = 60
+    model.send("/1", PLACES + 1)
+    model.run(8)
+    assert len(model.started) == PLACES + 1
+    model.run(70)
+    assert model.lane.window.used == 0
+
+
+@pytest.mark.parametrize("iterations", range(4))
+def test_coroutine_that_is_cancelled_around_its_turn_keeps_no_place(model: Model, iterations: int) -> None:
+    lane = model.room.lane("login", calls_max=1)
+
+    async def work() -> None:
+        async with lane.turn(LocalCall(b"", Origin()), None):
+            await asyncio.sleep(1)
+
+    async def cancel_the_second() -> None:
+        second = asyncio.create_task(work())
+        await work()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        second.cancel()
+
+    model.loop.run_until_complete(cancel_the_second())
+    model.run(0.5)
+    assert (lane.window.used, model.room.lines()) == (0, [])
