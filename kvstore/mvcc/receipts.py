@@ -50,7 +50,7 @@ class ReceiptRows:
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
-        # Working copies of shared rows, by head. Lookups load them, `put_receipts` appends to them, and `write` stores
+        # Working copies of shared rows, by head. Lookups load them, `put_receipt` appends to them, and `write` stores
         # them. A row that does not exist yet is empty.
         self._shared_rows: dict[bytes, bytes] = {}
         self._overflow_receipts: dict[bytes, bytes] = {}  # receipts that did not fit into their shared row, by row key
@@ -80,7 +80,7 @@ class ReceiptRows:
         return self._sizes[generation].responses if generation in self._sizes else 0
 
     def receipt(self, name: bytes) -> bytes | None:
-        """Return the receipt of a name, or None. This also loads its shared row, which `put_receipts` relies on."""
+        """Return the receipt of a name, or None. This also loads its shared row, which `put_receipt` relies on."""
         head = name[:_HEAD_BYTES]
         tail = name[_HEAD_BYTES:]
         shared_row = self._shared_rows.get(head)
@@ -120,25 +120,19 @@ class ReceiptRows:
             return self._responses[row_key]
         return None if self._drops_responses else self._store.get(row_key)
 
-    def put_receipts(self, names: list[bytes], receipts: list[bytes]) -> None:
-        """Store receipts. Each name must have been looked up since the last commit."""
-        shared_rows = self._shared_rows
-        pack = _LENGTHS.pack
-        generation = names[0][:GENERATION_BYTES]  # nearly always that of all names
-        for name, receipt in zip(names, receipts):  # noqa: B905
-            head = name[:_HEAD_BYTES]
+    def put_receipt(self, name: bytes, receipt: bytes) -> None:
+        """Store a receipt. Its name must have been looked up since the last commit."""
+        head = name[:_HEAD_BYTES]
+        shared_row = self._shared_rows[head]
+        if len(shared_row) < FULL_BYTES:
             tail = name[_HEAD_BYTES:]
-            shared_row = shared_rows[head]
-            if len(shared_row) < FULL_BYTES:
-                shared_rows[head] = b"".join((shared_row, pack(len(tail), len(receipt)), tail, receipt))
-            else:
-                self._overflow_receipts[OVERFLOW + name] = receipt
+            self._shared_rows[head] = b"".join((shared_row, _LENGTHS.pack(len(tail), len(receipt)), tail, receipt))
+        else:
+            self._overflow_receipts[OVERFLOW + name] = receipt
 
-            if not name.startswith(generation):
-                generation = name[:GENERATION_BYTES]
-            size = len(name) + len(receipt)
-            self._sizes[generation].receipts += size
-            self.changed_bytes += size
+        size = len(name) + len(receipt)
+        self._sizes[name[:GENERATION_BYTES]].receipts += size
+        self.changed_bytes += size
 
     def put_response(self, name: bytes, response: bytes) -> None:
         row_key = RESPONSES + name

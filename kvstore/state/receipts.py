@@ -103,8 +103,8 @@ class Receipts:
             return [current + key, previous + key]
         return [current + key]
 
-    def recall(self, tag: bytes, user: str) -> AppliedResult | KvError | None:
-        """Look up an idempotency tag. Return None if its key is new, and otherwise the stored result or an error."""
+    def recall(self, tag: bytes, user: str) -> bytes | AppliedResult | KvError:
+        """Look up a tag. Return the name for its receipt if its key is new, or else the stored result or an error."""
         names = self.possible_names(tag, user)
         if not names:
             self.out_of_time += 1
@@ -119,7 +119,7 @@ class Receipts:
                 return KEY_REUSED
             self.repeats += 1
             return self._result_of(name, receipt)
-        return None
+        return names[0]
 
     def has_receipt(self, tag: bytes, user: str) -> bool:
         """Whether apply would take a request with this tag for a repeat."""
@@ -139,41 +139,34 @@ class Receipts:
             return AppliedResult(revision, response)
         return KvError(Code(kind), rest.decode())  # the request was refused
 
-    def response_bytes_max(self, tag: bytes) -> int:
-        """Return the size of the largest response that would be kept for this tag."""
-        new_name = self.possible_names(tag)[0]
-        generation = new_name[:GENERATION_BYTES]
+    def response_bytes_max(self, name: bytes) -> int:
+        """Return the size of the largest response that would be kept under this name."""
+        generation = name[:GENERATION_BYTES]
         used = self.rows.response_bytes(generation)
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
-    def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
+    def remember_refusal(self, name: bytes, tag: bytes, error: KvError) -> None:
         """Store a refusal, so that a duplicate still in flight cannot succeed after the caller has seen the error."""
         if error.code not in _TRANSIENT_CODES and error != errors.AUTH_OLD_REVISION:
-            new_name = self.possible_names(tag, user)[0]
-            self._put(new_name, tag, int(error.code), revision=0, rest=error.message.encode())
+            self.rows.put_receipt(name, RECEIPT_HEAD.pack(tag, int(error.code), 0) + error.message.encode())
 
     def remember(
-        self, tag: bytes, user: str, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
+        self, name: bytes, tag: bytes, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
     ) -> None:
         """Store the receipt of an applied request. `body` is None unless every member has built the response.
 
         A response with values gets a row of its own, so that an erasure can remove it and leave the receipt.
         `succeeded` is the result of the txn's compares, or None if the request has no txn.
         """
-        new_name = self.possible_names(tag, user)[0]
         if body is not None:
             fits_inline = not has_values and len(body) <= INLINE_BYTES_MAX
             if fits_inline:
-                self._put(new_name, tag, INLINE, revision, body)
+                self.rows.put_receipt(name, RECEIPT_HEAD.pack(tag, INLINE, revision) + body)
                 return
-            fits_separately = len(body) <= self.response_bytes_max(tag)
+            fits_separately = len(body) <= self.response_bytes_max(name)
             if fits_separately:
-                self.rows.put_response(new_name, body)
+                self.rows.put_response(name, body)
 
         # The receipt is the same whether or not the response has got a row, since an erasure may remove that anyway.
         compares = b"" if succeeded is None else bytes([succeeded])
-        self._put(new_name, tag, SEPARATE, revision, compares)
-
-    def _put(self, name: bytes, tag: bytes, kind: int, revision: int, rest: bytes) -> None:
-        head = RECEIPT_HEAD.pack(tag, kind, revision)  # keeps only the tag's DIGEST
-        self.rows.put_receipts([name], [head + rest])
+        self.rows.put_receipt(name, RECEIPT_HEAD.pack(tag, SEPARATE, revision) + compares)

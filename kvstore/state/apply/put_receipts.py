@@ -59,5 +59,6 @@ def _are_new(receipts: Receipts, names: list[bytes]) -> bool:
 def remember_puts(receipts: Receipts, names: list[bytes], user_tags: list[bytes], revisions: list[int]) -> None:
     """Store the receipts. Each is only a head, since the response to a plain put is empty."""
     pack = RECEIPT_HEAD.pack  # looked up once, for speed; it keeps only the DIGEST of a tag
-    heads = [pack(tag, INLINE, revisions[index]) for index, tag in enumerate(user_tags)]
-    receipts.rows.put_receipts(names, heads)
+    rows = receipts.rows
+    for index, tag in enumerate(user_tags):
+        rows.put_receipt(names[index], pack(tag, INLINE, revisions[index]))

@@ -140,27 +140,35 @@ class RequestApplier:
         group = entry.group
         receipts = self.receipts
         tag = request.idempotency_tag
-        user = request.user
-        stored_result = receipts.recall(tag, user)
-        if stored_result is not None:
+        recalled = receipts.recall(tag, request.user)
+        if not isinstance(recalled, bytes):
             if group.auth.table.enabled:
                 denied = await self._permission_error_of_repeat(group, request)
                 if denied is not None:
                     return denied
-            return stored_result
+            return recalled
+        name = recalled
+
+        # Except for txns, the requests that have a shortcut read no values, so their responses need no measuring.
+        is_txn = request.HasField("txn")
+        result = None if is_txn else self.try_shortcut(entry, request, needs_response=True)
+        if isinstance(result, AppliedResult):
+            receipts.remember(name, tag, result.revision, result.body, has_values=False, succeeded=None)
+            return result
 
         # Decide in advance whether the response will fit into a receipt. Only the values that it reads can be large.
         is_plain_put = request.HasField("put") and not request.put.prev_kv
         reads = [] if is_plain_put else reads_of(txn_in(request))
         is_storable = True
         if reads:
-            is_storable = await are_small(group, reads, receipts.response_bytes_max(tag))
+            is_storable = await are_small(group, reads, receipts.response_bytes_max(name))
 
         # Every member builds a storable response, for the receipt. All must succeed alike, so that response is not
         # metered against the member's own memory limit.
         needs_response = is_ours or is_storable
         group.begin_keyed_request(is_metered=not is_storable)
-        result = self.try_shortcut(entry, request, needs_response)
+        if is_txn:
+            result = self.try_shortcut(entry, request, needs_response)
         if result is None:
             result = await self.apply(entry, request, needs_response)
         group.is_metered = True  # restores the default for the next request
@@ -168,19 +176,19 @@ class RequestApplier:
         if isinstance(result, AppliedResult) and is_storable:
             # A request that sets a password has an empty response, so its receipt holds the hash instead.
             body = result.body or _password_hash(request)
-            receipts.remember(tag, user, result.revision, body, has_values=bool(reads), succeeded=group.txn_succeeded)
+            receipts.remember(name, tag, result.revision, body, has_values=bool(reads), succeeded=group.txn_succeeded)
         else:
-            self._remember_without_response(group, tag, user, result)
+            self._remember_without_response(group, name, tag, result)
         return result
 
-    def _remember_without_response(self, group: WriteGroup, tag: bytes, user: str, result: Result) -> None:
+    def _remember_without_response(self, group: WriteGroup, name: bytes, tag: bytes, result: Result) -> None:
         """Store the receipt of a request that was refused, or whose response is too large to store."""
         if isinstance(result, KvError) and not _was_applied_despite(result):
-            self.receipts.remember_refusal(tag, user, result)
+            self.receipts.remember_refusal(name, tag, result)
         else:
             # Without a body, a repeat only learns that the request was applied. `has_values` has no effect then.
             self.receipts.remember(
-                tag, user, group.current_revision, body=None, has_values=True, succeeded=group.txn_succeeded
+                name, tag, group.current_revision, body=None, has_values=True, succeeded=group.txn_succeeded
             )
 
     async def _permission_error_of_repeat(self, group: WriteGroup, request: Request) -> KvError | None:
