@@ -25,8 +25,8 @@ PLAIN_BUILD: Final = "build/plain"
 # Not here: the classes that programs implement or extend freely, such as LogStorage, SegmentedStorage, ProposalQueue
 # and those of raft/public.py. A compiled class takes no new attributes, and a weak reference to one is not safe.
 MODULES: Final = {
-    "raft": "apply changes codec commit_notifier compaction failpoints messages node proposal_routing ready "
-    "round_trip thrifty_replication ticker types varint waiters",
+    "raft": "apply changes codec commit_notifier compaction failpoints messages node packed proposal_routing "
+    "ready round_trip thrifty_replication ticker types varint waiters",
     "raft/core": "election follower_commit following log membership progress quorum raw_node reads replication roles "
     "snapshots state step transfer",
     "raft/storage": "cache directory disk_log file_system record recovery segment",

@@ -16,6 +16,7 @@ from raft.core.raw_node import RawNode
 from raft.failpoints import fail_async
 from raft.fitness.meters import Stopwatch
 from raft.state_machine import StateMachine
+from raft.turns import Sleeper, Turns
 from raft.types import Entry, Index
 from raft.waiters import AppliedWaiters
 
@@ -25,13 +26,13 @@ GATHERED_BYTES_MAX: Final = 8 * 1024
 class CommittedQueue:
     """Committed entries that wait to be applied. The driver adds entries, and the apply task takes them all at once."""
 
-    def __init__(self, gather_seconds: float) -> None:
+    def __init__(self, gather_seconds: float, turns: Turns | None = None) -> None:
         self._gather_seconds = gather_seconds
         self._is_gathering = False
         self.bytes_ahead = 0  # the size of the entries that are not applied yet
         self._entries_ahead = 0
         self._entries: list[Entry] = []
-        self._waiter: asyncio.Future[None] | None = None
+        self._sleeper = Sleeper(turns or Turns())
         self._closed = False
 
     def put(self, entries: list[Entry], is_awaited: bool) -> None:
@@ -52,8 +53,8 @@ class CommittedQueue:
     async def take(self) -> list[Entry]:
         """Wait for entries and return all of them, or [] once the queue is closed."""
         while not self._entries and not self._closed:
-            self._waiter = asyncio.get_running_loop().create_future()
-            await self._waiter
+            self._sleeper.has_work = False
+            await self._sleeper.sleep()
         if self._closed:
             return []
         entries = self._entries
@@ -77,16 +78,15 @@ class CommittedQueue:
 
     def hurry(self) -> None:
         """Make `take` return the queued entries now."""
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
+        self._sleeper.wake()
 
 
 @final
 class Applier:
     """Passes queued entries to the state machine, and wakes the callers that wait for an index to be applied."""
 
-    def __init__(self, state_machine: StateMachine, gather_seconds: float, stopwatch: Stopwatch) -> None:
-        self.queue = CommittedQueue(gather_seconds)
+    def __init__(self, state_machine: StateMachine, gather_seconds: float, stopwatch: Stopwatch, turns: Turns) -> None:
+        self.queue = CommittedQueue(gather_seconds, turns)
         self.waiters = AppliedWaiters()
         self.index: Index = 0  # the last applied index
         # Until this tick, assume that local clients are waiting, and apply entries without a batching delay.
@@ -112,4 +112,7 @@ class Applier:
 
 
 def _size(entries: list[Entry]) -> int:
-    return sum([len(entry.data) for entry in entries])
+    size = 0
+    for entry in entries:
+        size += len(entry.data)
+    return size

@@ -335,8 +335,15 @@ DECODERS: Final[dict[str, Callable[..., Message]]] = {
 # Greeting
 
 
-def encode_hello(cluster_id: int, node_id: NodeId, instance: int) -> bytes:
-    return pb.Hello(format=FORMAT, cluster_id=cluster_id, node_id=node_id, instance=instance).SerializeToString()
+def encode_hello(cluster_id: int, node_id: NodeId, instance: int, *, reads_packed: bool = False) -> bytes:
+    hello = pb.Hello(format=FORMAT, cluster_id=cluster_id, node_id=node_id, instance=instance)
+    hello.reads_packed = reads_packed
+    return hello.SerializeToString()
+
+
+def reads_packed(hello: bytes) -> bool:
+    """Whether the sender of a valid Hello understands the frames of packed.py."""
+    return pb.Hello.FromString(hello).reads_packed
 
 
 def decode_hello(data: bytes) -> tuple[int, int, NodeId, int]:

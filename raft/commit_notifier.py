@@ -26,6 +26,7 @@ class CommitNotifier:
         self._wake = wake
         self._waiting: dict[NodeId, Message] = {}
         self._forwarded: dict[NodeId, int] = {}  # the tick at which each member last forwarded requests
+        self._last_forwarded = -2  # the latest of those ticks
         self._since = 0  # the tick at which the oldest heartbeat began to wait
         self._is_old = False  # the oldest heartbeat has waited for DELAY_SECONDS
         self._is_new = False  # the timer was already running when the oldest heartbeat was held, so restart it once
@@ -34,19 +35,24 @@ class CommitNotifier:
     def forwarded(self, node_id: NodeId, tick: int) -> None:
         """Record that a member has forwarded requests, so its clients are waiting for the commit."""
         self._forwarded[node_id] = tick
+        self._last_forwarded = tick
         self._is_old = self._is_old or node_id in self._waiting
 
-    def hold(self, messages: list[Message], tick: int) -> list[Message]:
-        """Return the messages to send now, and hold back the others."""
+    def has_waiting_follower(self, tick: int) -> bool:
+        """Whether some follower must be notified of a commit immediately."""
+        return tick <= self._last_forwarded + 1
+
+    def hold(self, messages: list[Message], tick: int, waited_seconds: float = 0.0) -> list[Message]:
+        """Return the messages to send now, and hold back the others. `waited_seconds` counts towards their delay."""
         now: list[Message] = []
         for message in messages:
             is_notification = isinstance(message, Heartbeat) and message.quiet and not message.stored_index
             if is_notification and tick > self._forwarded.get(message.to, -2) + 1:
                 if not self._waiting:
-                    self._begin(tick)
+                    self._begin(tick, waited_seconds)
                 self._waiting[message.to] = message
                 continue
-            if isinstance(message, AppendEntries | Heartbeat):
+            if isinstance(message, (AppendEntries, Heartbeat)):
                 self._waiting.pop(message.to, None)
             now.append(message)
         return now
@@ -64,23 +70,23 @@ class CommitNotifier:
         """Whether heartbeats are waiting only for the state machine to become idle."""
         return self._is_old and bool(self._waiting)
 
-    def _begin(self, tick: int) -> None:
+    def _begin(self, tick: int, waited_seconds: float) -> None:
         self._since = tick
         self._is_old = False
         self._is_new = True
         if self._timer is None:
-            self._start_timer()
+            self._start_timer(DELAY_SECONDS - waited_seconds)
 
-    def _start_timer(self) -> None:
+    def _start_timer(self, seconds: float) -> None:
         self._is_new = False
-        self._timer = get_running_loop().call_later(DELAY_SECONDS, self._on_timer)
+        self._timer = get_running_loop().call_later(seconds, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         if not self._waiting:
             return
         if self._is_new:
-            self._start_timer()
+            self._start_timer(DELAY_SECONDS)
             return
         self._is_old = True
         self._wake()

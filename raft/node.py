@@ -7,8 +7,9 @@ One iteration of the loop:
     handle  send Ready.messages (commit_notifier.py) -> resolve confirmed reads -> save (one write, one fsync) ->
             RawNode.saved -> send messages_after_save
 
-Committed entries go to the apply task (apply.py) after the save, or before it if they are already on disk and local
-clients are waiting.
+Committed entries go to the apply task (apply.py), which runs in the same callback as the driver (turns.py). They go
+there after the save, or before it if they are already on disk and local clients are waiting. A leader that has nothing
+more urgent to do does not even build the Ready first.
 
 One Ready is in flight at a time, and whatever arrives during the fsync becomes the next batch. Messages that promise
 nothing about the local disk are sent before the fsync, so that the followers' fsyncs run in parallel (thesis 10.2.1).
@@ -37,6 +38,7 @@ from raft.compaction import Compactions
 from raft.config import NodeConfig
 from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode, Status
+from raft.core.state import Raft
 from raft.core.transfer import step_down_unless_transferring
 from raft.errors import LostEntries, Stopped, TooManyProposals
 from raft.failpoints import fail_async
@@ -56,6 +58,7 @@ from raft.storage.base import Loaded, LogStorage
 from raft.thrifty_replication import ThriftyReplication
 from raft.ticker import Ticker
 from raft.transport.base import Transport
+from raft.turns import Sleeper, Turns
 from raft.types import NO_NODE, ConfigurationChange, Copyable, Entry, HardState, Index, NodeId, Role, Term
 from raft.waiters import LeaderWatch, ReadWaiters
 
@@ -99,11 +102,13 @@ class Node(Copyable):
         self._loaded = loaded
 
         self._raw: RawNode | None = None
+        self._turns = Turns()
+        self._driver = Sleeper(self._turns)
         self._monitor = FitnessMonitor(config, self._runtime, transport, self._request_transfer)
         self._ticker = Ticker(config, self._runtime, transport, self.wake, self._monitor.may_be_only_busy)
         # With `check_fitness`, called with each verdict: five times per period (fitness/rule.py).
         self.on_fitness: list[Callable[[Fitness], None]] = self._monitor.listeners
-        self._applier = Applier(state_machine, config.thrift_seconds, self._monitor.applies)
+        self._applier = Applier(state_machine, config.thrift_seconds, self._monitor.applies, self._turns)
         self._router = ProposalRouter(config, self._proposals, transport, self._applier, self.wake)
         self._unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
         self._inbox: list[Message] = []
@@ -130,8 +135,6 @@ class Node(Copyable):
         )
         self._seen: tuple[Role, Term, NodeId] = (Role.FOLLOWER, 0, NO_NODE)  # as last reported to on_change
 
-        self._woken = False
-        self._waiter: asyncio.Future[None] | None = None  # the driver sleeps on this future
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
         self._ended: asyncio.Future[BaseException | None] | None = None  # the error, or None after stop()
@@ -225,9 +228,7 @@ class Node(Copyable):
 
     def wake(self) -> None:
         """Wake the driver. Call this after adding something to the ProposalSource."""
-        self._woken = True
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
+        self._driver.wake()
 
     def propose(self, data: bytes) -> None:
         """Queue a command. There is no result: if the command is committed, the state machine applies it.
@@ -366,40 +367,60 @@ class Node(Copyable):
         raw = self._running()
         try:
             while not self._stopping:
-                self._feed(raw)
-                installing = self._feed_snapshot(raw)
-                self._thrifty.turn(raw, self._ticker.count, self._round_trip.seconds)
-                ready = raw.ready() if raw.has_ready() else None
-                if ready is not None:
-                    await self._handle(raw, ready)
-                if installing and not self._stopping:
-                    await self._receiving.settle(ready is not None and ready.snapshot is not None)
-                self._sending.turn(raw, [] if ready is None else ready.snapshots_to_send)
-                heartbeats = self._commit_notifier.due(self._applier.queue.idle, self._ticker.count)
-                if heartbeats:
-                    self._transport.send(heartbeats)
-                if self._compactions:
-                    await self._compactions.run(raw, self._runtime, self._applier.index, self._sending.pinned)
-                self._notify(raw)
-                await self._next_turn(raw)
+                self._feed_events(raw)
+                waited_seconds = await self._apply_first(raw) if self._can_apply_first(raw.raft) else 0.0
+                if not self._stopping:
+                    await self._turn(raw, waited_seconds)
+                if raw.has_ready():
+                    self.wake()
+                await self._driver.sleep()
         except Exception as error:
             logger.critical("node %x dies: %r", self._config.core.node_id, error)
             self._end(error)
         await self._sending.stop()
         await self._transport.stop()
 
-    async def _next_turn(self, raw: RawNode) -> None:
-        """Yield to other tasks, and sleep until there is work."""
-        if self._woken or raw.has_ready():
-            await asyncio.sleep(0)
-        else:
-            self._waiter = asyncio.get_running_loop().create_future()
-            await self._waiter
-            self._waiter = None
-        self._woken = False
+    def _can_apply_first(self, r: Raft) -> bool:
+        """Whether this leader has committed entries on its disk, and nothing is more urgent than to apply them."""
+        log = r.log
+        if r.role is not Role.LEADER or not log.can_apply(r.config.apply_bytes_max):
+            return False
+        if r.heartbeat_due or r.messages or r.read_states or r.reads_waiting:
+            return False
+        is_on_disk = log.commit_index <= log.stable_index
+        return is_on_disk and not self._commit_notifier.has_waiting_follower(self._ticker.count)
 
-    def _feed(self, raw: RawNode) -> None:
-        """Pass everything that arrived during the last fsync to the core."""
+    async def _apply_first(self, raw: RawNode) -> float:
+        """Let the apply task run for one iteration of the event loop, and return the seconds that this took."""
+        began = self._runtime.clock()
+        self._applier.queue.put(raw.raft.log.take_committed(self._config.core.apply_bytes_max), True)
+        await self._driver.give_way()
+        if not self._stopping:
+            self._feed_events(raw)
+        return (self._runtime.clock() - began) / 1e9
+
+    async def _turn(self, raw: RawNode, waited_seconds: float) -> None:
+        """Take the waiting requests, and do everything that the core wants."""
+        ticks = self._ticker.count
+        self._feed_requests(raw)
+        installing = self._feed_snapshot(raw)
+        self._thrifty.turn(raw, ticks, self._round_trip.seconds)
+        ready = raw.ready() if raw.has_ready() else None
+        if ready is not None:
+            await self._handle(raw, ready, waited_seconds)
+        if installing and not self._stopping:
+            await self._receiving.settle(ready is not None and ready.snapshot is not None)
+        self._sending.turn(raw, [] if ready is None else ready.snapshots_to_send)
+        heartbeats = self._commit_notifier.due(self._applier.queue.idle, ticks)
+        if heartbeats:
+            self._send(heartbeats)
+        if self._compactions:
+            await self._compactions.run(raw, self._runtime, self._applier.index, self._sending.pinned)
+        self._notify(raw)
+
+    def _feed_events(self, raw: RawNode) -> None:
+        """Pass the messages that have arrived and the time that has passed to the core."""
+        self._driver.has_work = False
         ticker = self._ticker
         due = (self._runtime.clock() - ticker.due_ns) // ticker.interval_ns + 1
         if due >= self._config.core.election_ticks:
@@ -408,18 +429,22 @@ class Node(Copyable):
             self._feed_messages(raw)
         if due > 0:
             ticker.tick(raw, due)
-        if raw.leader_id in self._unreachable:
+
+    def _feed_requests(self, raw: RawNode) -> None:
+        r = raw.raft
+        ticker = self._ticker
+        if r.leader_id in self._unreachable:
             raw.leader_unreachable()
         self._unreachable.clear()
         for to in self._transfers:
             raw.transfer_leadership(to or _successor(raw.status(), self._transport.connected() - self.unfit_peers))
         self._transfers.clear()
-        if raw.term == self._monitor.resigned_term:
+        if r.term == self._monitor.resigned_term:
             # What makes a leader unfit can also make its transfer fail. The others then elect a leader without it.
-            step_down_unless_transferring(raw.raft)
+            step_down_unless_transferring(r)
         self._changes.propose(raw)
         self._router.route(raw, ticker.count)
-        wants_probe = raw.raft.heartbeat_due and not self._round_trip.is_measuring
+        wants_probe = r.heartbeat_due and not self._round_trip.is_measuring
         if wants_probe or self._wants_read_round():
             context = raw.read_index()
             if context is not None:
@@ -456,14 +481,18 @@ class Node(Copyable):
         raw.step(whole.message)
         return True
 
-    async def _handle(self, raw: RawNode, ready: Ready) -> None:
-        messages = self._commit_notifier.hold(ready.messages, self._ticker.count)
+    async def _handle(self, raw: RawNode, ready: Ready, waited_seconds: float) -> None:
+        is_leader = raw.role is Role.LEADER
+        loop_has_work = False  # which must not wait for the fsync
+        messages = self._commit_notifier.hold(ready.messages, self._ticker.count, waited_seconds)
         if messages:
-            if raw.role is Role.LEADER:
+            if is_leader:
                 await fail_async("raftBeforeLeaderSend")
-            self._transport.send(messages)
+            loop_has_work = not self._send(messages)
         if ready.reads:
             if self._reads:
+                loop_has_work = True
+                self._turns.cut_short()  # the readers need not wait for the apply either
                 await fail_async("raftBeforeReads")
             self._resolve_reads(ready)
         if ready.snapshot is not None:
@@ -472,13 +501,13 @@ class Node(Copyable):
             self._applier.index = ready.snapshot.index
             self._applier.waiters.resolve(self._applier.index)
         # On a follower whose own clients are not waiting, applying first would only delay the acknowledgement.
-        is_awaited = raw.role is Role.LEADER or self._ticker.count <= self._applier.awaited_until
+        is_awaited = is_leader or self._ticker.count <= self._applier.awaited_until
         applies_first = is_awaited and ready.applies_before_save
         if applies_first:
             self._applier.queue.put(ready.committed, is_awaited)
         if ready.must_sync:
             await fail_async("raftBeforeSave")
-            await self._save(ready, applies_first or bool(messages))
+            await self._save(ready, applies_first or loop_has_work)
             await fail_async("raftAfterSave")
         elif ready.hard_state is not None:
             self._unsaved = ready.hard_state
@@ -487,9 +516,16 @@ class Node(Copyable):
         raw.saved(ready)
         if ready.messages_after_save:
             await fail_async("raftBeforeFollowerSend")
-            self._transport.send(ready.messages_after_save)
+            self._send(ready.messages_after_save)
         if ready.committed and not applies_first:
             self._applier.queue.put(ready.committed, is_awaited or self._ticker.count <= self._applier.awaited_until)
+
+    def _send(self, messages: list[Message]) -> bool:
+        """Return whether the messages have left. If not, the transport gets to run before the apply task."""
+        if self._transport.send(messages):
+            return True
+        self._turns.cut_short()
+        return False
 
     def _resolve_reads(self, ready: Ready) -> None:
         for read in ready.reads:
@@ -507,8 +543,8 @@ class Node(Copyable):
             await self._runtime.run(self._timed_save, hard_state, ready.entries)
             return
         if yields_first:
-            # Let the loop send the messages and apply the committed entries before the fsync blocks it.
-            await asyncio.sleep(0)
+            # Let the loop send the messages, serve the reads and apply the entries before the fsync blocks it.
+            await self._driver.give_way()
         if self._config.check_fitness:
             await self._runtime.run_briefly(partial(self._timed_save, hard_state, ready.entries), BLOCKING_SECONDS)
         else:
@@ -521,7 +557,8 @@ class Node(Copyable):
         self._monitor.saved()
 
     def _notify(self, raw: RawNode) -> None:
-        seen = (raw.role, raw.term, raw.leader_id)
+        r = raw.raft
+        seen = (r.role, r.term, r.leader_id)
         if seen != self._seen:
             status = raw.status()
             has_stepped_down = self._seen[0] is Role.LEADER and self._seen[1] == raw.term

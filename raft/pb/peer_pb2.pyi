@@ -46,12 +46,15 @@ class Hello(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
+    READS_PACKED_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """The version of this protocol."""
     cluster_id: _builtins.int
     node_id: _builtins.int
     instance: _builtins.int
     """Id of the data directory. It changes if a member loses its disk."""
+    reads_packed: _builtins.bool
+    """The sender may replace any MessageBatch with a packed frame (raft/packed.py)."""
     def __init__(
         self,
         *,
@@ -59,10 +62,11 @@ class Hello(_message.Message):
         cluster_id: _builtins.int = ...,
         node_id: _builtins.int = ...,
         instance: _builtins.int = ...,
+        reads_packed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "format", b"format", "instance", b"instance", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "format", b"format", "instance", b"instance", "node_id", b"node_id", "reads_packed", b"reads_packed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -44,8 +44,11 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    def send(self, messages: list[Message]) -> None:
-        """Queue each message for the peer in its `to`. It is dropped when the queue of that peer is full."""
+    def send(self, messages: list[Message]) -> bool | None:
+        """Queue each message for the peer in its `to`. It is dropped when the queue of that peer is full.
+
+        May return True if none of them still needs the event loop. The node then does not yield before its fsync.
+        """
 
     @abstractmethod
     async def send_snapshot(self, to: NodeId, header: SnapshotHeader, reader: SnapshotReader) -> None:

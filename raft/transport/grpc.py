@@ -4,7 +4,7 @@
       | -- call; metadata: who, to whom -->    |   checks: format, cluster, "is it me?", check_peer
       | <-------------- Hello or a refusal --- |
       |   checks the Hello likewise            |
-      | -- frame, frame, frame ... -->         |   one MessageBatch each, in order
+      | -- frame, frame, frame ... -->         |   some messages each (raft/packed.py), in order
 
 Both sides verify the other's identity before the first frame (identity.py). A refused node gets the reason through
 `on_refused` and may give up; until then it keeps retrying.
@@ -32,10 +32,11 @@ from urllib.parse import urlsplit
 import grpc
 import grpc.aio
 
-from raft.codec import FRAME_BYTES_MAX, decode_batch, encode_batch, encode_hello, size_of
+from raft.codec import FRAME_BYTES_MAX, encode_batch, encode_hello, reads_packed, size_of
 from raft.errors import ConfigError, MalformedMessage, PeerRefused
 from raft.failpoints import fail_async, is_armed
 from raft.messages import Message
+from raft.packed import pack, unpack
 from raft.runtime import Runtime
 from raft.snapshot import SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver
 from raft.transport import grpc_snapshots
@@ -208,11 +209,13 @@ class GrpcTransport(Transport):
         await server.start()
         self._connect()
 
-    def send(self, messages: list[Message]) -> None:
+    def send(self, messages: list[Message]) -> bool | None:
+        is_done = True
         for to, frame in by_peer(messages).items():
             link = self._links.get(to)
-            if link is not None:
-                link.send(frame)
+            if link is not None and not link.send(frame):
+                is_done = False
+        return is_done
 
     async def send_snapshot(self, to: NodeId, header: SnapshotHeader, reader: SnapshotReader) -> None:
         link = self._links.get(to)
@@ -284,7 +287,7 @@ class GrpcTransport(Transport):
         process = dict(context.invocation_metadata() or ()).get(PROCESS_KEY, "")
         self.clones.stream_opened(peer.node_id, str(process), context.peer())
         own = self.identity
-        yield encode_hello(own.cluster_id, own.node_id, own.instance)
+        yield encode_hello(own.cluster_id, own.node_id, own.instance, reads_packed=True)
         stream = object()
         self._inbound[peer.node_id] = stream
         link = self._links.get(peer.node_id)
@@ -309,7 +312,7 @@ class GrpcTransport(Transport):
         receive = self._receive
         if receive is None or self._inbound.get(peer) is not stream:
             return False
-        messages = self._decode(frame, peer)
+        messages = unpack(frame, self.identity.node_id, peer)
         if self.on_received is not None:
             self.on_received(peer, messages, len(frame))
         receive(messages)
@@ -340,13 +343,6 @@ class GrpcTransport(Transport):
             raise PeerRefused(reason)
         return peer
 
-    def _decode(self, frame: bytes, peer: NodeId) -> list[Message]:
-        messages = decode_batch(frame)
-        for message in messages:
-            if message.sender != peer or message.to != self.identity.node_id:
-                raise MalformedMessage(f"a message {message.sender:x} -> {message.to:x} on the stream of {peer:x}")
-        return messages
-
 
 class _Link:
     """The connection to one peer: a task that connects, sends queued messages, and reconnects after a failure."""
@@ -365,15 +361,29 @@ class _Link:
         self._trouble_since = 0  # when the attempts began to fail
         self._has_warned_of_outage = False
         self._call: Any = None  # the open stream, or None if this gRPC implementation has no `write_nowait`
+        self._encode: Callable[[list[Message]], bytes] = encode_batch
         self._closed = False
         self._lost_url: str | None = None  # the URL of the closed stream, until the peer is back or has exited
         self.task = asyncio.get_running_loop().create_task(self._run())
 
-    def send(self, messages: list[Message]) -> None:
+    def send(self, messages: list[Message]) -> bool:
+        """Write the messages, or queue them for the link's task. Return whether nothing is left to do."""
+        transport = self._transport
         if not self.up:
-            self._transport.unsent[self._node_id] += len(messages)
-            return
-        was_empty = not self._queue
+            transport.unsent[self._node_id] += len(messages)
+            return True
+        call = self._call
+        if call is not None and not self._queue and call.is_writable and not is_armed("peerBeforeWrite"):
+            frame = self._encode(messages)
+            if len(frame) <= min(FRAME_BYTES_WANTED, transport.queue_bytes_max):
+                has_left = bool(call.write_nowait(frame))
+                if transport.on_sent is not None:
+                    transport.on_sent(self._node_id, messages, len(frame))
+                return has_left
+        self._enqueue(messages)
+        return False
+
+    def _enqueue(self, messages: list[Message]) -> None:
         for message in messages:
             size = size_of(message)
             if self._queue_bytes + size <= self._transport.queue_bytes_max and size < FRAME_BYTES_MAX:
@@ -381,11 +391,6 @@ class _Link:
                 self._queue_bytes += size
             else:
                 self._transport.unsent[self._node_id] += 1
-        if was_empty and self._call is not None and not is_armed("peerBeforeWrite"):
-            # Write directly. Waking the sending task would take two event loop iterations, one of which would be
-            # blocked by the node's fsync.
-            while self._queue and self._call.is_writable:
-                self._call.write_nowait(self._next_frame())
         if self._queue:
             self._wakeup.set()
 
@@ -469,6 +474,7 @@ class _Link:
             async with asyncio.timeout(HELLO_SECONDS):
                 hello = await call.read()
             check_hello(hello, own, self._node_id, self._transport.check_peer)
+            self._encode = pack if reads_packed(hello) else encode_batch
             ended = asyncio.get_running_loop().create_task(call.read())
             ended.add_done_callback(self._on_ended)
             self._call = call if hasattr(call, "write_nowait") else None
@@ -504,7 +510,7 @@ class _Link:
 
     def _next_frame(self) -> bytes:
         messages = self._take_frame()
-        frame = encode_batch(messages)
+        frame = self._encode(messages)
         if self._transport.on_sent is not None:
             self._transport.on_sent(self._node_id, messages, len(frame))
         return frame

@@ -22,6 +22,7 @@ from raft.messages import (
     TimeoutNow,
     Vitals,
 )
+from raft.packed import pack, unpack
 from raft.pb import peer_pb2 as pb
 from raft.types import INDEX_MAX, Entry, EntryKind
 
@@ -79,6 +80,41 @@ def test_batch_of_messages_survives_encoding_and_decoding_in_order(batch: list[M
     frame = encode_batch(batch)
     assert [fields(message) for message in decode_batch(frame)] == [fields(message) for message in batch]
     assert len(frame) <= sum(size_of(message) for message in batch)
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.lists(messages, max_size=3))
+def test_messages_survive_packing(batch: list[Message]) -> None:
+    frame = pack([addressed(message) for message in batch])
+    assert [fields(message) for message in unpack(frame, 1, 2)] == [fields(message) for message in batch]
+    assert len(frame) <= sum(size_of(message) for message in batch)
+
+
+def addressed(message: Message) -> Message:
+    message.to = 1
+    message.sender = 2
+    return message
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        AppendEntries(1, 2, 5, INDEX_MAX - 2, 3, [Entry(INDEX_MAX - 1, 4, b"a"), Entry(INDEX_MAX, 4, b"bc")], 7),
+        Forward(1, 2, 5, [b"a", b"bc"]),
+        Heartbeat(1, 2, 5, 7),
+    ],
+)
+def test_damaged_packed_frame_is_refused_unless_protobuf_would_accept_its_messages(message: Message) -> None:
+    frame = pack([message])
+    for at in range(1, len(frame)):
+        with pytest.raises(MalformedMessage):
+            unpack(frame[:at], 1, 2)
+        for byte in (0, 1, 3, 6, 255):
+            try:
+                accepted = unpack(frame[:at] + bytes([byte]) + frame[at + 1 :], 1, 2)
+            except MalformedMessage:
+                continue
+            decode_batch(encode_batch(accepted))
 
 
 @settings(max_examples=100, deadline=None)

@@ -70,15 +70,12 @@ class _ManyRequests(Call[S]):
             return False
         return not session.is_full(stream.stream_id)
 
-    def write_nowait(self, request: Any) -> None:
-        """Write a message to the socket synchronously, so that no task is needed. grpc.aio has no such method."""
+    def write_nowait(self, request: Any) -> bool:
+        """Write a message without a task, and return whether the kernel has it all. grpc.aio has no such method."""
         stream = self._stream
         session = stream.session
         body = stream.frame_or_fail(request)
-        if session is None or body is None:
-            return
-        if session.send(stream.stream_id, body):
-            session.flush()
+        return session is not None and body is not None and session.send_now(stream.stream_id, body)
 
     async def done_writing(self) -> None:
         self._check_no_iterator()

@@ -43,6 +43,17 @@ class ClientSending(Session, Generic[S]):
         self.schedule_flush()
         return True
 
+    def send_now(self, stream_id: int, body: bytes) -> bool:
+        """Queue a request, and write what flow control allows. Return whether the kernel has all of it."""
+        self._has_sent_request.add(stream_id)
+        transport = self._transport
+        if transport is None or self.is_closed or not nghttp2.send_data(self.connection, stream_id, body):
+            return False
+        sent_before = self.sent_bytes
+        self.send_all()
+        is_written = not self.is_closed and self.sent_bytes - sent_before > len(body)
+        return is_written and not transport.get_write_buffer_size()
+
     def has_sent(self, stream_id: int) -> bool:
         return stream_id in self._has_sent_request
 

@@ -222,8 +222,9 @@ class SimTransport(Transport):
         self.receive_snapshot = receive_snapshot
         self._network.ends[self.identity.node_id] = self
 
-    def send(self, messages: list[Message]) -> None:
+    def send(self, messages: list[Message]) -> bool:
         self._network.send(self.process, [message for message in messages if message.to in self._peers])
+        return True
 
     async def send_snapshot(self, to: NodeId, header: SnapshotHeader, reader: SnapshotReader) -> None:
         """Send a snapshot piece by piece. The connection may break after any piece."""

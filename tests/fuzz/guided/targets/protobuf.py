@@ -4,6 +4,7 @@ A fast path must either fall back to the protobuf library, or find the same fiel
 decode the output of the hand-written encoders to the same values.
 """
 
+from contextlib import suppress
 from types import FunctionType, SimpleNamespace
 from typing import Any, TypeVar
 
@@ -18,7 +19,7 @@ from kvstore.state import command
 from kvstore.state.apply.run_parser import runs_of, time_of
 from kvstore.state.command import Op
 from kvstore.state.plain_puts import is_compare_and_set, is_plain_put
-from raft import codec, messages
+from raft import codec, messages, packed
 from raft.errors import MalformedMessage
 from raft.pb.peer_pb2 import MessageBatch
 from raft.types import Entry, EntryKind
@@ -161,6 +162,8 @@ def _check_key_value(data: bytes) -> bool:
 
 
 def _check_frame(data: bytes) -> bool:
+    with suppress(MalformedMessage):
+        packed.unpack(data, 1, 2)
     try:
         decoded = codec.decode_batch(data)
     except MalformedMessage:

@@ -1,0 +1,63 @@
+"""Tests the order in which a node's tasks run, and that they remain ordinary tasks."""
+
+import asyncio
+from contextvars import ContextVar
+
+import pytest
+
+from raft.turns import Sleeper, Turns
+
+NAME: ContextVar[str] = ContextVar("name")
+
+
+@pytest.mark.parametrize("is_cut_short", [False, True])
+async def test_woken_task_follows_its_waker_before_other_callbacks_unless_cut_short(is_cut_short: bool) -> None:
+    turns = Turns()
+    first = Sleeper(turns)
+    second = Sleeper(turns)
+    order: list[str] = []
+
+    async def drive() -> None:
+        NAME.set("drive")
+        await first.sleep()
+        asyncio.get_running_loop().call_soon(order.append, "other")
+        if is_cut_short:
+            turns.cut_short()
+        second.wake()
+        order.append(NAME.get())
+        await first.give_way()
+        order.append("save")
+
+    async def apply() -> None:
+        NAME.set("apply")
+        await second.sleep()
+        assert asyncio.current_task() is tasks[1]
+        order.append(NAME.get())
+
+    tasks = [asyncio.create_task(drive()), asyncio.create_task(apply())]
+    await asyncio.sleep(0)
+    first.wake()
+    assert not order
+    await asyncio.gather(*tasks)
+    middle = ["other", "apply"] if is_cut_short else ["apply", "other"]
+    assert order == ["drive", *middle, "save"]
+
+
+async def test_task_that_always_has_work_runs_once_per_iteration_and_can_be_cancelled() -> None:
+    sleeper = Sleeper(Turns())
+    runs = 0
+
+    async def spin() -> None:
+        nonlocal runs
+        while runs < 100:
+            runs += 1
+            sleeper.wake()
+            await sleeper.sleep()
+
+    task = asyncio.create_task(spin())
+    for _ in range(5):
+        await asyncio.sleep(0)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert runs == 5
