@@ -38,8 +38,8 @@ MODULES: Final = {
     "reader ttl_overlay ttl_records",
     "kvstore/mvcc/history": "ttl_records",
     "kvstore/mvcc/history/records": "bounds by_time gaps lookup",
-    "kvstore/mvcc/reads": "count_cache counts index_source lookahead page_counts past positions range range_options "
-    "range_result range_source rewinding search small_range sorting sources version_heap versions",
+    "kvstore/mvcc/reads": "count_cache counts creation_order index_source lookahead page_counts past positions range "
+    "range_options range_result range_source rewinding search small_range sorting sources version_heap versions",
     "kvstore/mvcc/watch": "catch_up encoding fan_out hub index recent_events registry responses slice_reader "
     "stored_events stream watcher",
     "kvstore/rpc/client": "nghttp2 probe response_reader response_stream sending session stream unary_response",

@@ -13,6 +13,7 @@ from typing import Final
 
 from kvstore.mvcc.latest import LatestScan, StaleLeases
 from kvstore.mvcc.reads.count_cache import CountsBuilder
+from kvstore.mvcc.reads.creation_order import Bounds, CreationOrder
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.ttls import deadline_in
@@ -88,6 +89,14 @@ class Reader(ABC):
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
         """Return the number of live keys in [low, high), or None if that would need a long scan."""
         return None
+
+    def creation_order(self, bounds: Bounds) -> CreationOrder | None:
+        """Return the cached order of these live keys, if there is one. It is valid until the next pause or write."""
+        return None
+
+    def keep_creation_order(self, order: CreationOrder) -> None:
+        """Offer the order that a scan of this reader has found to the cache."""
+        return
 
     def begin_counts(self, low: bytes, high: bytes | None) -> CountsBuilder | None:
         """Return a builder for the caller to fill by scanning [low, high), or None if counts cannot be cached."""

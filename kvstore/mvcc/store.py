@@ -43,6 +43,7 @@ from kvstore.mvcc.meta_rows import (
 )
 from kvstore.mvcc.reader import NOTHING_EXPIRED, Reader
 from kvstore.mvcc.reads.count_cache import CountCache, CountsBuilder
+from kvstore.mvcc.reads.creation_order import CreationOrders
 from kvstore.mvcc.reads.page_counts import PageCounts
 from kvstore.mvcc.scans import LARGE
 from kvstore.mvcc.store_options import StoreOptions
@@ -114,6 +115,7 @@ class MvccStore(ViewedStore):
         self.receipt_bytes = 0  # total size of the data stored for idempotency keys (receipts.py)
         self.page_counts = PageCounts()
         self.key_counts = CountCache()
+        self.creation_orders = CreationOrders()
         self.stale_since_sweep_began: set[int] = set()  # leases that got stale rows since LeaseSweeper began its pass
         self._load()
 
@@ -292,6 +294,7 @@ class MvccStore(ViewedStore):
         self.engine = other.engine
         self.writes += 1  # earlier views no longer show the current state
         self.key_counts.drop(*schema.latest_rows(b"", None))
+        self.creation_orders = CreationOrders()
         self.page_counts = PageCounts()
 
         self.format = other.format

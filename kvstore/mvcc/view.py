@@ -17,6 +17,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import ERASED_TAIL
 from kvstore.mvcc.engine_reader import EngineReader
 from kvstore.mvcc.reads.count_cache import CountsBuilder
+from kvstore.mvcc.reads.creation_order import Bounds, CreationOrder, CreationOrders
 from kvstore.mvcc.reads.page_counts import PageCounts
 from kvstore.mvcc.scans import Scan, ScanBack, value_in
 from kvstore.mvcc.slices import READ_SLICE_NS, Budget
@@ -29,6 +30,7 @@ class ViewedStore(EngineReader):
     auth: AuthTable
     erasures: int  # how many erasures of old values were requested
     page_counts: PageCounts
+    creation_orders: CreationOrders
     read_queue: asyncio.Lock  # long reads queue here for their next time slice
 
 
@@ -133,6 +135,13 @@ class ReadView(EngineReader):
     def begin_counts(self, low: bytes, high: bytes | None) -> CountsBuilder | None:
         """Return a builder that fills that cache, or None if the counts cannot be cached."""
         return self._store.begin_counts(low, high) if self._is_current else None
+
+    def creation_order(self, bounds: Bounds) -> CreationOrder | None:
+        return self._store.creation_orders.by_bounds.get(bounds) if self._is_current else None
+
+    def keep_creation_order(self, order: CreationOrder) -> None:
+        if self._is_current:
+            self._store.creation_orders.keep(order)
 
     def close(self) -> None:
         self._iterator = None

@@ -15,6 +15,7 @@ from rocksdict import WriteBatch
 from kvstore.mvcc import schema
 from kvstore.mvcc.intervals import Intervals, add_interval
 from kvstore.mvcc.latest import NOWHERE, StaleRange
+from kvstore.mvcc.reads.creation_order import Bounds, CreationOrder, CreationOrders
 from kvstore.mvcc.store import MvccStore
 
 
@@ -34,6 +35,11 @@ class LatestChanges:
         self.created_keys: list[bytes] = []
         self.deleted_keys: list[bytes] = []
         self.deleted_bytes = 0  # the size of the KeyValues of `deleted_keys`
+
+        # The creation orders that requests have read, and how many of the created and deleted keys they include.
+        self._orders: CreationOrders | None = None
+        self._ordered_creations = 0
+        self._ordered_deletions = 0
 
     def written_keys(self) -> list[bytes]:
         """Return the overlay's live keys in order."""
@@ -68,6 +74,34 @@ class LatestChanges:
             if key in self.overlay:
                 self.set(key, None)
 
+    def _has_bulk_deletes(self) -> bool:
+        """Whether keys were deleted that `deleted_keys` does not list."""
+        return bool(self.cleared_intervals) or self._stale_range is not NOWHERE
+
+    def creation_order(self, store: MvccStore, bounds: Bounds) -> CreationOrder | None:
+        """Return the cached order of a range, with these changes in it."""
+        if self._has_bulk_deletes():
+            return None
+        orders = self._updated_orders()
+        if bounds not in orders.by_bounds and bounds in store.creation_orders.by_bounds:
+            order = store.creation_orders.by_bounds[bounds].copy()  # other readers must not see these changes yet
+            order.update(self.created_keys + self.deleted_keys, self.overlay)
+            orders.keep(order)
+        return orders.by_bounds.get(bounds)
+
+    def keep_creation_order(self, order: CreationOrder) -> None:
+        if not self._has_bulk_deletes():
+            self._updated_orders().keep(order)
+
+    def _updated_orders(self) -> CreationOrders:
+        if self._orders is None:
+            self._orders = CreationOrders()
+        keys = self.created_keys[self._ordered_creations :] + self.deleted_keys[self._ordered_deletions :]
+        self._orders.update(keys, self.overlay)
+        self._ordered_creations = len(self.created_keys)
+        self._ordered_deletions = len(self.deleted_keys)
+        return self._orders
+
     def write(self, batch: WriteBatch) -> None:
         for position in range(0, len(self.cleared_intervals), 2):  # lower and upper bounds alternate
             batch.delete_range(self.cleared_intervals[position], self.cleared_intervals[position + 1])
@@ -81,10 +115,20 @@ class LatestChanges:
                 put(schema.LATEST + key, kv if len(kv) < large_bytes else self.large_event_rows[key])
 
     def committed(self, store: MvccStore) -> None:
-        """Update the store's range of stale rows and its cached key counts. Call this once the batch is written."""
+        """Update the store's range of stale rows and its caches. Call this once the batch is written."""
         if self._stale_range is not NOWHERE:
             store.stale_range = store.stale_range.union(self._stale_range)
             store.key_counts.drop(self._stale_range.low, self._stale_range.high)
         if self.cleared_intervals:
             store.key_counts.drop(self.cleared_intervals[0], self.cleared_intervals[-1])
         store.key_counts.update(store.engine, self.created_keys, self.deleted_keys)
+        if store.creation_orders.by_bounds or self._orders is not None:
+            self._commit_orders(store.creation_orders)
+
+    def _commit_orders(self, stored: CreationOrders) -> None:
+        if self._has_bulk_deletes():
+            stored.by_bounds.clear()
+            return
+        stored.update(self.created_keys + self.deleted_keys, self.overlay)
+        for order in self._updated_orders().by_bounds.values():
+            stored.keep(order)

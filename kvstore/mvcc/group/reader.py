@@ -17,6 +17,7 @@ from kvstore.mvcc.latest import LatestScan, StoredScan, hides
 from kvstore.mvcc.leases import LeaseOverlay
 from kvstore.mvcc.overlay import OverlayScan, UnchangedRows
 from kvstore.mvcc.reader import NOTHING_EXPIRED, Reader
+from kvstore.mvcc.reads.creation_order import Bounds, CreationOrder
 from kvstore.mvcc.scans import LARGE, Scan, large_kv
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
@@ -117,6 +118,17 @@ class UncommittedReader(Reader):
     def mark_range_empty(self, low: bytes, high: bytes | None) -> None:
         """Note that all stored keys of [low, high) are deleted, so that later scans need not read them."""
         add_interval(self._empty_intervals, *schema.latest_rows(low, high))
+
+    def creation_order(self, bounds: Bounds) -> CreationOrder | None:
+        return self.latest.creation_order(self.store, bounds)
+
+    def keep_creation_order(self, order: CreationOrder) -> None:
+        self.latest.keep_creation_order(order)
+
+    def count_expired(self, low: bytes, high: bytes | None) -> int | None:
+        if self._expired_until == NOTHING_EXPIRED or not self.ttls.may_have_any(low, high):
+            return 0
+        return None
 
     # The rest of the Reader interface
 

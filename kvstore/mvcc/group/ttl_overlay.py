@@ -8,13 +8,16 @@ A TTL has two rows, which are written and removed together. Times are in nanosec
 A TTL is *cancelled* once its key no longer has that mod revision. Its rows then remain for a while.
 """
 
-from typing import final
+from typing import Final, final
 
 from rocksdict import WriteBatch
 
+from kvstore.common.key_ranges import contains
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine
-from kvstore.mvcc.ttls import NEVER, Deadlines, deadline_row, total_ttl_bytes, ttl_bytes
+from kvstore.mvcc.ttls import NEVER, Deadlines, deadline_row, total_ttl_bytes, ttl_bytes, ttl_rows
+
+_SEARCHED_TTLS_MAX: Final = 1000
 
 
 @final
@@ -44,6 +47,12 @@ class TtlOverlay:
         if not self._changed_ttls:
             return stored
         return [self._changed_ttls.get(key, stored_ttl) for key, stored_ttl in zip(keys, stored, strict=True)]
+
+    def may_have_any(self, low: bytes, high: bytes | None) -> bool:
+        """Whether a key of [low, high) may have a TTL. With many changed TTLs, finding out would take too long."""
+        if len(self._changed_ttls) > _SEARCHED_TTLS_MAX or self._engine.scan(*ttl_rows(low, high)).keys(1):
+            return True
+        return any(contains(low, high, key) for key in self._changed_ttls)
 
     def may_be_due(self, now: int) -> bool:
         """Whether any deadline has passed. That deadline may belong to a cancelled TTL, so perhaps no key expires."""

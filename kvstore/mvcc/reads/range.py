@@ -19,6 +19,7 @@ from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc.encoding import key_of, without_value
 from kvstore.mvcc.reader import Reader
+from kvstore.mvcc.reads.creation_order import CreationOrder, asks_for_oldest_or_newest
 from kvstore.mvcc.reads.lookahead import Lookahead
 from kvstore.mvcc.reads.meter import Meter, unmetered
 from kvstore.mvcc.reads.page_counts import PageEnd
@@ -53,12 +54,36 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     """Read a range. Raises FUTURE_REVISION, COMPACTED or the meter's errors. The caller handles `serializable`."""
     meter = meter or unmetered()
     check_revision(reader, request.revision)
+    new_order = None
+    if asks_for_oldest_or_newest(request):
+        bounds = range_bounds(request.key, request.range_end)
+        if reader.count_expired(*bounds) == 0:
+            order = reader.creation_order(bounds)
+            if order is not None:
+                return _read_by_order(reader, request, order, meter)
+            new_order = CreationOrder(bounds)
+
     budget = reader.budget()
     # A txn has an allowance of keys to examine. Its ranges must cost the same in its dry run as when it is applied.
     # So it takes no shortcuts, such as reading from the end of the range, which work only on a view.
     opener = RangeOpener(reader, request, budget, may_take_shortcuts=not meter.has_allowance)
     source, cached_count = await opener.open()
-    return await _RangeRead(reader, request, source, meter, budget).run(cached_count)
+    result = await _RangeRead(reader, request, source, meter, budget).run(cached_count, new_order)
+    if new_order is not None and new_order.is_worth_keeping:
+        reader.keep_creation_order(new_order)
+    return result
+
+
+def _read_by_order(reader: Reader, request: RangeRequest, order: CreationOrder, meter: Meter) -> RangeResult:
+    key, has_more = order.select(request)
+    if key is None:
+        return RangeResult([], order.count, more=False)
+    kv = reader.get_latest(key)
+    assert kv is not None, "a creation order has only live keys"
+    meter.examine(1, len(kv))
+    kvs = [without_value(kv) if request.keys_only else kv]
+    meter.keep(kvs)
+    return RangeResult(kvs, order.count, has_more)
 
 
 @final
@@ -76,11 +101,14 @@ class _RangeRead:
         self._keys_read = 0
         self._bytes_since_trim = 0
 
-    async def run(self, cached_count: int | None) -> RangeResult:
-        """`cached_count` is the number of keys in the whole interval, or None if they have to be counted."""
+    async def run(self, cached_count: int | None, order: CreationOrder | None) -> RangeResult:
+        """`cached_count` is the number of keys in the whole interval, or None if they have to be counted.
+
+        `order` is filled with the keys that are read, until it is too large.
+        """
         request = self._request
         if not request.count_only:
-            await self._read_kvs()
+            await self._read_kvs(order)
         count = await self._total_count(cached_count)
 
         has_next_page = self._fetch_max is not None and len(self._kvs) == self._fetch_max
@@ -96,7 +124,7 @@ class _RangeRead:
             await self._drop_values()
         return RangeResult(self._kvs, count, exceeds_limit)
 
-    async def _read_kvs(self) -> None:
+    async def _read_kvs(self, order: CreationOrder | None) -> None:
         source = self._source
         lookahead = Lookahead(self._reader, self._request, source, self._fetch_max)
         await lookahead.advance([])  # prefetches the values of the first step
@@ -108,6 +136,9 @@ class _RangeRead:
             if not source.ended:
                 await lookahead.advance(chunk)
             self._add(chunk)
+            if order is not None and not order.is_too_large:
+                for kv in chunk:
+                    order.add(kv)
             if self._bytes_since_trim > _TRIM_BYTES:
                 await self._trim()
             await self._budget.pause_if_spent()
