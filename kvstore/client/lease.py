@@ -78,8 +78,7 @@ class LeaseCalls:
         lease: the lease id. Raises `NotFound` if there is no such lease.
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
-        # Renewal is idempotent, so it is retried like a read.
-        renewal = types.LeaseKept.of(await self._calls.read_small(_keep_alive_once, request, timeout))
+        renewal = types.LeaseKept.of(await self._calls.renew(_keep_alive_once, request, timeout))
         if not renewal.ttl:
             raise LeaseNotFound(LEASE_NOT_FOUND.message)
         return renewal

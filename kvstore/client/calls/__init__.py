@@ -1,6 +1,7 @@
 """Sends the client's requests: to which member, how often, and with which error in the end.
 
 sender.py        `Calls`, through which every request goes
+in_flight.py     bounds the calls in flight, and queues the others
 dispatch.py      the fast path for a call's first attempt; put_batches.py combines concurrent puts
 attempts.py      retries; kinds.py, keyed_write.py and idempotency.py make them safe for writes
 kept_keys.py     the idempotency keys of retry loops outside this package

@@ -28,6 +28,7 @@ from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint, LoginTimeout
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import POLL_SECONDS, Hedge, hedge_delay
+from kvstore.client.calls.in_flight import give_up_place
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
 from kvstore.client.calls.retry_rules import is_refused_by_learner, rate_limit_delay
 from kvstore.client.calls.sick.balancer import send_pair
@@ -264,6 +265,7 @@ class Call(Generic[Q, R]):
         if isinstance(error, RateLimited):
             notify_caller = on_rate_limit.get()
             notify_caller()
+            give_up_place()  # a full queue is reported like this too, and it takes other calls to drain it
             return rate_limit_delay(error, seconds_left)
 
         if not seconds_left or self._pool.is_closed:

@@ -5,9 +5,12 @@
 The method decides how the request is retried:
 
     read, read_small, long_poll   reads, which any member may get again
+    renew                         a lease's renewal, which is retried like a small read
     mutate                        a write that must be applied at most once
     repeat                        an idempotent write, which is retried even if the cluster ignores its key
     open                          a read whose response is a stream
+
+Calls take turns (in_flight.py), except for `long_poll`, `renew`, `open` and the reads of one particular member.
 """
 
 from collections.abc import Callable, Coroutine
@@ -19,6 +22,7 @@ from kvstore.client.calls.dispatch import Dispatcher
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.idempotency import KeySource, Limits, check_key
+from kvstore.client.calls.in_flight import CallsInFlight
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.kinds import LongPoll, SmallRead
 from kvstore.client.calls.methods import Headers, Method, Q, R
@@ -37,7 +41,8 @@ class Calls:
         self._dial_timeout = dial_timeout
         self._features = KeySource()  # the cluster's feature level, limits and support for idempotency keys
         self._dispatcher = Dispatcher(pool, self._features, dial_timeout, retry_writes)
-        self.put_batcher = PutBatcher(pool, self._features, self._dispatcher)
+        self._in_flight = CallsInFlight(dial_timeout)
+        self._put_batcher = PutBatcher(pool, self._features, self._dispatcher)
 
     @property
     def is_closed(self) -> bool:
@@ -87,13 +92,19 @@ class Calls:
     ) -> Coroutine[Any, Any, R]:
         """Send a read to `endpoint`, or to any member if it is None."""
         if endpoint is None:
-            return self._dispatcher.call(Call, method, request, timeout or self.timeout, is_idempotent=True)
+            return self._call_in_turn(Call, method, request, timeout, is_idempotent=True)
         return Call(self._pool.pinned_to(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
 
     def read_small(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send a read that is cheap for a member. If the member is slow, also send the read to the next member."""
+        return self._call_in_turn(SmallRead, method, request, timeout, is_idempotent=True)
+
+    def renew(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> Coroutine[Any, Any, R]:
+        """Send a lease's renewal, ahead of the calls that wait for their turn."""
         return self._dispatcher.call(SmallRead, method, request, timeout or self.timeout, is_idempotent=True)
 
     def long_poll(
@@ -109,16 +120,35 @@ class Calls:
         timeout = timeout or self.timeout
         if own_key is None:
             write_class = self._dispatcher.write_class(request, is_idempotent=False)
-            return self._dispatcher.call(write_class, method, request, timeout, is_idempotent=False)
+            return self._call_in_turn(write_class, method, request, timeout, is_idempotent=False)
         check_key(own_key)
-        return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._features, own_key).run()
+
+        def write(seconds: float) -> Coroutine[Any, Any, R]:
+            return KeyedWrite(self._pool, method, request, seconds, self._dial_timeout, self._features, own_key).run()
+
+        return self._in_flight.run(write, timeout)
+
+    def put_batched(self, key: bytes, value: bytes, timeout: float | None) -> Coroutine[Any, Any, int]:
+        """Write a key, possibly in one request with other puts, and return the revision."""
+        return self._in_flight.run(partial(self._put_batcher.put, key, value), timeout or self.timeout)
 
     def repeat(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
         write_class = self._dispatcher.write_class(request, is_idempotent=True)
-        return self._dispatcher.call(write_class, method, request, timeout or self.timeout, is_idempotent=True)
+        return self._call_in_turn(write_class, method, request, timeout, is_idempotent=True)
+
+    def _call_in_turn(
+        self,
+        call_class: type[Call[Q, R]],
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float | None,
+        is_idempotent: bool,
+    ) -> Coroutine[Any, Any, R]:
+        call = partial(self._dispatcher.call, call_class, method, request, is_idempotent=is_idempotent)
+        return self._in_flight.run(call, timeout or self.timeout)
 
     async def open(
         self,

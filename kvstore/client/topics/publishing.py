@@ -82,7 +82,7 @@ class TopicCalls:
         is_conditional = id or expected is not None
         may_batch = not (is_conditional or key)  # a batch could reorder concurrent messages with the same key
         if may_batch and not tracing.is_in_trace():
-            revision = await self._calls.put_batcher.put(store_key, body, timeout or self._calls.timeout)
+            revision = await self._calls.put_batched(store_key, body, timeout)
             return Published(revision, repeated=False)
 
         put = PutRequest(key=store_key, value=body)
