@@ -78,6 +78,7 @@ class WatchHub:
         self._stream: _Stream | None = None
         self._task: asyncio.Task[None] | None = None
         self.resumption = Resumption(pool)
+        self.stays_open = False  # keep the stream after the last watch, for a program that makes many short ones
 
     def add(self, watch: Watcher) -> None:
         self._watches.append(watch)
@@ -97,7 +98,8 @@ class WatchHub:
             self._watches.remove(watch)
         if self._stream is not None:
             self._stream.forget(watch)
-        if not self._watches and self._task is not None:
+        is_needed = self._watches or self.stays_open
+        if not is_needed and self._task is not None:
             self._task.cancel()
             self._task = self._stream = None
 

@@ -15,7 +15,7 @@ from celery.utils.functional import _regen
 from kombu.utils.functional import retry_over_time
 
 from kvstore.client import Client
-from kvstore.client.errors import ClientError, Overloaded, Unavailable
+from kvstore.client.errors import ClientError, Overloaded, RequestTooLarge, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.client.types import KeyValue
 from kvstore.contrib.celery import clients, results, urls
@@ -69,7 +69,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             log.warning("result backend is unreachable; retrying", reason=error.message)
             return next(intervals)
 
-        run = partial(clients.run, self.url, call, waits_for_room=True)
+        run = partial(clients.run, self.url, call, is_result=True)
         result: R = retry_over_time(run, (Unavailable, Overloaded), errback=delay_or_raise, **self._retry_policy)
         return result
 
@@ -89,7 +89,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return [values.get(self.key_t(key)) for key in keys]
 
     def set(self, key: bytes, value: bytes | str) -> None:
-        self._call(lambda client: client.put(key, value, ttl=self._ttl()))
+        self._call(lambda client: results.put(client, key, value, self._ttl()))
 
     def delete(self, key: bytes) -> None:
         self._call(lambda client: client.delete(key))
@@ -103,7 +103,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         """Store a task's state, unless a success is already stored. Storing the first state takes only one request."""
         key = self.get_key_for_task(task_id)
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": self._strip_prefix(key)}
-        ttl = self._ttl(self.app.conf.result_failure_expires if state == states.FAILURE else None)
+        ttl = self._ttl(self.app.conf.get("result_failure_expires") if state == states.FAILURE else None)
         value = self.encode(meta)
 
         def try_write(expected_revision: int) -> KeyValue | None:
@@ -159,7 +159,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     # Chords: a group of tasks, the *header*, whose results go to a final task, the *body*
 
     def _chord(self, group_id: str) -> Chord:
-        setting = self.app.conf.result_chord_expires
+        setting = self.app.conf.get("result_chord_expires")  # Celery declares this setting only from 5.7 on
         if setting is not None:
             ttl = self._ttl(setting)
         elif result_ttl := self._ttl():
@@ -208,8 +208,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             body.delay(self._header_results(header))
         except Exception as error:  # whatever has failed, those who wait for the body must learn of it
             log.exception("chord failed", body=body.id)
-            failure = error if isinstance(error, exceptions.ChordError) else _chord_error("The chord", error)
-            self.chord_error_from_stack(body, failure)
+            self.chord_error_from_stack(body, _failure_of_body(error))
 
     def _header_results(self, header: Header) -> Any:
         """Return the argument of a chord's body. Raises ChordError if a task of the header has failed."""
@@ -224,6 +223,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         group = result_from_tuple(self.decode(header.shape), self.app)
         with allow_join_result():
             return group.get(timeout=self.app.conf.result_chord_join_timeout)
+
+
+def _failure_of_body(error: Exception) -> Exception:
+    if isinstance(error, RequestTooLarge):
+        error = exceptions.ChordError(
+            "The results of a chord's header must together fit in one request, which the members limit by "
+            "max-request-bytes (1.5 MiB by default). Let the tasks store their data and return references to it, "
+            f"or raise that setting ({error})"
+        )
+    return error if isinstance(error, exceptions.ChordError) else _chord_error("The chord", error)
 
 
 def _chord_error(subject: str, cause: Exception) -> Exception:

@@ -14,6 +14,7 @@ from typing import cast
 
 from kvstore.client import Client, txn
 from kvstore.client.types import GetResult
+from kvstore.contrib.celery import results
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,10 +31,10 @@ class Chord:
     ttl: float | None
 
     async def set_size(self, client: Client, size: int) -> None:
-        await client.put(f"{self.prefix}size", str(size), ttl=self.ttl)
+        await results.put(client, f"{self.prefix}size", str(size), ttl=self.ttl)
 
     async def set_shape(self, client: Client, shape: bytes | str) -> None:
-        await client.put(f"{self.prefix}shape", shape, ttl=self.ttl)
+        await results.put(client, f"{self.prefix}shape", shape, ttl=self.ttl)
 
     async def add_task(self, client: Client, task_id: str) -> None:
         await self._count_once(client, f"{self.prefix}added/{task_id}", value=b"", amount=-1)
@@ -50,11 +51,12 @@ class Chord:
         """Create the key and add to the counter, unless the key exists. Return whether it has completed the chord."""
         counter = f"{self.prefix}count"
         reads = [txn.get(key, keys_only=True), txn.get(counter), txn.get(f"{self.prefix}size")]
-        outcome = await client.txn(
+        transaction = txn.txn(
             when=[txn.version(key).equals(0)],
             then=[txn.put(key, value, ttl=self.ttl), txn.increment(counter, amount, ttl=self.ttl), *reads],
             otherwise=reads,
         )
+        outcome = await results.commit(client, transaction)
         part, count, size = cast(list[GetResult], outcome.responses[-len(reads) :])
         if size.value is None or count.value != size.value:
             return False

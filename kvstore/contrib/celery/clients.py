@@ -11,6 +11,7 @@ from kvstore.client import Client
 from kvstore.client.blocking import LoopThread, loop_thread
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, Unavailable
 from kvstore.client.logs import Logger
+from kvstore.common import levels
 
 R = TypeVar("R")
 
@@ -20,28 +21,44 @@ TASK_RETRY_SECONDS: Final = 1.0
 log = Logger(__name__)
 
 
-def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, waits_for_room: bool = False) -> R:
+def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, is_result: bool = False) -> R:
     """Run an idempotent call with the URL's client on the process's background loop, and return its result.
 
-    Inside a task, the call is retried through any outage. If it raised, Celery would acknowledge the task's message
-    although its result or the next task of its chain is missing.
+    Inside a task, the call is retried through any outage, and while the store is full. If it raised, Celery would
+    acknowledge the task's message although its result or the next task of its chain is missing.
 
-    waits_for_room: in a task, also wait while the store is full or a quota is used up.
+    is_result: the call is the result backend's, which also waits while a quota is used up.
     """
     thread = loop_thread()
+    client = client_on(thread, url)
     while True:
         try:
-            return thread.run(call(client_on(thread, url)))
+            return thread.run(call(client))
         except ClientError as error:
-            lacks_room = isinstance(error, NoSpace | QuotaExceeded)
-            is_transient = is_outage(error) or (waits_for_room and lacks_room)
-            if not (is_transient and _is_in_task()):
+            if not (is_in_task() and thread.run(_should_wait(client, error, is_result))):
                 raise
             log.warning("task waits for the cluster", reason=error.message)
         time.sleep(TASK_RETRY_SECONDS)
 
 
-def _is_in_task() -> bool:
+async def _should_wait(client: Client, error: ClientError, is_result: bool) -> bool:
+    if is_result and isinstance(error, NoSpace | QuotaExceeded):
+        return True
+    if isinstance(error, NoSpace):
+        # An older cluster keeps no room for the messages of tasks, so all workers of a full queue would wait for ever.
+        return await _may_keep_room_for_tasks(client)
+    return is_outage(error)
+
+
+async def _may_keep_room_for_tasks(client: Client) -> bool:
+    try:
+        await client._calls.require_level(levels.UNDER_WAY, "work under way", timeout=None)
+    except ClientError as error:
+        return is_outage(error)
+    return True
+
+
+def is_in_task() -> bool:
     task = get_current_worker_task()
     return task is not None and not task.request.is_eager
 
@@ -49,7 +66,9 @@ def _is_in_task() -> bool:
 @cache
 def client_on(thread: LoopThread, url: str) -> Client:
     """Return the client for a URL. A forked child has a new thread, and so gets a new client."""
-    return Client(url)
+    client = Client(url)
+    client._watches.stays_open = True  # each wait for a result is a short watch
+    return client
 
 
 def is_outage(error: BaseException) -> bool:

@@ -38,7 +38,7 @@ class Connection:
         self.exchange_types: dict[str, str] = {}
         self.auto_delete_queues: dict[str, AutoDeleteQueue] = {}  # by name
         self.temporary_queues: dict[str, TemporaryQueue] = {}
-        self._url = url
+        self.url = url
         self._process = os.getpid()
         self._inbox: Inbox | None = None
         self._hub: Any = None
@@ -57,7 +57,7 @@ class Connection:
     def call(self, action: str, call: Callable[[Client], Coroutine[Any, Any, R]]) -> R:
         """Run a call of the client. `action` describes it in an error."""
         try:
-            return clients.run(self._url, call)
+            return clients.run(self.url, call)
         except ClientError as error:
             raise for_kombu(error, action) from error
 

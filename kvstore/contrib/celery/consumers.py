@@ -5,6 +5,7 @@ queues share a `Worker`. This is not Celery's worker, but a session with the clu
 them until they are acknowledged. It runs in the thread of the client's background loop.
 """
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -17,6 +18,7 @@ from kvstore.client.blocking import loop_thread
 from kvstore.client.logs import Logger
 from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery.connection import Connection
+from kvstore.contrib.celery.keeper import ConsumerKeeper
 from kvstore.contrib.celery.messages import decode
 from kvstore.contrib.celery.worker import Worker
 from kvstore.pb.tasks_pb2 import TaskAttempt
@@ -42,6 +44,7 @@ class Consumers:
         self._by_task_queue: dict[str, Consumer] = {}  # by the cluster's name of the queue
         self._capacity = CAPACITY_MAX
         self._worker: Worker | None = None  # started for the first consumer of a task queue
+        self._keeper: ConsumerKeeper | None = None
 
     def add(self, tag: str, consumer: Consumer) -> None:
         queue = consumer.queue
@@ -51,15 +54,18 @@ class Consumers:
             return
 
         self._by_task_queue[self._options.task_queue(queue)] = consumer
-        if self._worker is None:
-            self._connection.call(f"consume from the queue {queue!r}", self._start_worker)
-        else:
+        if self._worker is not None:
             self._register()
+            return
+        lease = self._connection.call(f"consume from the queue {queue!r}", self._start_worker)
+        if sys.platform != "win32":  # the keeper needs Unix signals
+            self._keeper = ConsumerKeeper(self._connection.url, lease, list(self._by_task_queue))
 
-    async def _start_worker(self, client: Client) -> None:
+    async def _start_worker(self, client: Client) -> int:
         worker = Worker(client, self._options.lease_ttl, self._connection.inbox, self._deliver_task)
-        await worker.start(list(self._by_task_queue), self._capacity)
+        lease = await worker.start(list(self._by_task_queue), self._capacity)
         self._worker = worker
+        return lease
 
     def cancel(self, tag: str) -> None:
         consumer = self._by_tag.pop(tag, None)
@@ -84,6 +90,9 @@ class Consumers:
             self.cancel(tag)
         if worker is not None:
             loop_thread().clean_up(worker.close())
+        if self._keeper is not None:
+            self._keeper.close()
+            self._keeper = None
 
     def _register(self) -> None:
         """Tell the cluster which queues this channel consumes, and how many messages it may hold."""

@@ -102,7 +102,8 @@ class Exchange:
             names.remove(TEMPORARY_QUEUES)
             await client.put(self._broadcasts + routing_key, payload, ttl=BROADCAST_TTL)
         if names:
-            await queues.submit(client, [message.as_task(name, payload, self.options) for name in names])
+            tasks = [message.as_task(name, payload, self.options) for name in names]
+            await queues.submit(client, tasks, is_under_way=message.is_under_way)
 
     async def _route(self, client: Client, routing_key: str) -> list[Binding]:
         """Return the matching bindings. Temporary queues always match, since each filters the broadcasts itself."""

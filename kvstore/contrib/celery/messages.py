@@ -13,6 +13,7 @@ from kvstore.contrib.celery.options import Options
 from kvstore.pb.tasks_pb2 import Task
 
 PRIORITY_MAX: Final = 255
+TRANSIENT: Final = 1  # AMQP's delivery mode for a message that may be lost
 # The cluster's retry settings. Celery retries a task by sending a new message, so the cluster retries a message only
 # when its worker is lost.
 LOST_WORKERS_MAX: Final = 1000
@@ -31,6 +32,14 @@ class Outgoing:
     content_encoding: str | None
     headers: dict[str, Any]
     properties: dict[str, Any]
+    is_under_way: bool = False  # whether a running task sends it
+
+    @property
+    def is_notice(self) -> bool:
+        """Whether this is an event, which names its host, or a reply to remote control, which names its ticket."""
+        if self.task_name or self.properties.get("delivery_mode") != TRANSIENT:
+            return False
+        return "hostname" in self.headers or "ticket" in self.headers
 
     @property
     def task_name(self) -> str:
@@ -60,6 +69,7 @@ class Outgoing:
             priority=self._task_priority(options),
             start_time_ms=self._start_time_ms(),
             keep_ms=options.keep * 1000,
+            is_prunable=options.is_prunable,
             retries=LOST_WORKERS_MAX,
             backoff_ms=BACKOFF_MS,
             backoff_max_ms=BACKOFF_MAX_MS,

@@ -14,6 +14,7 @@ class Options:
     keep: int = REPUBLISH_SECONDS
     lease_ttl: int = 10  # the seconds after which the messages of an unreachable worker return to their queues
     lowest_priority_first: bool = False  # deliver lower priority numbers first, as the Redis transport does
+    is_prunable: bool = True  # not a setting: a settled message may lose its payload, unless the user has set `keep`
 
     @classmethod
     def of(cls, settings: Mapping[str, Any]) -> Self:
@@ -27,6 +28,7 @@ class Options:
             values[field.name] = value
         if "priority_steps" in settings and "lowest_priority_first" not in settings:
             raise ValueError("priority_steps is an option of Redis; set lowest_priority_first to keep its order")
+        values["is_prunable"] = "keep" not in settings
         return cls(**values)
 
     def __post_init__(self) -> None:

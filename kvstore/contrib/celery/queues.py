@@ -20,11 +20,14 @@ PURGE_BATCH: Final = 100
 _unconfirmed: Final[dict[bytes, str]] = {}
 
 
-async def submit(client: Client, tasks: list[Task]) -> None:
+async def submit(client: Client, tasks: list[Task], *, is_under_way: bool) -> None:
     for task in tasks:
         task.id = _take_unconfirmed_id(task) or task.id or new_id()
     try:
-        await client.tasks.submit(tasks)
+        if is_under_way:
+            await client.tasks.submit(tasks, is_under_way=True)
+        else:
+            await client.tasks.submit(tasks)
     except ClientError:
         for task in tasks:
             _unconfirmed[_digest(task)] = task.id

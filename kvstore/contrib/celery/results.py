@@ -13,7 +13,8 @@ from celery import exceptions
 from kvstore.client import Client, txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.errors import ClientError, Compacted
-from kvstore.client.types import GetResult, KeyValue
+from kvstore.client.types import GetResult, KeyValue, TxnResult
+from kvstore.common.transactions import AnyTxn
 from kvstore.contrib.celery.clients import RETRY_SECONDS, client_on, is_outage
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
@@ -42,13 +43,26 @@ async def read(client: Client, keys: Sequence[bytes]) -> tuple[dict[bytes, bytes
     return values, revision
 
 
+def _under_way(transaction: AnyTxn) -> KeysTxnRequest:
+    """Return the request for a write that must leave the last of the store to other programs."""
+    request = KeysTxnRequest.FromString(transaction.SerializeToString())  # etcd's message has the same encoding
+    request.is_under_way = True
+    return request
+
+
+async def commit(client: Client, transaction: AnyTxn) -> TxnResult:
+    response = await client._calls.mutate(lambda endpoint: endpoint.keys.Txn, _under_way(transaction), timeout=None)
+    return TxnResult.of(response)
+
+
+async def put(client: Client, key: bytes | str, value: bytes | str, ttl: float | None) -> None:
+    await commit(client, txn.txn(then=[txn.put(key, value, ttl=ttl)]))
+
+
 async def replace(client: Client, key: bytes, value: bytes | str, ttl: float | None, revision: int) -> KeyValue | None:
     """Write the key unless it has changed after `revision`. Otherwise return its current state."""
-    request = KeysTxnRequest()
-    request.compare.add(key=key, target=Compare.MOD, result=Compare.LESS, mod_revision=revision + 1)
-    # `txn.put` returns etcd's message or kvstore's, depending on the TTL. Either encoding fits this field.
-    request.success.add().request_put.MergeFromString(txn.put(key, value, ttl=ttl).SerializeToString())
-    request.failure.add().request_range.key = key
+    is_unchanged = Compare(key=key, target=Compare.MOD, result=Compare.LESS, mod_revision=revision + 1)
+    request = _under_way(txn.txn([is_unchanged], then=[txn.put(key, value, ttl=ttl)], otherwise=[txn.get(key)]))
     # The comparison makes the request idempotent.
     response = await client._calls.repeat(lambda endpoint: endpoint.keys.Txn, request, timeout=None)
     if response.succeeded:

@@ -1,6 +1,7 @@
 """A consuming channel as the cluster sees it: a worker, whose lease holds the unacknowledged messages.
 
 All of this runs on the client's background loop, so a task that blocks Celery's own loop does not lose its message.
+keeper.py is for a task that blocks both.
 """
 
 import asyncio
@@ -52,12 +53,14 @@ class Worker:
         self._senders: set[asyncio.Task[None]] = set()
         self._is_in_outage = False
 
-    async def start(self, queues: list[str], capacity: int) -> None:
+    async def start(self, queues: list[str], capacity: int) -> int:
+        """Register with the cluster, and return the lease."""
         await self._session.__aenter__()
         self._stream = self._client.tasks.work(self._session.lease, queues, capacity)
         self._stream.resumption.on_outage = self._log_outage
         self._queues = queues
         self._reading = asyncio.create_task(self._read_until_lost())
+        return self._session.lease
 
     def register(self, queues: list[str], capacity: int) -> None:
         self._queues = queues

@@ -6,11 +6,10 @@ import pickle
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
-from typing import Final, final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, final
 
 from kvstore.client.logs import Logger
-from kvstore.tasks.app import App
 from kvstore.tasks.processes import keeper_main
 
 log = Logger("kvstore.tasks.keeper")
@@ -20,9 +19,20 @@ RESTART_SECONDS: Final = 5.0  # the minimum time between two starts of the keepe
 
 @final
 class Keeper:
-    def __init__(self, app: App, queues: Sequence[str]) -> None:
+    """`client_settings` returns the endpoints and the options of the worker's client."""
+
+    def __init__(
+        self,
+        client_settings: Callable[[], tuple[str | Sequence[str], Mapping[str, Any]]],
+        queues: Sequence[str],
+        *,
+        reports_starts: bool = True,
+        blocked_seconds_max: float = keeper_main.BLOCKED_SECONDS_MAX,
+    ) -> None:
         self.lease = 0  # the worker sets this once it has a lease
-        self._app = app
+        self._client_settings = client_settings
+        self._reports_starts = reports_starts
+        self._blocked_seconds_max = blocked_seconds_max
         self._queues = queues
         self._process: subprocess.Popen[bytes] | None = None
         self._pipe = -1  # the descriptor of the keeper's standard input, once it is started
@@ -66,11 +76,11 @@ class Keeper:
         self._started_at = time.monotonic()
         # The settings go through the pipe because they may contain a password.
         # They are pickled separately, so that the keeper need not import kvstore to read the rest.
-        settings = pickle.dumps((self._app.endpoints, self._app._options, self._queues))
+        settings = pickle.dumps((*self._client_settings(), self._queues, self._reports_starts))
         self._process = subprocess.Popen(
             [sys.executable, "-P", keeper_main.__file__], bufsize=0, stdin=subprocess.PIPE, start_new_session=True
         )
         assert self._process.stdin is not None
         self._pipe = self._process.stdin.fileno()
-        os.write(self._pipe, pickle.dumps((os.getpid(), sys.path, settings)))
+        os.write(self._pipe, pickle.dumps((os.getpid(), self._blocked_seconds_max, sys.path, settings)))
         os.set_blocking(self._pipe, False)

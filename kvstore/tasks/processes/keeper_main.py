@@ -32,8 +32,9 @@ INTERRUPT_SIGNAL: Final = signal.SIGURG  # interrupts an overdue task; SIGURG is
 class Watched:
     """What the keeper knows about its worker."""
 
-    def __init__(self, pid: int) -> None:
+    def __init__(self, pid: int, blocked_seconds_max: float) -> None:
         self.pid = pid
+        self._blocked_seconds_max = blocked_seconds_max
         self.lease = 0
         self.deadline = math.inf
         self.needs_heartbeats = False
@@ -56,7 +57,7 @@ class Watched:
             os._exit(0)
         if not self.lease or not self.is_silent:
             return False
-        is_hung = time.monotonic() - self.pulsed_at > BLOCKED_SECONDS_MAX
+        is_hung = time.monotonic() - self.pulsed_at > self._blocked_seconds_max
         return not is_hung and not self._is_stopped()
 
     def interrupt_overdue(self) -> None:
@@ -83,9 +84,9 @@ def main() -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
 
-    pid, import_path, settings = pickle.load(sys.stdin.buffer)
+    pid, blocked_seconds_max, import_path, settings = pickle.load(sys.stdin.buffer)
     sys.path[:] = import_path
-    worker = Watched(pid)
+    worker = Watched(pid, blocked_seconds_max)
     threading.Thread(target=worker.read_pulses, args=(sys.stdin.buffer,), daemon=True).start()
     while not (worker.is_blocked() or worker.needs_heartbeats):
         time.sleep(POLL_SECONDS)

@@ -26,10 +26,16 @@ class Watched(Protocol):
     def interrupt_overdue(self) -> None: ...
 
 
-def run(worker: Watched, endpoints: str | Sequence[str], options: dict[str, Any], queues: Sequence[str]) -> None:
+def run(
+    worker: Watched,
+    endpoints: str | Sequence[str],
+    options: dict[str, Any],
+    queues: Sequence[str],
+    reports_starts: bool,
+) -> None:
     async def watch() -> None:
         async with Client(endpoints, **options) as client:
-            await asyncio.gather(_renew_lease(client, worker), _hold_stream(client, worker, queues))
+            await asyncio.gather(_renew_lease(client, worker), _hold_stream(client, worker, queues, reports_starts))
 
     asyncio.run(watch())
 
@@ -43,11 +49,11 @@ async def _renew_lease(client: Client, worker: Watched) -> None:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def _hold_stream(client: Client, worker: Watched, queues: Sequence[str]) -> None:
+async def _hold_stream(client: Client, worker: Watched, queues: Sequence[str], reports_starts: bool) -> None:
     """Take over the task stream of a blocked worker, to send its heartbeats. It accepts no new tasks."""
     while True:
         if worker.is_blocked():
-            stream = client.tasks.work(worker.lease, queues, capacity=0, reports_starts=True)
+            stream = client.tasks.work(worker.lease, queues, capacity=0, reports_starts=reports_starts)
             stream.reconnects = False  # reconnecting would take the stream away from the recovered worker
             await _send_heartbeats(stream, worker)
         await asyncio.sleep(POLL_SECONDS)

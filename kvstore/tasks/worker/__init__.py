@@ -122,7 +122,7 @@ class Worker:
             initializer=child_initializer,
             entry_point=entry_point,
         )
-        self._keeper = Keeper(app, self._queues)
+        self._keeper = Keeper(lambda: (app.endpoints, app._options), self._queues)
         self._runner = Runner(
             app,
             concurrency,

@@ -1,5 +1,6 @@
 """The app for tests with real workers. Their environment has its URL, and the file in which tasks record their runs."""
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -43,6 +44,10 @@ def make_app(url, **settings):
         if not self.request.retries:
             raise self.retry(countdown=0.01)
         return self.request.retries
+
+    @app.task(name="hold_gil", shared=False)
+    def hold_gil(until_exists):
+        ctypes.PyDLL(None).system(f"touch $RUNS; until [ -e {until_exists} ]; do sleep 0.1; done".encode())
 
     @app.task(name="record", bind=True, shared=False)
     def record(self, number, seconds=0, until_exists="/"):

@@ -8,10 +8,11 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from threading import Event
 
 import pytest
-from celery import chord, exceptions
+from celery import VERSION, chord, exceptions
 from celery.app.task import Context
 from celery.app.trace import build_tracer
 from celery.worker.state import revoked
@@ -20,9 +21,17 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
 from kvstore.client import Client, SyncClient
-from kvstore.client.errors import DeadlineExceeded, NoSpace, Overloaded, PermissionDenied, RequestTooLarge
+from kvstore.client.errors import (
+    DeadlineExceeded,
+    NoSpace,
+    Overloaded,
+    PermissionDenied,
+    QuotaExceeded,
+    RequestTooLarge,
+)
 from kvstore.client.tasks import TaskCalls
-from kvstore.contrib.celery import clients, results
+from kvstore.client.watch_hub import WatchHub
+from kvstore.contrib.celery import clients, outbox, results
 from kvstore.contrib.celery.exchanges import Binding
 from kvstore.pb.tasks_pb2 import Task
 from tests.compat.celery.app import ROOT, Program, make_app
@@ -113,6 +122,22 @@ def test_real_worker(app, url, client, tmp_path, pool):
     assert states(client)["record"] == "done", worker.log()
 
 
+@pytest.mark.parametrize(
+    "pool", ["solo", *[pytest.param(pool, marks=pytest.mark.long) for pool in ("gevent", "threads")]]
+)
+def test_task_that_holds_the_gil_keeps_its_message(app, url, client, tmp_path, pool):
+    with Program(url, tmp_path, "worker", "worker", f"--pool={pool}", "--without-mingle") as worker:
+        app.tasks["hold_gil"].delay(str(tmp_path / "gate"))
+        wait_for((tmp_path / "runs").exists, worker.log)
+        later_lease = client.lease_grant(11).id  # it outlasts the worker's, unless that is renewed
+        wait_for(lambda: later_lease not in client.leases().ids)
+        assert states(client) == {"hold_gil": "running"}
+        (tmp_path / "gate").touch()
+        wait_for(lambda: states(client) == {"hold_gil": "done"}, worker.log)
+        assert app.tasks["add"].delay(1, 2).get(WAIT_SECONDS) == 3
+        assert [task.attempt for task in client.tasks.find_all()] == [1, 1]
+
+
 @pytest.mark.long
 def test_beat_sends_its_tasks(url, client, tmp_path):
     with Program(url, tmp_path, "beat", "beat", f"--schedule={tmp_path / 'schedule'}") as beat:
@@ -180,7 +205,9 @@ def test_acknowledgements_share_a_request_while_one_is_under_way(app, client, mo
     assert states(client) == dict.fromkeys("abcd", "done")
 
 
-def test_settled_message_is_kept_for_ten_minutes(app, monkeypatch):
+@pytest.mark.parametrize(("options", "is_prunable"), [({}, True), ({"keep": 600}, False)])
+def test_settled_message_is_kept_for_ten_minutes(app, monkeypatch, options, is_prunable):
+    app.conf.broker_transport_options = options
     submitted = []
 
     async def submit(_self, tasks):
@@ -189,6 +216,7 @@ def test_settled_message_is_kept_for_ten_minutes(app, monkeypatch):
     monkeypatch.setattr(TaskCalls, "submit", submit)
     app.send_task("job")
     assert submitted[0].keep_ms == 600_000
+    assert submitted[0].is_prunable == is_prunable
 
 
 def test_cancelling_a_held_message_revokes_its_task(app, client):
@@ -203,8 +231,7 @@ def test_cancelling_a_held_message_revokes_its_task(app, client):
 
 def test_durable_queue_that_should_expire_is_refused(app):
     with app.connection_for_read() as connection:
-        events = app.events.Receiver(connection, queue_durable=True, queue_exclusive=False)
-        for queue in (events.queue, Queue("jobs", queue_arguments={"x-message-ttl": 1000})):
+        for queue in (Queue("events", expires=60), Queue("jobs", queue_arguments={"x-message-ttl": 1000})):
             with pytest.raises(OperationalError, match="cannot expire"):
                 queue(connection).declare()
 
@@ -255,7 +282,37 @@ def test_publishing_again_after_a_lost_response_creates_one_task(app, client, mo
         assert client.tasks.queues("celery")[0].waiting == count
 
 
-def test_task_waits_to_store_its_result_and_to_continue_its_chain(app, client, monkeypatch):
+def run_first_task_of_chain(app):
+    request = {"id": "job", "chain": [app.tasks["total"].s()], "delivery_info": {}}
+    build_tracer("add", app.tasks["add"], app=app)("job", [1, 2], {}, request)
+
+
+def test_chain_goes_on_in_a_full_queue(app, client):
+    client.set_prefix_quota("kvstore/tasks/celery", max_bytes=100)
+    app.send_task("backlog")
+    with pytest.raises(QuotaExceeded):
+        app.send_task("new")
+    run_first_task_of_chain(app)
+    assert states(client) == {"backlog": "waiting", "total": "waiting"}
+
+
+def test_events_and_replies_do_not_wait_for_the_end_of_an_outage(app, monkeypatch):
+    async def fail(*_arguments, **_options):
+        raise DeadlineExceeded("no response")
+
+    monkeypatch.setattr(outbox, "WAIT_SECONDS", 0)
+    with app.connection_for_write() as connection, Receiver(app, app.events.Receiver(connection).queue) as receiver:
+        events = app.events.Dispatcher(connection)
+        with monkeypatch.context() as outage:
+            outage.setattr("kvstore.contrib.celery.exchanges.Exchange._route", fail)
+            for kind in ("task-started", "worker-heartbeat", "task-succeeded"):
+                events.send(kind, retry=True)
+            app.control.mailbox(connection)._publish_reply("pong", "replies", "caller", "ticket")
+        assert [receiver.next().decode()["type"] for _ in range(2)] == ["task-started", "task-succeeded"]
+
+
+@pytest.mark.parametrize("refusal", [DeadlineExceeded("no response"), NoSpace("full")])
+def test_task_waits_to_store_its_result_and_to_continue_its_chain(app, client, monkeypatch, refusal):
     def fail_at_first(owner, name, error):
         method = getattr(owner, name)
         errors = [error] * 30
@@ -269,9 +326,8 @@ def test_task_waits_to_store_its_result_and_to_continue_its_chain(app, client, m
 
     monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0)
     fail_at_first(results, "replace", NoSpace("full"))
-    fail_at_first(TaskCalls, "submit", DeadlineExceeded("no response"))
-    request = {"id": "job", "chain": [app.tasks["total"].s()], "delivery_info": {}}
-    build_tracer("add", app.tasks["add"], app=app)("job", [1, 2], {}, request)
+    fail_at_first(TaskCalls, "submit", refusal)
+    run_first_task_of_chain(app)
     assert app.AsyncResult("job").result == 3
     assert states(client) == {"total": "waiting"}
 
@@ -327,6 +383,11 @@ def test_refusals_name_their_cause_over_tls(tmp_path, certificates):
             app.send_task("job", ["x" * 2_000_000])
         with pytest.raises(NoSpace, match="space"):
             wait_for(lambda: not app.send_task("job", ["x" * 500_000]))
+        with pytest.raises(NoSpace):
+            app.backend.mark_as_done("large", "x" * 1_000_000)
+        with pytest.raises(NoSpace):
+            app.backend.on_chord_part_return(Context(id="large", group="group"), "SUCCESS", "x" * 1_000_000)
+        app.backend.mark_as_done("small", 1)  # an alarm would refuse it
 
 
 def test_outage_is_a_recoverable_error(monkeypatch):
@@ -342,7 +403,10 @@ def test_password_is_not_shown(kvstore):
     app = make_app(f"kvstore://ann:s3cret@{kvstore},{kvstore}")
     connection = app.connection_for_read().clone()
     stats = connection.info() | {"password": ""}
-    assert "s3cret" not in f"{stats} {connection} {app.backend.as_uri()} {app.bugreport()}"
+    assert "s3cret" not in f"{stats} {connection} {app.backend.as_uri()}"
+    if VERSION < (5, 7):  # its report cannot parse several ports
+        app.conf.result_backend = f"kvstore://ann:s3cret@{kvstore}"
+    assert "s3cret" not in app.bugreport()
     assert connection.as_uri(include_password=True) == app.conf.broker_url
 
 
@@ -401,6 +465,27 @@ def test_large_group_needs_one_watch(app, monkeypatch):
             app.backend.mark_as_done(str(number), number)
         assert values.result() == list(range(70))
     assert len(watched) == 1
+
+
+def test_results_share_one_watch_stream(app, monkeypatch):
+    run_stream = WatchHub._run_stream
+    streams = []
+    monkeypatch.setattr(WatchHub, "_run_stream", lambda *arguments: streams.append(1) or run_stream(*arguments))
+    for id_ in "abc":
+        finish = partial(app.backend.mark_as_done, id_, 7)
+        assert app.AsyncResult(id_).get(WAIT_SECONDS, interval=0.01, on_interval=finish) == 7
+    assert len(streams) == 1
+
+
+def test_chord_with_too_large_results_names_the_limit(app):
+    body = app.tasks["total"].s()
+    result = body.freeze()
+    app.backend.set_chord_size("group", 2)
+    for index in range(2):
+        request = Context(id=f"part{index}", group="group", group_index=index, chord=body)
+        app.backend.mark_as_done(request.id, "x" * 900_000, request)
+    with pytest.raises(exceptions.ChordError, match=r"max-request-bytes.*references"):
+        result.get(WAIT_SECONDS)
 
 
 def test_settings_that_cannot_apply_are_refused(url):
