@@ -294,6 +294,8 @@ bench-catch-up: $(DEV_READY) ## bench: a new member joins four that hold 2 GB (A
 	$(BIN)/python -m bench.catching_up $(ARGS)
 bench-backlog: $(DEV_READY) ## bench: the cost of a million waiting tasks to puts and to task assignment (ARGS=--quick)
 	$(BIN)/python -m bench.backlog $(ARGS)
+bench-task-keys: $(DEV_READY) ## bench: CPU time and memory with 100,000 keys, or tasks that wait for their key
+	$(BIN)/python -m bench.task_keys $(ARGS)
 bench-workflows: $(DEV_READY) ## bench: workflows beside DBOS, Absurd and Temporal; sleeping runs; replay (TEMPORAL=PROGRAM; ARGS=--quick)
 	$(BIN)/python -m bench.workflows $(ARGS)
 bench-celery: $(DEV_READY) ## bench: a Celery worker on Redis and on kvstore (ARGS=memory: beside 100,000 countdowns)

@@ -65,9 +65,10 @@ MODULES: Final = {
     "kvstore/state/tasks/admission": "quotas",
     "kvstore/state/tasks/commands": "appends attempts backoff cancellation configuration duplicates failures "
     "follow_ups receipts retries signals submission timeouts timers workers",
-    "kvstore/state/tasks/ledger": "assignment bulk deliveries index ordering queue_state state usage workers",
+    "kvstore/state/tasks/ledger": "assignment bulk deliveries index keys lines ordering queue_state state usage "
+    "workers",
     "kvstore/state/tasks/tables": "consumer_groups finished journals",
-    "kvstore/state/tasks/transitions": "creation group_members outcomes removal runs",
+    "kvstore/state/tasks/transitions": "creation group_members outcomes removal runs unique_keys",
     "kvstore/state/topics": "dispatch selection",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]

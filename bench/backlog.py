@@ -50,7 +50,8 @@ async def claims(client: Client, scene: Scene) -> Numbers:
 
     async def work(attempt: TaskAttempt) -> None:
         nonlocal done
-        await client.tasks.complete(attempt.task.id, attempt.token, tasks=[Task(queue="backlog", **PATIENT)])
+        follow_up = Task(queue="backlog", key=attempt.task.key, **PATIENT)
+        await client.tasks.complete(attempt.task.id, attempt.token, tasks=[follow_up])
         done += 1
         started.set()
 

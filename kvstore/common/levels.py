@@ -29,5 +29,7 @@ FINISHED_LIMIT: Final = 8
 AGREED_LIMITS: Final = 9
 # Also level 9: a submission can be work under way, and a task with a retention of its own can allow pruning.
 UNDER_WAY: Final = 9
+# Level 9 also gives tasks keys, which take turns and can be limited, and lets a submission debounce.
+TASK_KEYS: Final = AGREED_LIMITS
 
 NEWEST: Final = AGREED_LIMITS

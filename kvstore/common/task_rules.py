@@ -18,7 +18,7 @@ RETRIES: Final = 3
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
 
-NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id and a unique key
+NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id, its key and its unique key
 FUNCTION_BYTES_MAX: Final = 1024  # for Task.name
 CAPACITY_MAX: Final = 1000  # tasks that one worker holds at a time
 ERROR_LENGTH_MAX: Final = 4_000  # characters; the cluster stores no more
@@ -105,14 +105,20 @@ _DEADLINE: Final = Requirement(levels.TRANSACTIONS, "deadline")
 _ON_FAILURE: Final = Requirement(levels.TRANSACTIONS, "on_failure")
 _WORKFLOWS: Final = Requirement(levels.WORKFLOWS, "workflows")
 _HEADERS: Final = Requirement(levels.TASK_INDEX, "the headers of tasks")
+_KEYS: Final = Requirement(levels.TASK_KEYS, "the keys of tasks")
+_DEBOUNCE: Final = Requirement(levels.TASK_KEYS, "debounce")
 
 
 def newest_option(tasks: Iterable[Task]) -> Requirement:
     """Return the highest requirement among the options of the tasks and of their failure handlers."""
     highest = _NO_REQUIREMENT
     for task in tasks:
+        if task.key:
+            return _KEYS  # no option needs a higher level
+        if task.debounce or task.debounce_max_ms:
+            return _DEBOUNCE
         if task.headers:
-            return _HEADERS  # no option needs a higher level
+            highest = max(highest, _HEADERS)
         if task.is_workflow:
             highest = max(highest, _WORKFLOWS)
 

@@ -121,6 +121,9 @@ class Task(_message.Message):
     HEADERS_FIELD_NUMBER: _builtins.int
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     SUBMITTED_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    DEBOUNCE_FIELD_NUMBER: _builtins.int
+    DEBOUNCE_MAX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """If the id already exists, nothing is created, unless the new task replaces a cancelled one. Default: a random id.
     The prefix "kvstore/id/" is reserved for the cluster.
@@ -177,6 +180,19 @@ class Task(_message.Message):
     """The task is a workflow run: it has a journal, takes signals, and can be suspended. Needs feature level 5."""
     submitted: _builtins.int
     """Set by the cluster: when the task was created, in nanoseconds of log time. Use TaskStatus.submitted_ms."""
+    key: _builtins.str
+    """The next three fields need feature level 9. Older members ignore them, so first call Peers.Features.
+    Within a queue and a priority, the keys that have due tasks take turns. Tasks without a key share one turn. At most
+    128 bytes of printable text. See also TaskQueue.key_concurrency.
+    """
+    debounce: _builtins.bool
+    """Requires `unique_key`, and creates the task even if that is taken. A task with the same unique key is cancelled if
+    it has not started, and its id stays taken. If it has started, this task is DELAYED until the unique key is free.
+    """
+    debounce_max_ms: _builtins.int
+    """With `debounce`: the task is due at most this long after the first of the submissions that have replaced each
+    other. 0: no limit.
+    """
     @_builtins.property
     def on_failure(self) -> Global___Task:
         """The failure handler: a task that is submitted atomically when this task is dead-lettered. Maximum size: 8 KiB.
@@ -232,10 +248,13 @@ class Task(_message.Message):
         headers: _abc.Iterable[Global___TaskHeader] | None = ...,
         trace_context: _abc.Iterable[Global___TaskHeader] | None = ...,
         submitted: _builtins.int = ...,
+        key: _builtins.str = ...,
+        debounce: _builtins.bool = ...,
+        debounce_max_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "failure", b"failure", "on_failure", b"on_failure", "parent", b"parent", "retries", b"retries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "allow_failures", b"allow_failures", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "deadline_ms", b"deadline_ms", "delay_ms", b"delay_ms", "failure", b"failure", "headers", b"headers", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "is_prunable", b"is_prunable", "is_workflow", b"is_workflow", "keep_ms", b"keep_ms", "name", b"name", "on_failure", b"on_failure", "order", b"order", "parent", b"parent", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "submitted", b"submitted", "then", b"then", "trace_context", b"trace_context", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "allow_failures", b"allow_failures", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "deadline_ms", b"deadline_ms", "debounce", b"debounce", "debounce_max_ms", b"debounce_max_ms", "delay_ms", b"delay_ms", "failure", b"failure", "headers", b"headers", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "is_prunable", b"is_prunable", "is_workflow", b"is_workflow", "keep_ms", b"keep_ms", "key", b"key", "name", b"name", "on_failure", b"on_failure", "order", b"order", "parent", b"parent", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "submitted", b"submitted", "then", b"then", "trace_context", b"trace_context", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
     _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
@@ -1583,6 +1602,7 @@ class TaskStatus(_message.Message):
     STARTED_MS_FIELD_NUMBER: _builtins.int
     IS_PRUNED_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_MATCH_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_KEY_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     """The current state."""
     attempt: _builtins.int
@@ -1623,6 +1643,8 @@ class TaskStatus(_message.Message):
     """Set only by a list with `text`: each match may be a part of a longer number, email address, or word of a script
     without spaces. A client that deletes by text must leave such a task.
     """
+    waits_for_key: _builtins.bool
+    """The task is WAITING, and its key has reached the queue's `key_concurrency`."""
     @_builtins.property
     def task(self) -> Global___Task:
         """The definition, as it was submitted."""
@@ -1646,10 +1668,11 @@ class TaskStatus(_message.Message):
         started_ms: _builtins.int = ...,
         is_pruned: _builtins.bool = ...,
         is_partial_match: _builtins.bool = ...,
+        waits_for_key: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "waits_for_key", b"waits_for_key", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1886,6 +1909,7 @@ class TaskQueue(_message.Message):
     DEAD_FIELD_NUMBER: _builtins.int
     WORKERS_FIELD_NUMBER: _builtins.int
     STORED_BYTES_FIELD_NUMBER: _builtins.int
+    KEY_CONCURRENCY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The queue's name."""
     paused: _builtins.bool
@@ -1906,6 +1930,10 @@ class TaskQueue(_message.Message):
     """Number of workers that take tasks from the queue."""
     stored_bytes: _builtins.int
     """Size of the queue's tasks, results, journals and schedules, as quotas count it. Set from feature level 7 on."""
+    key_concurrency: _builtins.int
+    """Maximum number of tasks with the same key that have started and not finished, including those that wait for a retry
+    and suspended runs. It does not limit tasks without a key. 0: no limit.
+    """
     def __init__(
         self,
         *,
@@ -1919,10 +1947,11 @@ class TaskQueue(_message.Message):
         dead: _builtins.int = ...,
         workers: _builtins.int = ...,
         stored_bytes: _builtins.int = ...,
+        key_concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "name", b"name", "paused", b"paused", "rate", b"rate", "running", b"running", "stored_bytes", b"stored_bytes", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "key_concurrency", b"key_concurrency", "name", b"name", "paused", b"paused", "rate", b"rate", "running", b"running", "stored_bytes", b"stored_bytes", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1938,6 +1967,7 @@ class TaskSetQueueRequest(_message.Message):
     PAUSED_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     RATE_FIELD_NUMBER: _builtins.int
+    KEY_CONCURRENCY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The queue's name. Required."""
     paused: _builtins.bool
@@ -1946,6 +1976,8 @@ class TaskSetQueueRequest(_message.Message):
     """As in TaskQueue."""
     rate: _builtins.float
     """Starts per second, from 0.001 to 1,000,000. 0: no limit."""
+    key_concurrency: _builtins.int
+    """As in TaskQueue. Not for subscriptions. Needs feature level 9."""
     def __init__(
         self,
         *,
@@ -1953,19 +1985,24 @@ class TaskSetQueueRequest(_message.Message):
         paused: _builtins.bool | None = ...,
         concurrency: _builtins.int | None = ...,
         rate: _builtins.float | None = ...,
+        key_concurrency: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_concurrency", b"_concurrency", "_paused", b"_paused", "_rate", b"_rate", "concurrency", b"concurrency", "paused", b"paused", "rate", b"rate"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_concurrency", b"_concurrency", "_key_concurrency", b"_key_concurrency", "_paused", b"_paused", "_rate", b"_rate", "concurrency", b"concurrency", "key_concurrency", b"key_concurrency", "paused", b"paused", "rate", b"rate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_concurrency", b"_concurrency", "_paused", b"_paused", "_rate", b"_rate", "concurrency", b"concurrency", "name", b"name", "paused", b"paused", "rate", b"rate"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_concurrency", b"_concurrency", "_key_concurrency", b"_key_concurrency", "_paused", b"_paused", "_rate", b"_rate", "concurrency", b"concurrency", "key_concurrency", b"key_concurrency", "name", b"name", "paused", b"paused", "rate", b"rate"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__concurrency: _TypeAlias = _typing.Literal["concurrency"]  # noqa: Y015
     _WhichOneofArgType__concurrency: _TypeAlias = _typing.Literal["_concurrency", b"_concurrency"]  # noqa: Y015
+    _WhichOneofReturnType__key_concurrency: _TypeAlias = _typing.Literal["key_concurrency"]  # noqa: Y015
+    _WhichOneofArgType__key_concurrency: _TypeAlias = _typing.Literal["_key_concurrency", b"_key_concurrency"]  # noqa: Y015
     _WhichOneofReturnType__paused: _TypeAlias = _typing.Literal["paused"]  # noqa: Y015
     _WhichOneofArgType__paused: _TypeAlias = _typing.Literal["_paused", b"_paused"]  # noqa: Y015
     _WhichOneofReturnType__rate: _TypeAlias = _typing.Literal["rate"]  # noqa: Y015
     _WhichOneofArgType__rate: _TypeAlias = _typing.Literal["_rate", b"_rate"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__concurrency) -> _WhichOneofReturnType__concurrency | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key_concurrency) -> _WhichOneofReturnType__key_concurrency | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__paused) -> _WhichOneofReturnType__paused | None: ...
     @_typing.overload
@@ -3224,6 +3261,10 @@ class Delivery(_message.Message):
     ERROR_BYTES_FIELD_NUMBER: _builtins.int
     LISTING_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    COUNTS_FOR_KEY_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     item: _builtins.str
     """The task's id."""
@@ -3258,6 +3299,14 @@ class Delivery(_message.Message):
     """What the index needs to know about the task (index.py). Empty: the task is not indexed."""
     started: _builtins.int
     """As in TaskStatus. Set only with `listing`."""
+    key: _builtins.str
+    """As in Task."""
+    previous: _builtins.str
+    """With `key`: this field and `next` name the task's neighbours in its LedgerLine."""
+    counts_for_key: _builtins.bool
+    """The task has started, and so counts in LedgerKey.started."""
+    generation: _builtins.int
+    """Orders tasks that have taken each other's place, and so have the same `number`."""
     @_builtins.property
     def task(self) -> Global___TaskDelivery: ...
     def __init__(
@@ -3282,10 +3331,14 @@ class Delivery(_message.Message):
         error_bytes: _builtins.int = ...,
         listing: _builtins.bytes = ...,
         started: _builtins.int = ...,
+        key: _builtins.str = ...,
+        previous: _builtins.str = ...,
+        counts_for_key: _builtins.bool = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "error_bytes", b"error_bytes", "excused", b"excused", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "listing", b"listing", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "priority", b"priority", "queue", b"queue", "since", b"since", "started", b"started", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "counts_for_key", b"counts_for_key", "error_bytes", b"error_bytes", "excused", b"excused", "generation", b"generation", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "key", b"key", "listing", b"listing", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "previous", b"previous", "priority", b"priority", "queue", b"queue", "since", b"since", "started", b"started", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3311,6 +3364,8 @@ class TaskDelivery(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     IS_SUSPENDED_FIELD_NUMBER: _builtins.int
     RESERVED_BYTES_FIELD_NUMBER: _builtins.int
+    FIRST_SUBMITTED_FIELD_NUMBER: _builtins.int
+    DUE_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
     is_prunable: _builtins.bool
@@ -3332,6 +3387,10 @@ class TaskDelivery(_message.Message):
     """The task is a workflow run that a new entry in its journal makes due."""
     reserved_bytes: _builtins.int
     """Room for the task's failure, which counts in LedgerTotals.bytes."""
+    first_submitted: _builtins.int
+    """For a task that debounces: the time from which Task.debounce_max_ms counts."""
+    due: _builtins.int
+    """For a task that waits for its unique key: when it would otherwise be due."""
     @_builtins.property
     def parent(self) -> Global___TaskParent: ...
     def __init__(
@@ -3351,10 +3410,12 @@ class TaskDelivery(_message.Message):
         parent: Global___TaskParent | None = ...,
         is_suspended: _builtins.bool = ...,
         reserved_bytes: _builtins.int = ...,
+        first_submitted: _builtins.int = ...,
+        due: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3542,6 +3603,9 @@ class LedgerQueue(_message.Message):
     BEHIND_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     CLEARING_FIELD_NUMBER: _builtins.int
+    KEY_CONCURRENCY_FIELD_NUMBER: _builtins.int
+    KEYED_FIELD_NUMBER: _builtins.int
+    KEYLESS_TURNS_FIELD_NUMBER: _builtins.int
     paused: _builtins.bool
     concurrency: _builtins.int
     rate: _builtins.float
@@ -3556,9 +3620,16 @@ class LedgerQueue(_message.Message):
     """Number of tasks that wait for an earlier task with the same ordering key."""
     clearing: _builtins.str
     """While old messages are being cancelled after a seek: the task id to continue from."""
+    key_concurrency: _builtins.int
+    keyed: _builtins.int
+    """Number of due tasks with a key. Those that their keys offer are `waiting`, the others `behind`."""
     @_builtins.property
     def source(self) -> Global___Subscription:
         """The subscription to which the queue belongs, if any."""
+
+    @_builtins.property
+    def keyless_turns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """By priority: as LedgerTurn.number, for the tasks without a key."""
 
     def __init__(
         self,
@@ -3574,14 +3645,110 @@ class LedgerQueue(_message.Message):
         behind: _builtins.int = ...,
         source: Global___Subscription | None = ...,
         clearing: _builtins.str = ...,
+        key_concurrency: _builtins.int = ...,
+        keyed: _builtins.int = ...,
+        keyless_turns: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "clearing", b"clearing", "concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "next", b"next", "paused", b"paused", "rate", b"rate", "served", b"served", "source", b"source", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "clearing", b"clearing", "concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "key_concurrency", b"key_concurrency", "keyed", b"keyed", "keyless_turns", b"keyless_turns", "next", b"next", "paused", b"paused", "rate", b"rate", "served", b"served", "source", b"source", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LedgerQueue: _TypeAlias = LedgerQueue  # noqa: Y015
+
+@_typing.final
+class LedgerKey(_message.Message):
+    """The tasks of a queue that have the same key (keys.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STARTED_FIELD_NUMBER: _builtins.int
+    TURNS_FIELD_NUMBER: _builtins.int
+    OFFERED_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    started: _builtins.int
+    """Number of tasks that have started and not finished."""
+    offered: _builtins.str
+    """Id of the task that the key offers to its queue. Empty: none may start."""
+    rank: _builtins.bytes
+    """The position of that offer."""
+    @_builtins.property
+    def turns(self) -> _containers.RepeatedCompositeFieldContainer[Global___LedgerTurn]:
+        """The highest priority is first."""
+
+    def __init__(
+        self,
+        *,
+        started: _builtins.int = ...,
+        turns: _abc.Iterable[Global___LedgerTurn] | None = ...,
+        offered: _builtins.str = ...,
+        rank: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offered", b"offered", "rank", b"rank", "started", b"started", "turns", b"turns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LedgerKey: _TypeAlias = LedgerKey  # noqa: Y015
+
+@_typing.final
+class LedgerTurn(_message.Message):
+    """The due tasks of one key and one priority."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    UNSTARTED_FIELD_NUMBER: _builtins.int
+    priority: _builtins.int
+    number: _builtins.int
+    """The turn with the lowest number is next."""
+    @_builtins.property
+    def started(self) -> Global___LedgerLine: ...
+    @_builtins.property
+    def unstarted(self) -> Global___LedgerLine: ...
+    def __init__(
+        self,
+        *,
+        priority: _builtins.int = ...,
+        number: _builtins.int = ...,
+        started: Global___LedgerLine | None = ...,
+        unstarted: Global___LedgerLine | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["started", b"started", "unstarted", b"unstarted"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "priority", b"priority", "started", b"started", "unstarted", b"unstarted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LedgerTurn: _TypeAlias = LedgerTurn  # noqa: Y015
+
+@_typing.final
+class LedgerLine(_message.Message):
+    """The ids at the ends of a linked list of tasks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    first: _builtins.str
+    last: _builtins.str
+    def __init__(
+        self,
+        *,
+        first: _builtins.str = ...,
+        last: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LedgerLine: _TypeAlias = LedgerLine  # noqa: Y015
 
 @_typing.final
 class LedgerTotals(_message.Message):
@@ -3648,6 +3815,7 @@ class TaskEnd(_message.Message):
     STARTED_FIELD_NUMBER: _builtins.int
     PRUNABLE_BYTES_FIELD_NUMBER: _builtins.int
     IS_PRUNED_FIELD_NUMBER: _builtins.int
+    IS_REPLACED_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     token: _builtins.int
     """Fencing token of the attempt that finished the task."""
@@ -3668,6 +3836,8 @@ class TaskEnd(_message.Message):
     prunable_bytes: _builtins.int
     """What pruning the task would free. 0: the task is never pruned."""
     is_pruned: _builtins.bool
+    is_replaced: _builtins.bool
+    """The task was cancelled by one that debounces."""
     def __init__(
         self,
         *,
@@ -3685,10 +3855,11 @@ class TaskEnd(_message.Message):
         started: _builtins.int = ...,
         prunable_bytes: _builtins.int = ...,
         is_pruned: _builtins.bool = ...,
+        is_replaced: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_size", b"error_size", "is_pruned", b"is_pruned", "listing", b"listing", "prunable_bytes", b"prunable_bytes", "result", b"result", "started", b"started", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_size", b"error_size", "is_pruned", b"is_pruned", "is_replaced", b"is_replaced", "listing", b"listing", "prunable_bytes", b"prunable_bytes", "result", b"result", "started", b"started", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

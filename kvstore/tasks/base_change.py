@@ -166,7 +166,7 @@ class Change:
         """
         function = take_function(function, kwargs)  # it is in `kwargs` if the caller has written `function=...`
         task = function.task(*args, **kwargs)
-        if task.unique_key:
+        if task.unique_key and not task.debounce:
             for earlier in self.tasks:
                 if _queue_and_unique_key(earlier) == _queue_and_unique_key(task):
                     return earlier.id

@@ -36,6 +36,9 @@ class TaskOptions(TypedDict, total=False):
     on_failure: Task | Callable[[], Any] | None  # the task or task function to submit if this task is dead-lettered
     allow_failures: bool  # for a group's final task: run even if other tasks failed or were cancelled
     headers: Mapping[str, str]  # metadata, which the function finds in `current().headers`
+    key: str  # such as a customer: the keys of a queue take turns, and its `key_concurrency` limits each
+    debounce: bool  # replace the task with the same `unique_key` if it has not started, and else wait behind it
+    debounce_max: Duration  # with `debounce`: the longest wait, from the first of the submissions that were replaced
 
 
 _DURATION_OPTIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
@@ -62,13 +65,13 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
             task.start_time_ms = time_ms(option, value)
         elif option in _COUNTS_MAX:
             setattr(task, option, _checked_count(option, value))
-        elif option in ("queue", "id", "unique_key"):
+        elif option in ("queue", "id", "unique_key", "key"):
             setattr(task, option, _checked_name(option, value))
         elif option == "on_failure":
             if value is not None:
                 task.on_failure.CopyFrom(_failure_handler(value))
-        elif option == "allow_failures":
-            task.allow_failures = checked_flag(option, value)
+        elif option in ("allow_failures", "debounce"):
+            setattr(task, option, checked_flag(option, value))
         elif option == "headers":
             task.headers.extend(_headers(value))
         else:

@@ -39,6 +39,7 @@ class AdministrationCalls(TaskCallsBase):
                 dead=queue.dead,
                 workers=queue.workers,
                 stored_bytes=queue.stored_bytes,
+                key_concurrency=queue.key_concurrency,
             )
             for queue in response.queues
             if not names or queue.name in names  # an older member ignores `names` and returns all queues
@@ -51,14 +52,23 @@ class AdministrationCalls(TaskCallsBase):
         paused: bool | None = None,
         concurrency: int | None = None,
         rate: float | None = None,
+        key_concurrency: int | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Pause a queue or change its limits. A limit of 0 means no limit, and omitted settings are unchanged."""
-        if concurrency is not None and not (isinstance(concurrency, int) and 0 <= concurrency < 2**32):
-            raise InvalidOption(f"concurrency must be a whole number of tasks, or 0 for no limit, not {concurrency!r}")
+        """Pause a queue or change its limits. A limit of 0 means no limit, and omitted settings are unchanged.
+
+        key_concurrency: the limit on the tasks of one key that have started and not finished.
+        """
+        for option, limit in (("concurrency", concurrency), ("key_concurrency", key_concurrency)):
+            if limit is not None and not (isinstance(limit, int) and 0 <= limit < 2**32):
+                raise InvalidOption(f"{option} must be a whole number of tasks, or 0 for no limit, not {limit!r}")
         if isinstance(rate, str):
             raise InvalidOption(f"rate must be a number of starts per second, not {rate!r}")
-        request = pb.TaskSetQueueRequest(name=name, paused=paused, concurrency=concurrency, rate=rate)
+        if key_concurrency:
+            await self._calls.require_level(levels.TASK_KEYS, "key_concurrency", timeout)
+        request = pb.TaskSetQueueRequest(
+            name=name, paused=paused, concurrency=concurrency, rate=rate, key_concurrency=key_concurrency
+        )
         await self._write(lambda e: e.tasks.SetQueue, request, timeout)
 
     async def schedules(self, *, name: str = "", owner: str = "", timeout: float | None = None) -> list[ScheduleInfo]:

@@ -62,6 +62,8 @@ class TaskInfo:
     is_pruned: bool = False  # the payload, result and journal were deleted early for lack of space
     group_size: int = 0  # for the final task of a group, the number of the other tasks
     is_partial_match: bool = False  # the `text` of a list may be only a part of a longer word, number or email address
+    key: str = ""  # the key by which the task takes turns
+    waits_for_key: bool = False  # the task is "waiting", and its key has reached the queue's `key_concurrency`
 
     @property
     def duration(self) -> float | None:
@@ -99,6 +101,8 @@ class TaskInfo:
             is_pruned=message.is_pruned,
             group_size=task.waits_for,
             is_partial_match=message.is_partial_match,
+            key=task.key,
+            waits_for_key=message.waits_for_key,
         )
 
 
@@ -187,6 +191,7 @@ class QueueInfo:
     dead: int
     workers: int
     stored_bytes: int = 0  # the size of its tasks, results, journals and schedules
+    key_concurrency: int = 0  # the maximum number of started and unfinished tasks of one key, or 0 for no limit
 
 
 @accepts_older_pickles
@@ -207,6 +212,7 @@ class ScheduleInfo:
     last_id: str  # the id of the most recent task
     skipped: int  # runs skipped because the previous task had not finished
     owner: str = ""  # the name of the app that has declared the schedule
+    key: str = ""  # the key of its tasks
 
     @staticmethod
     def of(message: pb.TaskSchedule) -> "ScheduleInfo":
@@ -224,6 +230,7 @@ class ScheduleInfo:
             last_id=message.last_id,
             skipped=message.skipped,
             owner=message.owner,
+            key=message.task.key,
         )
 
 

@@ -28,7 +28,7 @@ class SubmittingCalls(TaskCallsBase):
         """Submit up to 1,000 tasks, atomically with `txn` if one is given. Tasks without an id are given one.
 
         A task whose id already exists is skipped. If all ids exist, the request counts as a retry and `txn` does not
-        run. Nor does `txn` run if a task's unique key is taken.
+        run. Nor does `txn` run if a task's unique key is taken, unless that task debounces.
 
         is_under_way: a running task sends these tasks, so quotas and a nearly full store treat them as its follow-ups.
         """

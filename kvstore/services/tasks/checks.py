@@ -24,6 +24,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskWorkRequest,
 )
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 # The limit for the id of an existing task. Ids that the cluster generates can be longer than those of clients.
 ANY_ID_BYTES_MAX: Final = 256
@@ -82,6 +83,8 @@ def check_set_queue(request: TaskSetQueueRequest) -> None:
     check_name("the name of a queue", request.name)
     if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
         raise bad_request(f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}")
+    if request.key_concurrency and is_subscription(request.name):
+        raise bad_request("a subscription cannot have key_concurrency: it delivers one message of a key at a time")
 
 
 def check_queue_takes_limits(ledger: Ledger, request: TaskSetQueueRequest) -> None:

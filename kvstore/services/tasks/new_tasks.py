@@ -42,6 +42,7 @@ _TIME_FIELDS: Final = (
     "keep_ms",
     "start_time_ms",
     "deadline_ms",
+    "debounce_max_ms",
 )
 
 
@@ -103,6 +104,7 @@ def _prepare_options(task: Task) -> None:
         _prepare_task(task.on_failure)
         task.on_failure.id = ""  # the handler gets its id when the task fails
     _check_relations(task)
+    _check_key_and_debounce(task)
 
     if task.priority > 255:
         raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
@@ -122,6 +124,15 @@ def _check_relations(task: Task) -> None:
         raise bad_request(f"the task {task.id} cannot wait for itself")
     if task.waits_for > GROUP_MAX:
         raise bad_request(f"a task can wait for at most {GROUP_MAX} others, not {task.waits_for}")
+
+
+def _check_key_and_debounce(task: Task) -> None:
+    if task.key:
+        check_name("a task's key", task.key)
+    if task.debounce and not task.unique_key:
+        raise bad_request("debounce needs a unique key, which tells which tasks are duplicates")
+    if task.debounce_max_ms and not task.debounce:
+        raise bad_request("debounce_max needs debounce")
 
 
 def _check_unique_key(task: Task) -> None:

@@ -206,7 +206,8 @@ def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
         paused=queue.row.paused,
         concurrency=queue.row.concurrency,
         rate=queue.row.rate,
-        # `behind` counts the tasks that wait for an earlier task with the same ordering key.
+        key_concurrency=queue.row.key_concurrency,
+        # `behind` counts the tasks that wait for an earlier task with the same key or ordering key.
         waiting=queue.row.waiting + queue.row.behind,
         delayed=queue.row.delayed,
         running=queue.running,

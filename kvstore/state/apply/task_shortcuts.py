@@ -7,11 +7,13 @@ A shortcut leaves any other command to the general path, by returning None or ra
 from collections.abc import Sequence
 from typing import Final
 
+from google.protobuf.message import Message
+
 from kvstore.auth.table import NOBODY, Identity
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteResponse
+from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
 from kvstore.state.task_admission import admit
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.admission.quotas import exceeded_limit
@@ -22,27 +24,42 @@ from kvstore.state.txn import AppliedResult
 _IDS_TAG: Final = b"\x12"  # the protobuf tag of TaskSubmitResponse.ids
 
 
+def _fields(message: type[Message], names: str) -> frozenset[object]:
+    return frozenset(message.DESCRIPTOR.fields_by_name[name] for name in names.split())
+
+
+# The fields that the shortcuts can handle. Any other field, and so any new one, takes the general path.
+_SUBMIT_FIELDS: Final = _fields(TaskSubmitRequest, "tasks skip_duplicates")
+_COMPLETE_FIELDS: Final = _fields(TaskCompleteRequest, "id token result checkpoint received_signals took_ms")
+_TASK_FIELDS: Final = _fields(
+    Task,
+    "id queue name payload priority key delay_ms start_time_ms retries backoff_ms backoff_max_ms run_timeout_ms "
+    "heartbeat_timeout_ms start_timeout_ms keep_ms deadline_ms is_workflow is_prunable headers trace_context",
+)
+# Below LEVEL_TASK_INDEX, the shortcut accepts a failure handler without checking the limit on queues for it.
+_OLD_TASK_FIELDS: Final = _TASK_FIELDS | _fields(Task, "on_failure")
+
+
+def _has_only(fields: frozenset[object], message: Message) -> bool:
+    return fields.issuperset(dict(message.ListFields()))
+
+
 def try_submit(
     group: WriteGroup, lifecycle: Lifecycle, command: TaskCommand, who: Identity | None
 ) -> AppliedResult | None:
     """Create a single task that comes without a txn, is in no task group, and has no unique key."""
     request = command.submit
     new_tasks = request.tasks
-    has_txn = request.HasField("txn") or request.HasField("keys_txn")
-    if has_txn or len(new_tasks) != 1:
+    if len(new_tasks) != 1 or not _has_only(_SUBMIT_FIELDS, request):
         return None
     if not _is_admitted(group, lifecycle, command, new_tasks, who):
         return None
 
     task = new_tasks[0]
-    is_in_task_group = request.HasField("part") or task.then != "" or task.waits_for != 0
-    if is_in_task_group or task.unique_key:
+    if not _has_only(_TASK_FIELDS if lifecycle.level >= LEVEL_TASK_INDEX else _OLD_TASK_FIELDS, task):
         return None
-
-    # The general path checks the limit on queues, also for the queue of a failure handler.
-    has_failure_handler = lifecycle.level >= LEVEL_TASK_INDEX and task.HasField("on_failure")
-    if task.queue not in lifecycle.ledger.queues or has_failure_handler:
-        return None
+    if task.queue not in lifecycle.ledger.queues:
+        return None  # the general path checks the limit on queues
 
     # The general path also deals with ids that are taken.
     is_id_taken = lifecycle.has_task(task.id)
@@ -62,11 +79,9 @@ def try_complete(
 ) -> AppliedResult | None:
     """Complete a task or record a workflow step (a checkpoint), if that comes without a txn and follow-up tasks."""
     request = command.complete
-    new_tasks = request.tasks
-    has_txn = request.HasField("txn") or request.HasField("keys_txn")
-    if has_txn or new_tasks:
+    if not _has_only(_COMPLETE_FIELDS, request):
         return None
-    if not _is_admitted(group, lifecycle, command, new_tasks, who):
+    if not _is_admitted(group, lifecycle, command, (), who):
         return None
 
     now = group.entry_time

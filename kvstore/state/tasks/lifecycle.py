@@ -24,7 +24,7 @@ from kvstore.state.tasks.reads import read_end, read_options, read_task
 from kvstore.state.tasks.tables.consumer_groups import KEEP_MESSAGE_MS, is_subscription
 from kvstore.state.tasks.task_store import TaskStore, unique_row
 from kvstore.state.tasks.timer_rows import DELETE, MILLISECOND
-from kvstore.state.tasks.transitions.creation import enqueue_after_delay, new_delivery, store_definition
+from kvstore.state.tasks.transitions.creation import due_time, enqueue_task, new_delivery, store_definition
 from kvstore.state.tasks.transitions.group_members import (
     count_finished_member,
     group_identity,
@@ -34,6 +34,7 @@ from kvstore.state.tasks.transitions.group_members import (
 from kvstore.state.tasks.transitions.outcomes import store_outcome
 from kvstore.state.tasks.transitions.removal import delete_task, free_reservations
 from kvstore.state.tasks.transitions.runs import count_unread_signals, notify_parent
+from kvstore.state.tasks.transitions.unique_keys import enqueue_debounced
 
 
 @final
@@ -72,7 +73,9 @@ class Lifecycle(TaskStore):
     def create(self, task: Task, now: int) -> str:
         """Create a task whose id is new. Returns that id, or the id of the existing task that owns its unique key."""
         id_ = task.id
-        if task.unique_key:
+        has_unique_key = task.unique_key != ""
+        debounces = has_unique_key and self.debounces(task)
+        if has_unique_key and not debounces:
             owner = self.unique_key_owner(task)
             if owner is not None:
                 return owner.decode()
@@ -82,10 +85,14 @@ class Lifecycle(TaskStore):
         store_definition(self, task, queue, id_, now)
         if task.waits_for:
             open_group(self, task)
+        elif debounces:
+            replaced = enqueue_debounced(self, task, now)
+            if replaced is not None:
+                self.finish(replaced, CANCELLED, now, error=f"replaced by the task {id_}", is_replaced=True)
         elif self.level >= LEVEL_TRANSACTIONS and task.HasField("failure"):  # the task is a failure handler
             self._enqueue_dependent(task, now)
         else:
-            enqueue_after_delay(self, task, now)
+            enqueue_task(self, task, now, due_time(self, task, now))
         if queue in self.ledger.queues:  # a group's final task is not enqueued yet, so its queue may not exist
             self.ledger.queues[queue].submitted += 1
         return id_
@@ -93,7 +100,7 @@ class Lifecycle(TaskStore):
     def _enqueue_dependent(self, task: Task, now: int) -> None:
         """Enqueue a final task or a failure handler. It is too late to refuse it, so without room it is cancelled."""
         if self.has_room_for(task):
-            enqueue_after_delay(self, task, now)
+            enqueue_task(self, task, now, due_time(self, task, now))
         else:
             self.cancel_for_lack_of_room(task, now)
 
@@ -114,6 +121,7 @@ class Lifecycle(TaskStore):
         result: bytes = b"",
         error: str = "",
         unread_signals: int = 0,
+        is_replaced: bool = False,
     ) -> "TaskState.ValueType":
         """Finish a task that has left the ledger: store its outcome, and notify whatever depends on it.
 
@@ -129,13 +137,17 @@ class Lifecycle(TaskStore):
         retention_ms = KEEP_MESSAGE_MS if is_message and state != FAILED else keep_ms(options, state)
         if delivery.order:  # its ordering key, for which the next task may be waiting
             self.finished_with_ordering_key.append(delivery)
+        if delivery.counts_for_key:
+            self.ledger.release_key(delivery)
         if has_options:
-            free_reservations(self, queue, options)
+            free_reservations(self, queue, id_, options, now)
 
         timer = self.set_timer(now + retention_ms * MILLISECOND, DELETE, id_)
         outcome = TaskEnd(
             state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
         )
+        if is_replaced:
+            outcome.is_replaced = True
         if state != DONE and self.level >= LEVEL_RUN_STATUS:
             outcome.unread_signals = count_unread_signals(self, id_)
         elif unread_signals:  # the worker has reported them with the completion
@@ -193,14 +205,14 @@ class Lifecycle(TaskStore):
 
 
 def unknown_tasks(is_duplicate: Callable[[Task], bool], tasks: Sequence[Task]) -> list[Task]:
-    """Return the tasks whose ids are new, except those that share a unique key with an earlier one of `tasks`."""
+    """Return the tasks whose ids are new, except those that are skipped for an earlier one's unique key."""
     first_ids = first_by_unique_key(tasks)
     unknown = []
     for task in tasks:
         if is_duplicate(task):
             continue
         first_id = first_ids.get((task.queue, task.unique_key), task.id)
-        if first_id == task.id:
+        if first_id == task.id or task.debounce:
             unknown.append(task)
     return unknown
 

@@ -10,6 +10,7 @@ from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY, is_running
 from kvstore.state.tasks.ledger.index import is_run
+from kvstore.state.tasks.ledger.keys import waits_for_limit
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.groups import Groups
 from kvstore.state.tasks.tables.journals import read_head, read_run_status
@@ -21,6 +22,7 @@ def build_status(rows: TaskRows, id_: str, task: Task, outcome: TaskEnd | None, 
         status = _finished_status(task, outcome, clock_offset)
     elif (delivery := Ledger.read(rows, id_)) is not None:
         status = _active_status(task, delivery, clock_offset)
+        status.waits_for_key = status.state == TaskState.WAITING and waits_for_limit(rows, delivery)
     else:
         status = _blocked_status(rows, id_, task, clock_offset)
 

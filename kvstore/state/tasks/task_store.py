@@ -10,6 +10,7 @@ Beside the rows of the ledger and of the other tables, a task has these:
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_ISOLATION, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task
@@ -89,10 +90,15 @@ class TaskStore:
         """Whether the task has been cancelled, even if its attempt is still running."""
         outcome = read_unsuccessful_end(self.rows, id_)
         if outcome is not None and outcome.state == CANCELLED:
-            return True
+            return not outcome.is_replaced  # or a late copy of its submission would replace the newer task
         delivery = self.ledger.find(id_)
         return delivery is not None and delivery.task.is_cancelled
 
     def unique_key_owner(self, task: Task) -> bytes | None:
-        """Return the id of the task that currently owns this task's unique key, if any."""
-        return self.rows.get(unique_row(task.queue, task.unique_key)) if task.unique_key else None
+        """Return the id of the task for whose unique key this task would be skipped, if any."""
+        if not task.unique_key or self.debounces(task):
+            return None
+        return self.rows.get(unique_row(task.queue, task.unique_key))
+
+    def debounces(self, task: Task) -> bool:
+        return task.debounce and self.level >= levels.TASK_KEYS

@@ -118,6 +118,7 @@ export class TaskPage {
         ${fact("Progress", state === "RUNNING" && progress && shownText(progress))}
         ${fact("ID", html`<span class="mono">${shown(id)}</span>`)}
         ${fact(group === null ? "Queue" : "Consumer group", inQueue)}
+        ${fact("Key", task.key && shownText(task.key))}
         ${fact("Parent", task.parent && taskLink(utf8(task.parent.id), "runs"))}
         ${fact("Attempts", !task.is_workflow && `${count(attempts)} of ${count((task.retries ?? 3) + 1)}`)}
         ${fact("Compensated", status.has_compensated && "yes; resuming the run does not undo that")}

@@ -73,6 +73,8 @@ export function waitsFor(status, queue) {
     const isTimer = progress.split("; ").every((reason) => /^(sleep|retry of)\b/.test(reason));
     return html`${progress.split("; ").map((reason, at) => [at ? "; " : "", reasonOf(reason)])}${when && html`<span class="note">, ${isTimer ? "continues" : "times out"} ${when}</span>`}`;
   }
+  if (status.waits_for_key) return html`its key <bdi>${shownText(task.key)}</bdi>, which is at its limit`;
+  if (state === "DELAYED" && task.debounce && !when) return "the started task with its unique key";
   if (state === "DELAYED") return html`${error ? "its next attempt" : "its start time"} ${when}`;
   if (state === "BLOCKED") return html`its group, ${shownText(progress)} finished`;
   if (state !== "WAITING") return "";

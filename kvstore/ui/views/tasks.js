@@ -47,7 +47,7 @@ export function view() {
 }
 
 function cells({ name, paused, waiting = 0, delayed = 0, running = 0, dead = 0, workers = 0, ...others }) {
-  const { concurrency, rate, stored_bytes: stored } = others;
+  const { concurrency, key_concurrency: perKey, rate, stored_bytes: stored } = others;
   const queue = utf8(name);
   const link = (number, state, tone) => countLink(number, address("tasks", { queue, state }), tone);
   return [
@@ -55,6 +55,7 @@ function cells({ name, paused, waiting = 0, delayed = 0, running = 0, dead = 0, 
       ${paused ? badge("paused", "warn") : nothing}
       ${Number(waiting) && !workers ? badge("no workers", "bad") : nothing}
       ${concurrency ? html`<small>concurrency ${count(concurrency)}</small>` : nothing}
+      ${perKey ? html`<small>${count(perKey)} per key</small>` : nothing}
       ${rate ? html`<small>rate limit ${rate}/s</small>` : nothing}`,
     link(waiting, "WAITING"),
     link(delayed, "DELAYED"),

@@ -161,3 +161,11 @@ async def test_run_takes_signals_and_returns_its_journal_in_pages(port: int) -> 
     assert "not a workflow run" in (await ask("tasks/journal", id="task"))["message"]
     assert "no such task" in (await ask("tasks/journal", id="missing"))["message"]
     assert "cannot have request_signal" in (await ask("kv/txn", success=[signal]))["message"]
+
+
+async def test_keys_and_debounce_work_over_json(port: int) -> None:
+    tasks = [{"id": id_, "key": "acme", "unique_key": "u", "debounce": True} for id_ in "ab"]
+    await post(port, "/v3/tasks/submit", json.dumps({"tasks": tasks}).encode())
+    _, answer = await post(port, "/v3/tasks/list", b"{}")
+    listed = [(status["task"]["key"], status["state"]) for status in answer["tasks"]]
+    assert listed == [("acme", "CANCELLED"), ("acme", "WAITING")]

@@ -14,6 +14,7 @@ from kvstore.kvctl.commands.task.watch import share
 from kvstore.tasks import App, Worker, current
 from tests.kvstore.kvctl.processes import Outcome, environment, program, run
 from tests.kvstore.services.member import RunningMember
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -48,12 +49,12 @@ async def working() -> AsyncIterator[None]:
 
 
 @pytest.fixture(autouse=True)
-async def member(tmp_path: Path) -> AsyncIterator[None]:
+async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
     may_end.append(asyncio.Event())
     async with RunningMember(tmp_path / "state") as member:
         app.endpoints = member.url
         async with app:
-            yield
+            yield member
 
 
 async def task(*arguments: str) -> Outcome:
@@ -211,3 +212,24 @@ async def test_dead_lettered_task_submits_its_failure_handler_and_can_be_dismiss
     await Worker(app, until_empty=True).run()
     assert (await task("dismiss", "--queue=images", "--all", "-w", "json")).ok() == b'{"dismissed":1}\n'
     assert [(one.name, one.state) for one in (await app.client.tasks.find())[0]] == [("slow", "done")]
+
+
+async def test_keys_their_limit_and_debounce(member: RunningMember) -> None:
+    assert b"at most 1 per key" in (await task("queue", "images", "--key-concurrency=1")).ok()
+    await app.submit(slow.using(key="acme"))
+    replaced = await app.submit(slow.using(key="acme", unique_key="u", debounce=True))
+    member.server.clock += 1
+    options = ("--queue=images", "--task-key=acme")
+    debounce = ("--unique-key=u", "--debounce", "--delay=1h", "--debounce-max=1ms")
+    (await task("submit", "slow", "--id=new", *options, *debounce)).ok()
+    assert (await replaced.info()).state == "cancelled"
+
+    async def waits_for_key() -> bool:
+        return (await app.handle("new").info()).waits_for_key
+
+    async with working():
+        await until(waits_for_key)
+        assert b"Key: acme (at its limit)\n" in (await task("show", "new")).ok()
+        may_end[-1].set()
+    schedule = (await task("schedule", "daily", "slow", "--every=24h", *options, "-w", "json")).ok()
+    assert json.loads(schedule)["key"] == "acme"

@@ -26,6 +26,7 @@ OPTIONS = {
     "waits_for": [1, 2],
     "unique_key": ["u", "schedule s"],
     "retries": [0, 1],
+    "key": ["k", "k", "l"],
     "payload": [b"x" * 9000],
     **dict.fromkeys(("delay_ms", "keep_ms", "start_timeout_ms", "run_timeout_ms", "deadline_ms"), (1, 1500)),
     "allow_failures": [True],
@@ -37,6 +38,8 @@ def some_tasks(rng):
     while True:
         chosen = [{name: rng.choice(of) for name, of in OPTIONS.items() if rng.random() < 0.3} for _ in range(2)]
         tasks = [Task(id=rng.choice(IDS), queue="q", **options) for options in chosen[rng.randrange(2) :]]
+        for task in tasks:
+            task.debounce = bool(task.unique_key) and rng.random() < 0.7
         try:
             prepare_tasks(tasks)
         except KvError:
@@ -55,6 +58,7 @@ def steps(cluster: Cluster, rng):
     yield lambda: cluster.ask(
         feed={"queue": MAIL, "id": 1, "after": ledger.subscriptions[MAIL].place, "changes": changes}
     )
+    yield lambda: cluster.ask(set_queue={"name": "q", "key_concurrency": rng.randrange(3)})
     yield lambda: cluster.wait(rng.choice([0.1, 2, 1e6]))
     yield lambda: cluster.work(rng.randrange(4), queues=("q", MAIL))
     if rng.random() < 0.2:

@@ -45,7 +45,7 @@ def test_zero_option_is_not_replaced_by_the_default() -> None:
     assert function.using(backoff_max=0).task().backoff_max_ms == 1
 
 
-@pytest.mark.parametrize("limit", ["rate", "concurrency"])
+@pytest.mark.parametrize("limit", ["rate", "concurrency", "key_concurrency"])
 async def test_a_worker_does_not_prefetch_while_a_queue_has_a_limit(member: RunningMember, limit: str) -> None:
     go = asyncio.Event()
     ledger = member.server.tasks.ledger

@@ -34,6 +34,7 @@ from tests.sim.member.clocks import WALL
 from tests.sim.member.leases import keep_alive
 from tests.sim.member.member import Member
 from tests.sim.member.records import LeaseLog
+from tests.sim.member.task_keys import Customers
 from tests.sim.member.world import World
 
 WORKERS: Final = 3
@@ -76,6 +77,7 @@ class Crew:
         self._read: dict[tuple[int, int], tuple[bytes, list[int]]] = {}  # offset: (key, tokens that completed it)
         self._handed: set[tuple[int, int]] = set()  # offsets of the changes delivered to consumers
         self._newest = 0  # all changes up to this revision must be consumed
+        self._customers = Customers(world, self._ask, pb.Task(queue="a", retries=RETRIES, backoff_ms=50))
 
     def start(self) -> "list[asyncio.Future[None]]":
         works = [
@@ -85,6 +87,8 @@ class Crew:
             *[self._work(number) for number in range(WORKERS)],
         ]
         works += [self._publish(number) for number in range(2) if self._world.options.topics]
+        if self._world.options.all_features:
+            works.append(self._customers.submit())
         return [asyncio.ensure_future(work) for work in works]
 
     def is_done(self) -> bool:
@@ -93,6 +97,7 @@ class Crew:
         submitted = [id_ for id_, log in self._logs.items() if log.is_submitted]
         done = bool(stores) and all(self._has_ended(stores[0], id_) for id_ in submitted)
         done = done and self._is_read() and all(id_ in self._handlers for id_ in self._doomed)
+        done = done and self._customers.is_done(stores[0])
         self._tasks_are_done = self._tasks_are_done or (done and len(submitted) == len(self._logs))
         done = done and self._schedule_is_over
         self._is_over = self._is_over or (done and len(submitted) == len(self._logs))
@@ -144,6 +149,7 @@ class Crew:
 
     def check(self, member: Member) -> None:
         assert member.server is not None
+        self._customers.check(member.server.store)
         for id_, log in self._logs.items():
             status = read_status(member.server.store, id_)
             if not self._has_ended(member.server.store, id_):
@@ -297,6 +303,7 @@ class Crew:
                 holder = self._holders.get(attempt.token)
                 if holder is None:
                     self._holders[attempt.token] = lease
+                    self._customers.note(attempt)
                     found.append(asyncio.ensure_future(self._do(attempt)))
                 elif holder != lease:
                     self._world.complain(f"attempt {attempt.token} was handed to {holder} and to {lease}")
@@ -328,7 +335,7 @@ class Crew:
             self._read.setdefault(_place(attempt), (attempt.change.event.kv.key, []))[1].append(token)
             if self._world.options.topics:
                 self._world.mark("message_consumed")
-        elif response.completed and not response.repeated:
+        elif response.completed and not response.repeated and id_ in self._logs:
             self._logs[id_].completed.append(token)
 
 

@@ -21,6 +21,8 @@ _TIME_EXAMPLES: Final = '"2026-12-18 18:00", "yesterday 18:00 UTC" or "2h ago"'
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]
 OptionalId = Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)]
+# The flag is not --key, which names the private key for TLS.
+TaskKey = Annotated[str, typer.Option(help="The task's key, such as a customer. The keys of a queue take turns.")]
 Workflow = Annotated[bool, typer.Option("--workflow", help="The function is a workflow, and the task is a run of it.")]
 
 # The filter options are lists, so that `parse_filters` can refuse an option that is given twice. Otherwise typer would

@@ -34,6 +34,9 @@ _OPTIONAL_FIELDS: Final = (
     "is_pruned",
     "group_size",
     "stored_bytes",
+    "key",
+    "waits_for_key",
+    "key_concurrency",
 )
 
 
@@ -59,6 +62,8 @@ def _details(task: "TaskInfo") -> str:
     details = note(task)
     if task.is_suspended and task.progress:
         details = f"waits for {escaped(task.progress)}"
+    if task.waits_for_key:
+        details = f"waits for its key {escaped(task.key)}"
     if task.state == "delayed" and task.time_ms:  # for a delayed task, this is when it is due
         return joined("; ", details, f"until {shown_ns(task.time_ms * 10**6)}")
     return details

@@ -6,7 +6,7 @@ import typer
 
 from kvstore.kvctl.commands.task.output import show_record
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, size, write_table
+from kvstore.kvctl.formats import escaped, joined, size, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -40,6 +40,10 @@ async def task_queue(
     rate: Annotated[
         float | None, typer.Option(min=0, help="Maximum number of tasks started per second; 0 means no limit.")
     ] = None,
+    key_concurrency: Annotated[
+        int | None,
+        typer.Option(min=0, help="Maximum number of started and unfinished tasks of one key; 0 means no limit."),
+    ] = None,
 ) -> None:
     """Print task and worker counts per queue, or change a queue's limits.
 
@@ -54,11 +58,13 @@ async def task_queue(
 
     kvctl task queue images --pause
     """
-    has_limits = any(limit is not None for limit in (paused, concurrency, rate))
+    has_limits = any(limit is not None for limit in (paused, concurrency, rate, key_concurrency))
     if has_limits:
         if not name:
             raise usage("task queue: name the queue whose limits you want to change")
-        await session.client.tasks.set_queue(name, paused=paused, concurrency=concurrency, rate=rate)
+        await session.client.tasks.set_queue(
+            name, paused=paused, concurrency=concurrency, rate=rate, key_concurrency=key_concurrency
+        )
 
     queues = list(await session.client.tasks.queues(with_finished=session.is_for_people))
     if name:
@@ -74,7 +80,9 @@ async def task_queue(
 
 def _queue_row(queue: "QueueInfo") -> tuple[object, ...]:
     counts = (queue.waiting, queue.delayed, queue.running, queue.dead, queue.workers)
-    concurrency = queue.concurrency or ""
+    concurrency: int | str = queue.concurrency or ""
+    if queue.key_concurrency:
+        concurrency = joined(", ", str(concurrency), f"{queue.key_concurrency} per key")
     rate = f"{queue.rate:g}" if queue.rate else ""
     stored = size(queue.stored_bytes) if queue.stored_bytes else ""
     return escaped(queue.name), *counts, concurrency, rate, queue.paused, stored
@@ -88,6 +96,8 @@ def _queue_line(queue: "QueueInfo", is_for_people: bool) -> str:
     ]
     if queue.concurrency:
         parts.append(f"at most {queue.concurrency} at once")
+    if queue.key_concurrency:
+        parts.append(f"at most {queue.key_concurrency} per key")
     if queue.rate:
         parts.append(f"at most {queue.rate:g} a second")
     if queue.stored_bytes and is_for_people:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 import typer
 
 from kvstore.kvctl.changes import iso_time
-from kvstore.kvctl.commands.task.arguments import Workflow, parse_arguments
+from kvstore.kvctl.commands.task.arguments import TaskKey, Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import show_record
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import escaped, write_table
@@ -30,10 +30,11 @@ class _Definition(NamedTuple):
     every: str
     time_zone: str
     may_overlap: bool
+    key: str
 
     @property
     def has_options(self) -> bool:
-        return any((self.cron, self.every, self.time_zone, self.may_overlap, self.is_workflow))
+        return any((self.cron, self.every, self.time_zone, self.may_overlap, self.is_workflow, self.key))
 
 
 class _Actions(NamedTuple):
@@ -87,6 +88,7 @@ async def task_schedule(
         bool, typer.Option("--delete", help="Delete the schedule. Tasks that it already submitted remain.")
     ] = False,
     workflow: Workflow = False,
+    task_key: TaskKey = "",
 ) -> None:
     """Create, pause, resume, delete or list recurring tasks.
 
@@ -109,6 +111,7 @@ async def task_schedule(
         every=every,
         time_zone=time_zone,
         may_overlap=overlap,
+        key=task_key,
     )
     _check_usage(name, queue, definition, actions)
 
@@ -141,7 +144,7 @@ async def _set_schedule(session: Session, name: str, queue: str, definition: _De
 
     client = session.client
     positional, named = parse_arguments("task schedule", definition.arguments)
-    template = make_task(definition.task, positional, named, {"queue": queue})
+    template = make_task(definition.task, positional, named, {"queue": queue, "key": definition.key})
     template.is_workflow = definition.is_workflow
     await client.tasks.set_schedule(
         name,

@@ -115,6 +115,7 @@ def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
         "ID": task.id,
         "Call": "",  # listed here to fix the order of the fields; the value is set below
         "Queue": task.queue,
+        "Key": f"{task.key} (at its limit)" if task.waits_for_key else task.key,
         "Priority": str(task.priority),
         "Name": task.name,
         "Parent": task.parent,

@@ -9,7 +9,7 @@ import typer
 from kvstore.client.errors import Unavailable
 from kvstore.client.task_states import FINISHED
 from kvstore.kvctl.arguments import Headers, parse_headers
-from kvstore.kvctl.commands.task.arguments import POLL_SECONDS, Workflow, parse_arguments
+from kvstore.kvctl.commands.task.arguments import POLL_SECONDS, TaskKey, Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import note, record_json, state
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, joined, present, write, write_json
@@ -77,6 +77,14 @@ async def task_submit(
     ] = False,
     header: Headers = None,
     workflow: Workflow = False,
+    task_key: TaskKey = "",
+    debounce: Annotated[
+        bool,
+        typer.Option("--debounce", help="Replace the task with this --unique-key, or follow it if it has started."),
+    ] = False,
+    debounce_max: Annotated[
+        str, typer.Option(help="The longest time for which --debounce postpones the work; 0 means no limit.")
+    ] = "0",
 ) -> None:
     """Submit a task or a workflow run, and print its ID.
 
@@ -93,6 +101,9 @@ async def task_submit(
         queue=queue,
         priority=priority,
         unique_key=unique_key,
+        key=task_key,
+        debounce=debounce,
+        debounce_max=seconds(debounce_max, "--debounce-max"),
         delay=seconds(delay, "--delay"),
         run_timeout=seconds(run_timeout, "--run-timeout"),
         heartbeat_timeout=seconds(heartbeat_timeout, "--heartbeat-timeout"),

@@ -93,6 +93,8 @@ def _needs_of_task_command(command: TaskCommand) -> Iterator[Need]:
         yield Need(levels.RUN_STATUS, "from_entry")
     if command.cancel.if_state:
         yield Need(levels.TASK_INDEX, "the deletion of tasks")
+    if command.set_queue.key_concurrency:
+        yield Need(levels.TASK_KEYS, "key_concurrency")
 
 
 def _txn_of(request: Request) -> AnyTxn | None:

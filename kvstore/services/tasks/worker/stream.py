@@ -136,7 +136,7 @@ class WorkerStream:
         if not names and worker_id in ledger.workers:  # a registration without queues keeps the earlier ones
             names = ledger.workers[worker_id].queues
         settings = [ledger.queues[name].row for name in names if name in ledger.queues]
-        return any(queue.rate or queue.concurrency for queue in settings)
+        return any(queue.rate or queue.concurrency or queue.key_concurrency for queue in settings)
 
     def _propose_registration(self, request: pb.TaskWorkRequest) -> None:
         if self.connection.is_closed:

@@ -20,10 +20,10 @@ from kvstore.state.tasks.ledger.deliveries import has_started, is_running
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import NO_TASK, read_end, read_options, read_task
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
-from kvstore.state.tasks.task_store import unique_row
 from kvstore.state.tasks.transitions.creation import new_delivery
 from kvstore.state.tasks.transitions.removal import delete_task
 from kvstore.state.tasks.transitions.runs import append_and_wake
+from kvstore.state.tasks.transitions.unique_keys import release_unique_key
 
 
 def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
@@ -84,7 +84,7 @@ def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "T
     delivery.task.is_cancelled = True
     # Free the unique key, or a new task with that key would be merged into this cancelled one.
     if delivery.task.unique_key and lifecycle.level >= LEVEL_TRANSACTIONS:
-        lifecycle.rows.put(unique_row(delivery.queue, delivery.task.unique_key), None)
+        release_unique_key(lifecycle, delivery.queue, delivery.task.unique_key, delivery.item, now)
         delivery.task.unique_key = ""
     lifecycle.ledger.write(delivery)
     if delivery.is_behind:

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import (
     TaskDeleteScheduleRequest,
@@ -10,6 +11,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetScheduleRequest,
     TaskSetScheduleResponse,
 )
+from kvstore.state.tasks.commands.key_limits import set_key_limit
 from kvstore.state.tasks.lifecycle import Lifecycle
 
 # Old log entries are replayed by the rules of their feature level.
@@ -26,6 +28,8 @@ def set_queue(lifecycle: Lifecycle, request: TaskSetQueueRequest, now: int) -> N
     if request.HasField("rate"):
         row.rate = request.rate
         row.next = now  # the next task may start at once
+    if request.HasField("key_concurrency") and lifecycle.level >= levels.TASK_KEYS:
+        set_key_limit(lifecycle, request.name, request.key_concurrency, now)
 
 
 def set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes:

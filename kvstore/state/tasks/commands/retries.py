@@ -73,6 +73,7 @@ def _requeue(lifecycle: Lifecycle, task: Task, now: int) -> None:
         lifecycle.groups.count_up(task.then)
 
     if task.unique_key:
+        task.debounce = False  # an old task must not replace a newer one
         if lifecycle.unique_key_owner(task) is None:
             lifecycle.rows.put(unique_row(task.queue, task.unique_key), task.id.encode())
         else:

@@ -25,7 +25,7 @@ from kvstore.state.tasks import redirects, timer_rows
 from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.admission.permissions import is_job_queue
-from kvstore.state.tasks.commands import staging, timeouts
+from kvstore.state.tasks.commands import key_limits, staging, timeouts
 from kvstore.state.tasks.commands.clearing import continue_clearing
 from kvstore.state.tasks.commands.receipts import delete_receipt
 from kvstore.state.tasks.lifecycle import Lifecycle
@@ -103,6 +103,8 @@ def _fire_timer(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, value
         redirects.expire(lifecycle, name, now)
     elif kind == timer_rows.STAGED:
         staging.timer_fired(lifecycle, name, now)
+    elif kind == timer_rows.KEY_LIMIT:
+        key_limits.renew_offers(lifecycle, name, now)
 
 
 def _name_in(timer_value: bytes) -> str:

@@ -26,6 +26,7 @@ from typing import Final, final
 from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY, NO_WORKER, is_overdue, set_worker
 from kvstore.state.tasks.ledger.index import ABSENT, PRESENT, is_run, write_rows
+from kvstore.state.tasks.ledger.keys import Key
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
 from kvstore.state.tasks.ledger.state import DELIVERIES, RUNNING_TASKS, LedgerState
 from kvstore.state.tasks.ledger.storage import Rows
@@ -78,13 +79,31 @@ class Ledger(LedgerState):
         if delivery.HasField("task") and delivery.task.is_suspended:  # a workflow run wakes up
             delivery.task.is_suspended = False
             delivery.task.progress = ""
-        if not queue.row.waiting:  # no task is ahead of it, so it may start at once
+        key = Key(self, queue, delivery.key) if delivery.key else None
+        is_held_by_key = key is not None and (key.has_waiting_tasks or not key.may_start(delivery))
+        if not queue.row.waiting and not is_held_by_key:  # no task is ahead of it, so it may start at once
             worker = queue.next_worker(self.workers)
             if worker is not None and self._may_start(queue, now):
-                self._assign(delivery, queue, worker, now)
+                self._assign(delivery, queue, key, worker, now)
                 return
+        self._add_waiting(delivery, queue, key)
 
-        queue.add_waiting(self.rows, delivery)
+    def enqueue_behind(self, delivery: Delivery, waiting: Delivery) -> None:
+        """Enqueue a due task right behind a waiting one of the same key and priority. Neither may have started."""
+        queue = self.mark_edited(delivery.queue)
+        delivery.at = NO_DELAY
+        delivery.since = waiting.since
+        delivery.number = waiting.number
+        delivery.generation = waiting.generation + 1
+        key = Key(self, queue, delivery.key) if delivery.key else None
+        self._add_waiting(delivery, queue, key, waiting.item)
+
+    def _add_waiting(self, delivery: Delivery, queue: Queue, key: Key | None, behind_id: str = "") -> None:
+        if key is None:
+            queue.add_waiting(self.rows, delivery)
+        else:
+            key.add_waiting(delivery, behind_id)
+            key.save()
         write_rows(self.rows, delivery.listing, queue.name, delivery.item, WAITING, PRESENT)
         self.write(delivery)
 
@@ -109,7 +128,12 @@ class Ledger(LedgerState):
             self.rows.drop(timer_row(delivery.at, delivery.number))
             write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, DELAYED, ABSENT)
         else:
-            queue.remove_waiting(self.rows, delivery)
+            if delivery.key:
+                key = Key(self, queue, delivery.key)
+                key.remove_waiting(delivery, uses_turn=False)
+                key.save()
+            else:
+                queue.remove_waiting(self.rows, delivery)
             write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, WAITING, ABSENT)
         self.rows.put(DELIVERIES + delivery.item.encode(), None)
 
@@ -157,14 +181,29 @@ class Ledger(LedgerState):
         return best
 
     def _assign_first(self, queue: Queue, worker: Worker, now: int) -> None:
-        task_id = queue.take_waiting(self.rows)
+        task_id = queue.first_waiting(self.rows)
         delivery = self.read(self.rows, task_id)
         assert delivery is not None, f"a waiting task has no delivery: {task_id}"
         self.edited_queues[queue.name] = queue
-        write_rows(self.rows, delivery.listing, queue.name, task_id, WAITING, ABSENT)
-        self._assign(delivery, queue, worker, now)
 
-    def _assign(self, delivery: Delivery, queue: Queue, worker: Worker, now: int) -> None:
+        key = Key(self, queue, delivery.key) if delivery.key else None
+        if key is None:
+            queue.remove_first(self.rows)
+            if queue.row.keyed:
+                queue.set_keyless_turn(delivery.priority, self.next_number())
+        elif key.may_start(delivery):
+            key.remove_waiting(delivery, uses_turn=True)
+        else:
+            key.save()  # withdraws the offer, which was made under a higher limit
+            self.starts_left -= 1  # there may be more such keys than one entry can visit
+            return
+        write_rows(self.rows, delivery.listing, queue.name, task_id, WAITING, ABSENT)
+        self._assign(delivery, queue, key, worker, now)
+
+    def _assign(self, delivery: Delivery, queue: Queue, key: Key | None, worker: Worker, now: int) -> None:
+        if key is not None:
+            key.count_start(delivery)
+            key.save()
         token = self.next_number()
         delivery.number = token
         queue.row.served = token  # tokens only grow, so this orders the queues by their last assignment
@@ -208,6 +247,12 @@ class Ledger(LedgerState):
         self.rows.put(RUNNING_TASKS + task_id, None)
         self.rows.put(DELIVERIES + task_id, None)
         return delivery
+
+    def release_key(self, finished: Delivery) -> None:
+        """Stop counting a task for the limit of its key."""
+        key = Key(self, self.mark_edited(finished.queue), finished.key)
+        key.count_finish()
+        key.save()
 
     def overdue(self, now: int) -> list[int]:
         """Return the tokens of the attempts whose run timeout has expired."""

@@ -1,11 +1,12 @@
 """Tasks with the same ordering key (`Delivery.order`) run one at a time, in order of arrival.
 
-They form a linked list. If `a`, `b` and `c` arrive with one key, only `a` is enqueued. `a.next` names `b`, `b.next`
+They form a line (lines.py). If `a`, `b` and `c` arrive with one key, only `a` is enqueued. `a.next` names `b`, `b.next`
 names `c`, and the key's row names `c` as the last. `b` and `c` are *behind* until their predecessors have finished.
 """
 
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.lines import link
 from kvstore.state.tasks.ledger.state import LAST_OF_ORDERING_KEY
 
 
@@ -17,10 +18,7 @@ def enqueue_in_order(ledger: Ledger, delivery: Delivery, now: int) -> None:
         ledger.enqueue(delivery, now)
         return
 
-    predecessor = ledger.find(last_task_id.decode())
-    assert predecessor is not None, f"the last task of an ordering key has no delivery: {last_task_id!r}"
-    predecessor.next = delivery.item
-    ledger.write(predecessor)
+    link(ledger, last_task_id.decode(), delivery.item)
     ledger.mark_edited(delivery.queue).row.behind += 1
     delivery.is_behind = True
     ledger.write(delivery)

@@ -21,10 +21,53 @@ _PRIORITY_MAX: Final = 255
 _RATE_MIN: Final = 1e-9
 
 
-def _waiting_rows(queue: str) -> bytes:
-    """Return the prefix of the rows of a queue's waiting tasks: "w", the length of its name, and the name."""
-    name = queue.encode()
-    return b"w" + bytes((len(name),)) + name
+def rank_of(priority: int, number: int) -> bytes:
+    return _RANK.pack(_PRIORITY_MAX - priority, number)
+
+
+@final
+class _Waiting:
+    """A cache of the first rows of a list of waiting tasks. A row's key ends in a rank, and its value is an id."""
+
+    __slots__ = ("cached", "prefix", "uncached_from")
+
+    def __init__(self, kind: bytes, queue: str, may_have_rows: bool) -> None:
+        name = queue.encode()
+        self.prefix = kind + bytes((len(name),)) + name
+        self.cached: list[tuple[bytes, bytes]] = []  # (row key, id), in order
+        # The row key at which the uncached rows begin, or None if `cached` holds them all.
+        self.uncached_from: bytes | None = self.prefix if may_have_rows else None
+
+    def add(self, rows: Rows, row_key: bytes, task_id: bytes) -> None:
+        rows.put(row_key, task_id)
+        if self.uncached_from is None or row_key < self.uncached_from:
+            insort(self.cached, (row_key, task_id))
+            if len(self.cached) > 2 * WINDOW:  # trim the cache, with slack so that this is rare
+                self.uncached_from, _ = self.cached[WINDOW]
+                del self.cached[WINDOW:]
+
+    def forget(self, row_key: bytes) -> None:
+        position = bisect_left(self.cached, (row_key, b""))
+        if position < len(self.cached) and self.cached[position][0] == row_key:
+            del self.cached[position]
+
+    def fill(self, rows: Rows) -> bool:
+        """Read further rows if the cache is empty. Returns whether the list has any."""
+        if not self.cached and self.uncached_from is not None:
+            after_all_ranks = self.prefix + b"\xff" * (_RANK.size + 1)
+            self.cached = rows.scan(self.uncached_from, after_all_ranks, WINDOW)
+            if len(self.cached) == WINDOW:
+                last_row_key, _ = self.cached[-1]
+                self.uncached_from = last_row_key + b"\0"
+            else:
+                self.uncached_from = None
+        return bool(self.cached)
+
+    def first_rank(self) -> tuple[int, int]:
+        """Return the inverted priority and the number of the first cached row."""
+        row_key, _ = self.cached[0]
+        inverted_priority, number = _RANK.unpack_from(row_key, len(self.prefix))
+        return inverted_priority, number
 
 
 @final
@@ -32,7 +75,8 @@ class Queue:
     """The state of a queue: its stored row, a cache of its first waiting tasks, and its available workers."""
 
     __slots__ = (
-        "cached_waiting",
+        "_keyless",
+        "_offers",
         "completed",
         "failed",
         "free_worker_ids",
@@ -41,8 +85,6 @@ class Queue:
         "row",
         "running",
         "submitted",
-        "uncached_from",
-        "waiting_prefix",
         "worker_count",
     )
 
@@ -57,60 +99,84 @@ class Queue:
         self.completed = 0
         self.failed = 0
 
-        self.waiting_prefix = _waiting_rows(name)  # the prefix of the rows of waiting tasks
-        self.cached_waiting: list[tuple[bytes, bytes]] = []  # the first waiting tasks as (row key, id), in order
-        # The row key at which the uncached waiting tasks begin, or None if `cached_waiting` holds them all.
-        self.uncached_from: bytes | None = self.waiting_prefix if row.waiting else None
+        self._keyless = _Waiting(b"w", name, row.waiting > 0)  # all due tasks without a key
+        self._offers = _Waiting(b"W", name, row.keyed > 0)  # the next task of each key (keys.py)
 
         # A min-heap of (last fencing token, worker id), so the worker that has been idle longest is on top. It holds
         # every worker with spare capacity, and possibly others. Stale entries are corrected when they reach the top.
         self.free_workers: list[tuple[int, int]] = []
         self.free_worker_ids: set[int] = set()  # the workers in `free_workers`
 
-    def add_waiting(self, rows: Rows, delivery: Delivery) -> None:
-        row_key = self.waiting_prefix + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
-        task_id = delivery.item.encode()
-        rows.put(row_key, task_id)
-        self.row.waiting += 1
-        if self.uncached_from is None or row_key < self.uncached_from:
-            insort(self.cached_waiting, (row_key, task_id))
-            if len(self.cached_waiting) > 2 * WINDOW:  # trim the cache, with slack so that this is rare
-                self.uncached_from, _ = self.cached_waiting[WINDOW]
-                del self.cached_waiting[WINDOW:]
-
-    def remove_waiting(self, rows: Rows, delivery: Delivery) -> None:
-        row_key = self.waiting_prefix + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
-        rows.drop(row_key)
-        self.row.waiting -= 1
-        position = bisect_left(self.cached_waiting, (row_key, b""))
-        if position < len(self.cached_waiting) and self.cached_waiting[position][0] == row_key:
-            del self.cached_waiting[position]
-
     def first_waiting(self, rows: Rows) -> str:
         """Return the id of the task that will be assigned next. There must be one."""
-        if not self.cached_waiting:
-            self._read_window(rows)
-        _, task_id = self.cached_waiting[0]
+        waiting = self._keyless
+        if not waiting.cached:
+            waiting.fill(rows)
+        if self.row.keyed and self._is_turn_of_a_key(rows):
+            waiting = self._offers
+        _, task_id = waiting.cached[0]
         return task_id.decode()
 
-    def take_waiting(self, rows: Rows) -> str:
-        """Like `first_waiting`, but also removes the task."""
-        if not self.cached_waiting:
-            self._read_window(rows)
-        row_key, task_id = self.cached_waiting.pop(0)
+    def _is_turn_of_a_key(self, rows: Rows) -> bool:
+        if not self._offers.fill(rows):
+            return False
+        if not self._keyless.cached:
+            return True
+        inverted_priority, number = self._keyless.first_rank()
+        priority = _PRIORITY_MAX - inverted_priority
+        if priority < len(self.row.keyless_turns):
+            number = max(number, self.row.keyless_turns[priority])
+        return self._offers.first_rank() < (inverted_priority, number)
+
+    # Tasks without a key
+
+    def add_waiting(self, rows: Rows, delivery: Delivery) -> None:
+        self._keyless.add(rows, self._row_key(delivery), delivery.item.encode())
+        self.row.waiting += 1
+
+    def remove_waiting(self, rows: Rows, delivery: Delivery) -> None:
+        row_key = self._row_key(delivery)
+        rows.drop(row_key)
+        self._keyless.forget(row_key)
+        self.row.waiting -= 1
+
+    def remove_first(self, rows: Rows) -> None:
+        """Like `remove_waiting`, but faster, for the task that `first_waiting` has just returned."""
+        row_key, _ = self._keyless.cached.pop(0)
         rows.drop(row_key)
         self.row.waiting -= 1
-        return task_id.decode()
 
-    def _read_window(self, rows: Rows) -> None:
-        assert self.uncached_from is not None, f"queue {self.name} has lost its waiting tasks"
-        after_all_ranks = self.waiting_prefix + b"\xff" * (_RANK.size + 1)
-        self.cached_waiting = rows.scan(self.uncached_from, after_all_ranks, WINDOW)
-        if len(self.cached_waiting) == WINDOW:
-            last_row_key, _ = self.cached_waiting[-1]
-            self.uncached_from = last_row_key + b"\0"
-        else:
-            self.uncached_from = None
+    def _row_key(self, delivery: Delivery) -> bytes:
+        row_key = self._keyless.prefix + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
+        if generation := delivery.generation:
+            row_key += generation.to_bytes(8, "big")
+        return row_key
+
+    def set_keyless_turn(self, priority: int, number: int) -> None:
+        turns = self.row.keyless_turns
+        while len(turns) <= priority:
+            turns.append(0)
+        turns[priority] = number
+
+    # Tasks with a key
+
+    def count_keyed(self, change: int) -> None:
+        self.row.keyed += change
+        self.row.behind += change
+
+    def add_offer(self, rows: Rows, rank: bytes, task_id: str) -> None:
+        self._offers.add(rows, self._offers.prefix + rank, task_id.encode())
+        self.row.behind -= 1
+        self.row.waiting += 1
+
+    def remove_offer(self, rows: Rows, rank: bytes) -> None:
+        row_key = self._offers.prefix + rank
+        rows.put(row_key, None)  # a key may offer at the same rank again, which rules out `drop`
+        self._offers.forget(row_key)
+        self.row.waiting -= 1
+        self.row.behind += 1
+
+    # Workers and limits
 
     def next_worker(self, workers: "dict[int, Worker]") -> "Worker | None":
         """Return the queue's worker that has gone longest without an assignment, among those with spare capacity."""
@@ -147,7 +213,7 @@ class Queue:
 
     @property
     def unfinished_count(self) -> int:
-        # `behind` counts the tasks that wait for an earlier one with the same ordering key.
+        # `behind` counts the tasks that wait for an earlier one with the same key or ordering key.
         return self.row.waiting + self.row.behind + self.row.delayed + self.running
 
     @property
@@ -158,7 +224,7 @@ class Queue:
             return False
         if self.worker_count or row.clearing:
             return False
-        has_settings = bool(row.paused or row.concurrency or row.rate)
+        has_settings = bool(row.paused or row.concurrency or row.rate or row.key_concurrency)
         return not has_settings and not row.HasField("source")  # `source` is the subscription that fills the queue
 
 

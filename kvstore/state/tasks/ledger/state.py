@@ -30,7 +30,7 @@ DELIVERIES: Final = b"d"  # row prefixes
 RUNNING_TASKS: Final = b"h"
 TOTALS: Final = b"n"
 LAST_OF_ORDERING_KEY: Final = b"l"
-_QUEUES: Final = b"q"
+QUEUES: Final = b"q"
 _WORKERS: Final = b"o"
 _ID: Final = Struct(">q")
 
@@ -72,8 +72,8 @@ class LedgerState:
         self.sources = self.subscriptions
 
     def _load_queues(self) -> None:
-        for row, value in all_rows(self.rows, _QUEUES):
-            queue = Queue(row.removeprefix(_QUEUES).decode(), LedgerQueue.FromString(value))
+        for row, value in all_rows(self.rows, QUEUES):
+            queue = Queue(row.removeprefix(QUEUES).decode(), LedgerQueue.FromString(value))
             self.queues[queue.name] = queue
             if queue.row.HasField("source"):
                 self.subscriptions[queue.name] = queue.row.source
@@ -107,7 +107,7 @@ class LedgerState:
         self.flushed_queues |= self.dirty_queues
         for name in sorted(self.dirty_queues):
             queue = self.queues.get(name)
-            self.rows.put(_QUEUES + name.encode(), None if queue is None else queue.row.SerializeToString())
+            self.rows.put(QUEUES + name.encode(), None if queue is None else queue.row.SerializeToString())
         for id_ in sorted(self.dirty_workers):
             worker = self.workers.get(id_)
             self.rows.put(_WORKERS + _ID.pack(id_), None if worker is None else worker.encode())

@@ -20,6 +20,11 @@ class Rows(Protocol):
     def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
         """Return the first `count` rows of [low, high)."""
 
+    # These are for values that may be too large for one row.
+    def get_large(self, row: bytes) -> bytes | None: ...
+    def put_large(self, row: bytes, value: bytes) -> None: ...
+    def delete_large(self, row: bytes, size: int | None = None) -> int: ...
+
 
 def all_rows(rows: Rows, kind: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield all rows with the prefix `kind`."""

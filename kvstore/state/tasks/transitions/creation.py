@@ -16,6 +16,7 @@ have finished. Until then it may have the row
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS, pack_u64, unpack_u64
 from kvstore.pb.tasks_pb2 import BLOCKED, Delivery, Task, TaskDelivery
 from kvstore.state import cluster_time
@@ -77,16 +78,24 @@ def new_delivery(task: Task) -> Delivery:
     return delivery
 
 
-def enqueue_after_delay(store: TaskStore, task: Task, now: int) -> None:
-    """Enqueue a task, to start after its delay and not before its start time."""
+def due_time(store: TaskStore, task: Task, now: int) -> int:
+    """Return when a new task may start: after its delay, and not before its start time."""
     start = 0
     if task.start_time_ms:
         start = task.start_time_ms * MILLISECOND + cluster_time.time_offset(store.rows)
-    enqueue_task(store, task, now, max(now + task.delay_ms * MILLISECOND, start))
+    return max(now + task.delay_ms * MILLISECOND, start)
 
 
 def enqueue_task(store: TaskStore, task: Task, now: int, start_at: int) -> None:
-    """Enqueue a task that may start at `start_at`, and set the timers of its start timeout and deadline."""
+    delivery = timed_delivery(store, task, now, start_at)
+    if delivery.order:  # the task has an ordering key
+        enqueue_in_order(store.ledger, delivery, now)
+    else:
+        store.ledger.enqueue(delivery, now)
+
+
+def timed_delivery(store: TaskStore, task: Task, now: int, start_at: int) -> Delivery:
+    """Return the record of a task that may start at `start_at`. Sets the timers of its start timeout and deadline."""
     delivery = new_delivery(task)
     if not task.payload and delivery.listing:
         # A listing includes the task's size, but the caller may have read the task without its large payload.
@@ -109,11 +118,10 @@ def enqueue_task(store: TaskStore, task: Task, now: int, start_at: int) -> None:
             delivery.task.reserved_bytes = reserved
             store.ledger.totals.bytes += reserved
 
+    if task.key and store.level >= levels.TASK_KEYS:
+        delivery.key = task.key
     delivery.at = start_at
-    if delivery.order:  # the task has an ordering key
-        enqueue_in_order(store.ledger, delivery, now)
-    else:
-        store.ledger.enqueue(delivery, now)
+    return delivery
 
 
 def wait_for_group(store: TaskStore, task: Task) -> None:

@@ -9,15 +9,16 @@ from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.tables import aliases, finished
 from kvstore.state.tasks.tables.journals import journal_bytes
-from kvstore.state.tasks.task_store import TaskStore, unique_row
+from kvstore.state.tasks.task_store import TaskStore
 from kvstore.state.tasks.timer_rows import JOURNAL
 from kvstore.state.tasks.transitions.outcomes import delete_outcome
+from kvstore.state.tasks.transitions.unique_keys import release_unique_key
 
 
-def free_reservations(store: TaskStore, queue: str, options: TaskDelivery) -> None:
+def free_reservations(store: TaskStore, queue: str, id_: str, options: TaskDelivery, now: int) -> None:
     """Release a finished task's unique key, its deadline timer, and the space reserved for its failure."""
     if options.unique_key:
-        store.rows.put(unique_row(queue, options.unique_key), None)
+        release_unique_key(store, queue, options.unique_key, id_, now)
     if options.deadline:
         store.rows.drop(options.deadline)
     store.ledger.totals.bytes -= options.reserved_bytes

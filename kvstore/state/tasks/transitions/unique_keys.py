@@ -1,0 +1,105 @@
+"""Passing a unique key from task to task. A task that *debounces* is never skipped for its unique key.
+
+    the key's owner    the new task
+    none               becomes the owner
+    has not started    replaces it, and becomes the owner
+    has started        becomes the *heir*, and replaces the previous heir
+
+An heir is delayed without end, until the owner gives up the key. From levels.TASK_KEYS on, it has the row
+
+    U QUEUE 0x00 KEY -> ID
+"""
+
+from typing import Final
+
+from kvstore.pb.tasks_pb2 import Delivery, Task
+from kvstore.state.tasks.ledger.deliveries import NO_DELAY, has_started
+from kvstore.state.tasks.task_store import TaskStore, unique_row
+from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
+from kvstore.state.tasks.transitions.creation import due_time, timed_delivery
+
+_HEIRS: Final = b"U"
+
+
+def _heir_row(queue: str, unique_key: str) -> bytes:
+    return _HEIRS + f"{queue}\0{unique_key}".encode()
+
+
+def enqueue_debounced(store: TaskStore, task: Task, now: int) -> Delivery | None:
+    """Enqueue a new task that debounces. Returns the task that it replaces, which the caller must finish."""
+    row = unique_row(task.queue, task.unique_key)
+    owner_id = store.rows.get(row)
+    is_heir = owner_id is not None and _has_begun(store, owner_id.decode())
+    if is_heir:
+        row = _heir_row(task.queue, task.unique_key)
+    replaced_id = store.rows.get(row)
+    store.rows.put(row, task.id.encode())
+
+    replaced = None if replaced_id is None else _unfinished(store, replaced_id)
+    delivery = _debounced_delivery(store, task, replaced, now)
+    if is_heir:
+        delivery.task.due = delivery.at
+        delivery.task.progress = "behind a started task with its unique key"
+        delivery.at = NEVER
+    if replaced is not None and _keeps_place(delivery, replaced, now):
+        store.ledger.enqueue_behind(delivery, replaced)
+    else:
+        store.ledger.enqueue(delivery, now)
+
+    if replaced_id is None:
+        return None
+    replaced = _unfinished(store, replaced_id)  # its neighbours in its key's line may have changed
+    store.ledger.withdraw(replaced)
+    replaced.task.unique_key = ""
+    return replaced
+
+
+def _has_begun(store: TaskStore, id_: str) -> bool:
+    delivery = store.ledger.find(id_)
+    if delivery is None or has_started(delivery) or delivery.started:
+        return True
+    journal = store.journals.head(id_)  # a run that is resumed has a new Delivery
+    return journal is not None and journal.records != 0
+
+
+def _debounced_delivery(store: TaskStore, task: Task, replaced: Delivery | None, now: int) -> Delivery:
+    first_submitted = now
+    if replaced is not None and replaced.task.first_submitted:
+        first_submitted = replaced.task.first_submitted
+    start_at = due_time(store, task, now)
+    if task.debounce_max_ms:
+        start_at = min(start_at, first_submitted + task.debounce_max_ms * MILLISECOND)
+    delivery = timed_delivery(store, task, now, start_at)
+    delivery.task.first_submitted = first_submitted
+    return delivery
+
+
+def _keeps_place(delivery: Delivery, replaced: Delivery, now: int) -> bool:
+    """Whether the new task takes the old one's place. Without that, steady edits would never get through a backlog."""
+    are_due = delivery.at <= now and replaced.at == NO_DELAY
+    return are_due and delivery.key == replaced.key and delivery.priority == replaced.priority
+
+
+def release_unique_key(store: TaskStore, queue: str, unique_key: str, id_: str, now: int) -> None:
+    """Take a unique key from its owner, or from its heir. An owner passes it to the heir, which may then start."""
+    heir_row = _heir_row(queue, unique_key)
+    heir_id = store.rows.get(heir_row)
+    if heir_id is None:
+        store.rows.put(unique_row(queue, unique_key), None)
+        return
+    store.rows.put(heir_row, None)
+    if heir_id == id_.encode():
+        return
+
+    store.rows.put(unique_row(queue, unique_key), heir_id)
+    heir = _unfinished(store, heir_id)
+    store.ledger.withdraw(heir)
+    heir.at = heir.task.due
+    heir.task.progress = ""
+    store.ledger.enqueue(heir, now)
+
+
+def _unfinished(store: TaskStore, id_: bytes) -> Delivery:
+    delivery = store.ledger.find(id_.decode())
+    assert delivery is not None, f"a task that has not started has no delivery: {id_!r}"
+    return delivery
