@@ -31,5 +31,8 @@ AGREED_LIMITS: Final = 9
 UNDER_WAY: Final = 9
 # Level 9 also gives tasks keys, which take turns and can be limited, and lets a submission debounce.
 TASK_KEYS: Final = AGREED_LIMITS
+# Also level 9: a workflow run that a worker cannot replay goes to the other workers, and has no effect if none can. A
+# cancelled run gives up its unique key and its id while it is still stopping.
+DEPLOYS: Final = AGREED_LIMITS
 
 NEWEST: Final = AGREED_LIMITS

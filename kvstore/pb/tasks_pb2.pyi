@@ -1310,6 +1310,7 @@ class TaskFailRequest(_message.Message):
     SUSPENSION_FIELD_NUMBER: _builtins.int
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
     TOOK_MS_FIELD_NUMBER: _builtins.int
+    IS_ASTRAY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     token: _builtins.int
@@ -1330,6 +1331,10 @@ class TaskFailRequest(_message.Message):
     """The task is a workflow run that has stopped on request: finish it as CANCELLED."""
     took_ms: _builtins.int
     """As in TaskCompleteRequest."""
+    is_astray: _builtins.bool
+    """The worker's code cannot replay this workflow run. The run goes to the queue's other workers, and becomes astray
+    (see TaskStatus) if none can. Ignored below feature level 9, and if no worker has written to the run's journal.
+    """
     @_builtins.property
     def suspension(self) -> Global___Suspension:
         """With `is_released`: suspend the task, if it is a workflow run."""
@@ -1347,10 +1352,11 @@ class TaskFailRequest(_message.Message):
         suspension: Global___Suspension | None = ...,
         is_cancelled: _builtins.bool = ...,
         took_ms: _builtins.int | None = ...,
+        is_astray: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_took_ms", b"_took_ms", "delay_ms", b"delay_ms", "suspension", b"suspension", "took_ms", b"took_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_took_ms", b"_took_ms", "delay_ms", b"delay_ms", "error", b"error", "id", b"id", "is_cancelled", b"is_cancelled", "is_final", b"is_final", "is_leaving", b"is_leaving", "is_released", b"is_released", "suspension", b"suspension", "token", b"token", "took_ms", b"took_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_took_ms", b"_took_ms", "delay_ms", b"delay_ms", "error", b"error", "id", b"id", "is_astray", b"is_astray", "is_cancelled", b"is_cancelled", "is_final", b"is_final", "is_leaving", b"is_leaving", "is_released", b"is_released", "suspension", b"suspension", "token", b"token", "took_ms", b"took_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
     _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015
@@ -1603,6 +1609,7 @@ class TaskStatus(_message.Message):
     IS_PRUNED_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_MATCH_FIELD_NUMBER: _builtins.int
     WAITS_FOR_KEY_FIELD_NUMBER: _builtins.int
+    IS_ASTRAY_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     """The current state."""
     attempt: _builtins.int
@@ -1645,6 +1652,10 @@ class TaskStatus(_message.Message):
     """
     waits_for_key: _builtins.bool
     """The task is WAITING, and its key has reached the queue's `key_concurrency`."""
+    is_astray: _builtins.bool
+    """The run is FAILED because no worker could replay it, but it has not finished: its parent and its group go on
+    waiting, it keeps its unique key, it can be cancelled, and `keep_ms` has not begun. From feature level 9 on.
+    """
     @_builtins.property
     def task(self) -> Global___Task:
         """The definition, as it was submitted."""
@@ -1669,10 +1680,11 @@ class TaskStatus(_message.Message):
         is_pruned: _builtins.bool = ...,
         is_partial_match: _builtins.bool = ...,
         waits_for_key: _builtins.bool = ...,
+        is_astray: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "waits_for_key", b"waits_for_key", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_astray", b"is_astray", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "waits_for_key", b"waits_for_key", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3366,6 +3378,8 @@ class TaskDelivery(_message.Message):
     RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     FIRST_SUBMITTED_FIELD_NUMBER: _builtins.int
     DUE_FIELD_NUMBER: _builtins.int
+    REFUSED_BY_FIELD_NUMBER: _builtins.int
+    WAS_ASKED_TO_STOP_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
     is_prunable: _builtins.bool
@@ -3391,8 +3405,14 @@ class TaskDelivery(_message.Message):
     """For a task that debounces: the time from which Task.debounce_max_ms counts."""
     due: _builtins.int
     """For a task that waits for its unique key: when it would otherwise be due."""
+    was_asked_to_stop: _builtins.bool
+    """The run has got a CANCEL entry, so it may have a successor (successors.py)."""
     @_builtins.property
     def parent(self) -> Global___TaskParent: ...
+    @_builtins.property
+    def refused_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The workers that could not replay the run since it was last suspended."""
+
     def __init__(
         self,
         *,
@@ -3412,10 +3432,12 @@ class TaskDelivery(_message.Message):
         reserved_bytes: _builtins.int = ...,
         first_submitted: _builtins.int = ...,
         due: _builtins.int = ...,
+        refused_by: _abc.Iterable[_builtins.int] | None = ...,
+        was_asked_to_stop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3816,6 +3838,7 @@ class TaskEnd(_message.Message):
     PRUNABLE_BYTES_FIELD_NUMBER: _builtins.int
     IS_PRUNED_FIELD_NUMBER: _builtins.int
     IS_REPLACED_FIELD_NUMBER: _builtins.int
+    ASTRAY_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     token: _builtins.int
     """Fencing token of the attempt that finished the task."""
@@ -3838,6 +3861,10 @@ class TaskEnd(_message.Message):
     is_pruned: _builtins.bool
     is_replaced: _builtins.bool
     """The task was cancelled by one that debounces."""
+    @_builtins.property
+    def astray(self) -> Global___Delivery:
+        """Set if the task is a workflow run that is astray, and so has not finished (astray.py)."""
+
     def __init__(
         self,
         *,
@@ -3856,10 +3883,11 @@ class TaskEnd(_message.Message):
         prunable_bytes: _builtins.int = ...,
         is_pruned: _builtins.bool = ...,
         is_replaced: _builtins.bool = ...,
+        astray: Global___Delivery | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["astray", b"astray"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_size", b"error_size", "is_pruned", b"is_pruned", "is_replaced", b"is_replaced", "listing", b"listing", "prunable_bytes", b"prunable_bytes", "result", b"result", "started", b"started", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["astray", b"astray", "attempt", b"attempt", "error", b"error", "error_size", b"error_size", "is_pruned", b"is_pruned", "is_replaced", b"is_replaced", "listing", b"listing", "prunable_bytes", b"prunable_bytes", "result", b"result", "started", b"started", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,6 +22,8 @@ BY_KEYWORD: Final[Any] = None  # default value that makes `take_argument` look t
 class TaskFunction(Generic[P, R]):
     """A function registered with `App.task`. Calling it runs the function directly; `App.submit` queues it."""
 
+    _is_strict = False  # the function is a workflow with `strict=True`
+
     def __init__(
         self,
         function: Callable[P, Any],

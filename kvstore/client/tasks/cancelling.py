@@ -80,7 +80,7 @@ class CancellingCalls(FindingCalls):
         async def selected() -> AsyncIterator[TaskInfo]:
             # In this order, the list never reaches the tasks that are submitted during the call.
             async for task in self.find_all(newest_first=True, timeout=timeout, **filters):
-                if task.state in FINISHED:
+                if task.state in FINISHED and not task.is_astray:
                     continue
                 if not filters.get("parent") and await self._has_unfinished_parent(task, timeout):
                     children.append(task)
@@ -121,7 +121,7 @@ class CancellingCalls(FindingCalls):
             return False
         except PermissionDenied:
             return True  # for all that this user can tell
-        return parent.state not in FINISHED
+        return parent.state not in FINISHED or parent.is_astray
 
 
 def _check_filters(filters: TaskFilters, everything: bool) -> None:

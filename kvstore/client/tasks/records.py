@@ -64,6 +64,7 @@ class TaskInfo:
     is_partial_match: bool = False  # the `text` of a list may be only a part of a longer word, number or email address
     key: str = ""  # the key by which the task takes turns
     waits_for_key: bool = False  # the task is "waiting", and its key has reached the queue's `key_concurrency`
+    is_astray: bool = False  # a workflow run is "failed" because no worker could replay it, but has not finished
 
     @property
     def duration(self) -> float | None:
@@ -103,6 +104,7 @@ class TaskInfo:
             is_partial_match=message.is_partial_match,
             key=task.key,
             waits_for_key=message.waits_for_key,
+            is_astray=message.is_astray,
         )
 
 

@@ -113,6 +113,7 @@ class ReportingCalls(TaskCallsBase):
         is_leaving: bool = False,
         delay: float | None = None,
         is_cancelled: bool = False,
+        is_astray: bool = False,
         suspension: pb.Suspension | None = None,
         took_ms: int | None = None,
         timeout: float | None = None,
@@ -123,13 +124,14 @@ class ReportingCalls(TaskCallsBase):
         is_released: return the task to its queue without counting the attempt.
         is_leaving: assign no more tasks to this worker.
         delay: the seconds until the next attempt, instead of the backoff. A released task then shows `error`.
-        is_cancelled, suspension: for workflow runs, as in `TaskFailRequest`.
+        is_cancelled, is_astray, suspension: for workflow runs, as in `TaskFailRequest`.
         took_ms: as in `complete`.
         """
         request = pb.TaskFailRequest(id=id_, token=token, error=error, suspension=suspension, is_cancelled=is_cancelled)
         request.is_final = is_final
         request.is_released = is_released
         request.is_leaving = is_leaving
+        request.is_astray = is_astray
         if took_ms is not None:
             request.took_ms = took_ms
         if delay is not None:

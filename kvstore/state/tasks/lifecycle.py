@@ -34,6 +34,7 @@ from kvstore.state.tasks.transitions.group_members import (
 from kvstore.state.tasks.transitions.outcomes import store_outcome
 from kvstore.state.tasks.transitions.removal import delete_task, free_reservations
 from kvstore.state.tasks.transitions.runs import count_unread_signals, notify_parent
+from kvstore.state.tasks.transitions.successors import add_successor, pass_signals, take_successor
 from kvstore.state.tasks.transitions.unique_keys import enqueue_debounced
 
 
@@ -58,6 +59,8 @@ class Lifecycle(TaskStore):
         if self.has_task(task.id):
             if not self.replaces_cancelled(task):
                 return task.id
+            if not self.is_cancelled(task.id):  # a workflow run is still compensating
+                return add_successor(self, task, now)
             self._delete_cancelled(task.id, now)
         return self.create(task, now)
 
@@ -165,7 +168,16 @@ class Lifecycle(TaskStore):
             self._notify_dependents(id_, options, outcome)
         if state == FAILED and self.level >= LEVEL_TRANSACTIONS and not is_message:
             self._submit_handler(read_options(self.rows, id_), outcome)
+        if has_options and options.was_asked_to_stop:
+            self._replace_by_successor(id_, outcome)
         return state
+
+    def _replace_by_successor(self, id_: str, outcome: TaskEnd) -> None:
+        successor = take_successor(self, id_)
+        if successor is not None:
+            delete_task(self, read_task(self.rows, id_), outcome, outcome.time)
+            self.create(successor, outcome.time)
+            pass_signals(self, id_)
 
     def _notify_dependents(self, id_: str, options: TaskDelivery, outcome: TaskEnd) -> None:
         if options.HasField("parent"):

@@ -51,6 +51,7 @@ def _finished_status(task: Task, outcome: TaskEnd, clock_offset: int) -> TaskSta
         submitted_ms=submitted_ms,
         started_ms=_unix_ms(outcome.started, clock_offset),
         is_pruned=outcome.is_pruned,
+        is_astray=outcome.HasField("astray"),
     )
 
 

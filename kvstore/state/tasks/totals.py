@@ -33,7 +33,7 @@ def _task_bytes(rows: TaskRows) -> int:
     size = sum(len(task) + TASK_BYTES for task in _values(rows, TASKS))
     for value in _values(rows, ENDS):
         end = TaskEnd.FromString(value)
-        size += len(end.result) + end.error_size
+        size += len(end.result) + end.error_size + end.astray.task.reserved_bytes
     for _, value in all_rows(rows, DELIVERIES):
         delivery = Delivery.FromString(value)
         size += delivery.error_bytes + delivery.task.reserved_bytes

@@ -29,6 +29,7 @@ class Call:
     results: Sequence[GroupResult]  # for the final task of a group: the results of the other tasks
     context: Context | None = None  # the context variables inside the task hooks, for the outcome hooks
     is_result_invalid: bool = False  # kept here, because a hook may replace the exception of `_encode`
+    are_arguments_invalid: bool = False
 
     def run(self) -> Outcome:
         """Call an ordinary function."""
@@ -92,11 +93,17 @@ class Call:
         failure = Failure.of(error)
         if self.is_result_invalid and not failure.is_requested:
             return replace(failure, is_final=True)  # a retry would only repeat the function's effects
+        if self.are_arguments_invalid and self.function._is_strict:
+            return replace(failure, is_astray=True)
         return failure
 
     def _bind_arguments(self) -> Callable[[], Any]:
         """Decode the task's input, and return its function with the arguments filled in."""
         if self.results:
             self.attempt.results = decode_results(self.app, self.results)
-        args, kwargs = self.function.decode_arguments(self.payload)
+        try:
+            args, kwargs = self.function.decode_arguments(self.payload)
+        except ValueError:
+            self.are_arguments_invalid = True
+            raise
         return partial(self.function.function, *args, **kwargs)

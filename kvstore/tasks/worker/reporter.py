@@ -131,6 +131,7 @@ class Reporter:
             is_leaving=failure.is_leaving,  # the worker is stopping
             delay=failure.delay,
             is_cancelled=failure.is_cancelled,
+            is_astray=failure.is_astray,
             suspension=failure.suspension,
             took_ms=int(1000 * job.run_seconds),
         )

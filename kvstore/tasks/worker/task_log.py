@@ -41,6 +41,8 @@ class TaskLog:
             self._routine_logger.info("workflow suspended", **_fields(job), waits_for=failure.suspension.reason)
         elif failure.is_cancelled:
             self._routine_logger.info("workflow cancelled", **_fields(job))
+        elif failure.is_astray:
+            log.warning("this worker cannot replay the workflow run", **_fields(job), error=summary)
         elif failure.is_leaving:
             log.info("task put back", **_fields(job), reason=summary)
         elif failure.is_released:

@@ -65,7 +65,7 @@ async def _runs_in_other_queues(app: App, names: Iterable[str], app_queues: list
 
 
 def _is_unfinished_run(task: TaskInfo) -> bool:
-    return task.is_workflow and task.state in _UNFINISHED
+    return task.is_workflow and (task.state in _UNFINISHED or task.is_astray)
 
 
 async def _check(app: App, run: TaskInfo) -> Checked:

@@ -7,6 +7,7 @@ drives the user's function (the *body*) in a `Run` as far as it can go, and then
 import inspect
 import traceback
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial, wraps
 from types import CodeType
 from typing import Any, NoReturn, ParamSpec, TypeVar, final
@@ -14,6 +15,7 @@ from weakref import WeakSet
 
 from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
+from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current, running
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.workflows.engine.ending import finish
@@ -67,6 +69,7 @@ class WorkflowFunction(TaskFunction[P, R]):
     def __init__(self, function: Callable[P, Any], name: str, *, strict: bool = False, **options: Any) -> None:
         super().__init__(function, name, **options)
         self._run_type: type[Run] = StrictRun if strict else LenientRun
+        self._is_strict = strict
         self._body = function
         self._code = getattr(inspect.unwrap(function), "__code__", None)
         if self._code is not None:
@@ -97,7 +100,12 @@ class WorkflowFunction(TaskFunction[P, R]):
         if run is None:
             journal = Journal(Store(attempt))
             await journal.load()
-            run = self._new_run(journal, args, kwargs)
+            try:
+                run = self._new_run(journal, args, kwargs)
+            except ValueError as error:  # the arguments of `continue_as_new` do not fit this code
+                if self._is_strict:
+                    attempt._failure = replace(Failure.of(error), is_astray=True)
+                raise
 
         try:
             suspension = await _scheduler_for(run).advance()

@@ -12,7 +12,7 @@ from kvstore.state.tasks.reads import ENDS, TASKS, read_end, read_status
 from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
-from kvstore.state.tasks.tables.journals import journal_bytes, read_head
+from kvstore.state.tasks.tables.journals import journal_bytes, read_head, successor_id
 from kvstore.state.tasks.tables.schedules import SCHEDULES
 from kvstore.state.tasks.totals import count_totals
 
@@ -42,7 +42,7 @@ def assert_index_matches(store):
             assert not end.prunable_bytes or (end.state != FAILED and not task.keep_ms)
         elif (delivery := Ledger.read(rows, task.id)) is not None:
             stored[task.queue] += delivery.error_bytes
-        if (head := read_head(rows, task.id)) is not None:
+        for head in filter(None, [read_head(rows, task.id), read_head(rows, successor_id(task.id))]):
             stored[task.queue] += journal_bytes(head)
         if end is not None and end.state != FAILED and ENDS + row[1:] < totals.counted_until:
             finished[task.queue] += stored[task.queue] - size_before

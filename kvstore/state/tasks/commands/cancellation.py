@@ -4,6 +4,7 @@ An unfinished task has a Delivery in the ledger, and a finished task has an outc
 group has neither while it waits for the group's other tasks.
 """
 
+from kvstore.common import levels
 from kvstore.mvcc.schema import LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
@@ -20,9 +21,11 @@ from kvstore.state.tasks.ledger.deliveries import has_started, is_running
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import NO_TASK, read_end, read_options, read_task
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.transitions.astray import take_astray
 from kvstore.state.tasks.transitions.creation import new_delivery
 from kvstore.state.tasks.transitions.removal import delete_task
 from kvstore.state.tasks.transitions.runs import append_and_wake
+from kvstore.state.tasks.transitions.successors import delete_successor
 from kvstore.state.tasks.transitions.unique_keys import release_unique_key
 
 
@@ -30,6 +33,13 @@ def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str
     """Cancel a task, or with `dismiss` delete a finished one. Returns the state to report. Raises KvError."""
     if request.dismiss and lifecycle.level >= LEVEL_TRANSACTIONS:
         return dismiss(lifecycle, request, now)
+
+    delete_successor(lifecycle, request.id, now)  # it has the same id, so it is cancelled too
+    astray = take_astray(lifecycle, request.id)
+    if astray is not None:
+        if request.force:
+            return lifecycle.finish(astray, CANCELLED, now)
+        lifecycle.ledger.enqueue(astray, now)  # it needs a worker to compensate
 
     delivery = lifecycle.ledger.find(request.id)
     if delivery is not None:
@@ -68,10 +78,21 @@ def _ask_run_to_stop(lifecycle: Lifecycle, delivery: Delivery, now: int, user: s
     if not has_begun:
         return False
 
+    if lifecycle.level >= levels.DEPLOYS:
+        delivery.task.was_asked_to_stop = True
+        _free_unique_key(lifecycle, delivery, now)
+        lifecycle.ledger.write(delivery)
     if not journal.is_cancelled:
         journal.is_cancelled = True
         append_and_wake(lifecycle, delivery.item, journal, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
     return True
+
+
+def _free_unique_key(lifecycle: Lifecycle, delivery: Delivery, now: int) -> None:
+    """Keep a new task with the same unique key from being merged into this cancelled one."""
+    if delivery.task.unique_key:
+        release_unique_key(lifecycle, delivery.queue, delivery.task.unique_key, delivery.item, now)
+        delivery.task.unique_key = ""
 
 
 def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "TaskState.ValueType":
@@ -82,10 +103,8 @@ def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "T
 
     # The task finishes when its worker reports, or when its predecessor with the same ordering key has finished.
     delivery.task.is_cancelled = True
-    # Free the unique key, or a new task with that key would be merged into this cancelled one.
-    if delivery.task.unique_key and lifecycle.level >= LEVEL_TRANSACTIONS:
-        release_unique_key(lifecycle, delivery.queue, delivery.task.unique_key, delivery.item, now)
-        delivery.task.unique_key = ""
+    if lifecycle.level >= LEVEL_TRANSACTIONS:
+        _free_unique_key(lifecycle, delivery, now)
     lifecycle.ledger.write(delivery)
     if delivery.is_behind:
         return CANCELLED

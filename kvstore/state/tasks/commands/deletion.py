@@ -24,6 +24,7 @@ from kvstore.state.tasks.reads import (
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.groups import is_in_group
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row
+from kvstore.state.tasks.transitions.astray import take_astray
 from kvstore.state.tasks.transitions.outcomes import delete_outcome, index_outcome, rewrite_outcome, unindex_outcome
 from kvstore.state.tasks.transitions.removal import begin_deleting_journal, delete_task
 
@@ -44,6 +45,14 @@ def dismiss(lifecycle: Lifecycle, request: TaskCancelRequest, now: int) -> "Task
     If the request has `if_state`, the task must be in that state. Otherwise it must have failed or been cancelled.
     """
     outcome = _dismissible_outcome(lifecycle, request)
+    astray = take_astray(lifecycle, request.id)
+    if astray is not None:  # what waits for the run must learn that it will not go on
+        lifecycle.finish(astray, CANCELLED, now)
+        cancelled = read_end(lifecycle.rows, request.id)
+        if cancelled is None:  # its successor has replaced it
+            return CANCELLED
+        outcome = cancelled
+
     task = read_task(lifecycle.rows, request.id)
     is_completed = outcome.state == DONE
     if not is_needed_by_group(lifecycle.rows, task):

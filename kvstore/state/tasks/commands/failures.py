@@ -4,19 +4,39 @@ fail      the task is retried after a backoff, or dead-lettered
 release   the task is enqueued again, and the attempt is not counted
 suspend   a release by which a workflow run waits for a time, or for a new entry in its journal
 cancel    a workflow run finishes as cancelled
+refuse    the worker cannot replay a workflow run, which goes to the other workers, or is set aside as astray
 
 Each function takes the ledger's record of the task, whose `at` is the earliest start of the next attempt.
 """
 
+from typing import Final
+
+from kvstore.common import levels
 from kvstore.common.durations import DURATION_MS_MAX
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, backoff_ms
 from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_RUN_STATUS
-from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery, JournalHead, Suspension, TaskFailRequest, TaskState
+from kvstore.pb.tasks_pb2 import (
+    DELAYED,
+    FAILED,
+    WAITING,
+    Delivery,
+    JournalHead,
+    Suspension,
+    Task,
+    TaskFailRequest,
+    TaskState,
+)
 from kvstore.state.tasks.commands.backoff import retry_or_finish, set_error
 from kvstore.state.tasks.commands.losses import COUNT_MAX
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER, NO_TIMER
+from kvstore.state.tasks.transitions.astray import forget_refusals, set_aside
+
+REFUSALS_MAX: Final = 1000  # a run is offered to at most this many workers, since it stores their ids
+# The backoff of a refused run while the workers that have not tried it are busy.
+_OFFER_BACKOFF_MS: Final = 250
+_OFFER_BACKOFF_MAX_MS: Final = 5000
 
 
 def end_incomplete_attempt(
@@ -36,6 +56,9 @@ def end_incomplete_attempt(
     if journal is not None and request.is_cancelled:
         delivery.task.is_cancelled = True
 
+    if request.is_astray and _may_be_refused(lifecycle, delivery):
+        return _refuse(lifecycle, delivery, error, now)
+
     has_failed = not request.is_released
     if has_failed or delivery.task.is_cancelled:  # a cancelled task is finished, and never retried
         return retry_or_finish(lifecycle, delivery, error, now, is_final=request.is_final, delay_ms=delay_ms)
@@ -43,6 +66,34 @@ def end_incomplete_attempt(
         _record_read_position(lifecycle, request.id, journal, request.suspension)
         return _suspend(lifecycle, delivery, request.suspension, journal.last, now)
     return _release(lifecycle, delivery, error, delay_ms, now)
+
+
+def _may_be_refused(lifecycle: Lifecycle, delivery: Delivery) -> bool:
+    """Whether the task is a workflow run that some code has begun, and that is still meant to go on."""
+    if lifecycle.level < levels.DEPLOYS or delivery.task.is_cancelled:
+        return False
+    journal = lifecycle.journals.head(delivery.item)
+    return journal is not None and journal.records != 0
+
+
+def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "TaskState.ValueType":
+    """Offer a run to the workers that have not refused it yet. One that is busy or disconnected is waited for."""
+    ledger = lifecycle.ledger
+    if delivery.holder not in delivery.task.refused_by:
+        delivery.task.refused_by.append(delivery.holder)
+    refused_by = set(delivery.task.refused_by)
+    workers = [worker for worker in ledger.workers.values() if delivery.queue in worker.queues]
+    untried = [worker for worker in workers if worker.id not in refused_by]
+
+    if not untried or len(refused_by) >= REFUSALS_MAX:
+        ledger.queues[delivery.queue].failed += 1
+        set_error(lifecycle, delivery, "")
+        set_aside(lifecycle, delivery, error, now)
+        return FAILED
+    if ledger.hand_over(delivery, untried, now):
+        return WAITING
+    options = Task(id=delivery.item, backoff_ms=_OFFER_BACKOFF_MS, backoff_max_ms=_OFFER_BACKOFF_MAX_MS)
+    return _release(lifecycle, delivery, error, backoff_ms(options, delivery.task.releases + 1), now)
 
 
 def _record_read_position(lifecycle: Lifecycle, id_: str, journal: JournalHead, suspension: Suspension) -> None:
@@ -79,6 +130,7 @@ def _suspend(
     delivery.excused = 0  # the attempts that did not count against the retries
     delivery.losses = 0  # how often its worker was lost
     delivery.task.late = NO_TIMER  # the timer of the start timeout
+    forget_refusals(delivery)
     set_error(lifecycle, delivery, "")
 
     wake_time = NEVER

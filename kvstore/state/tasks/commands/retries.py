@@ -52,17 +52,22 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
         raise IS_CLEARING.fresh()
 
     delete_outcome(lifecycle, task, outcome)
+    is_astray = outcome.HasField("astray")
     response = TaskRetryResponse()
     if journal_head is not None:
         # Report whether the run has compensated (undone) any steps, and resume the run with an entry in its journal.
         response.has_compensated = journal_head.has_compensated and outcome.state != DONE
-        journal_head.is_cancelled = False
-        journal_head.has_compensated = False
+        if is_rerun or not is_astray:  # a run that was astray goes on where it was, even in its compensation
+            journal_head.is_cancelled = False
+            journal_head.has_compensated = False
         entry = JournalEntry(kind=JournalEntry.RESUME, user=user)
         if is_rerun:
             entry.numbers.append(request.from_entry)
         append_and_wake(lifecycle, id_, journal_head, entry, now)
-    _requeue(lifecycle, task, now)
+    if is_astray:
+        lifecycle.ledger.enqueue(outcome.astray, now)
+    else:
+        _requeue(lifecycle, task, now)
     return response.SerializeToString()
 
 

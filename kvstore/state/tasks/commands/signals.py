@@ -17,6 +17,9 @@ from kvstore.state.tasks.lifecycle import Lifecycle, unknown_tasks
 from kvstore.state.tasks.reads import has_finished, is_dead_letter, no_journal, queue_of
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.state.tasks.transitions.runs import append_and_wake
+from kvstore.state.tasks.transitions.successors import (
+    signalled_journal,
+)
 
 
 def prepare(
@@ -90,7 +93,7 @@ def _journal_to_signal(lifecycle: Lifecycle, group: WriteGroup, id_: str) -> Jou
         if error is not None:
             raise error.fresh()
 
-    journal = lifecycle.journals.head(id_)
+    journal = lifecycle.journals.head(signalled_journal(lifecycle, id_))
     if journal is None:
         raise no_journal(lifecycle.rows, id_).fresh()
     if has_finished(lifecycle.rows, id_) and not is_dead_letter(lifecycle.rows, id_):
@@ -113,8 +116,9 @@ def send(lifecycle: Lifecycle, group: WriteGroup, ops: list[AnyOp]) -> bool:
     """Send the signals that `prepare` has accepted. Returns whether there were any."""
     signals = signals_in(ops)
     for signal in signals:
-        journal = lifecycle.journals.head(signal.id)
+        journal_id = signalled_journal(lifecycle, signal.id)
+        journal = lifecycle.journals.head(journal_id)
         if journal is not None:  # None only for a new task of a group that was skipped as a whole
             entry = JournalEntry(kind=JournalEntry.SIGNAL, name=signal.name, data=signal.data, user=group.user)
-            append_and_wake(lifecycle, signal.id, journal, entry, group.entry_time)
+            append_and_wake(lifecycle, journal_id, journal, entry, group.entry_time)
     return bool(signals)

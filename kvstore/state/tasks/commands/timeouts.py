@@ -13,6 +13,7 @@ from kvstore.state.tasks.commands.backoff import retry_or_finish
 from kvstore.state.tasks.ledger.deliveries import has_started, is_overdue, is_running
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
+from kvstore.state.tasks.transitions.astray import take_astray
 from kvstore.state.tasks.transitions.creation import new_delivery
 from kvstore.state.tasks.transitions.group_members import due_failure
 
@@ -40,7 +41,8 @@ def enforce_run_timeout(lifecycle: Lifecycle, token: int, now: int) -> None:
 
 
 def enforce_deadline(lifecycle: Lifecycle, id_: str, now: int) -> None:
-    delivery = lifecycle.ledger.find(id_)
+    astray = take_astray(lifecycle, id_)
+    delivery = lifecycle.ledger.find(id_) if astray is None else astray
     assert delivery is not None, f"the deadline of the task {id_} has outlived it"
     delivery.task.deadline = b""  # the caller has already deleted the timer's row
     error = _deadline_error(lifecycle, id_, delivery.task.error)
@@ -50,7 +52,8 @@ def enforce_deadline(lifecycle: Lifecycle, id_: str, now: int) -> None:
         lifecycle.ask_worker_to_stop(delivery)
         retry_or_finish(lifecycle, lifecycle.ledger.unassign(fencing_token), error, now, is_final=True)
     else:
-        lifecycle.ledger.withdraw(delivery)
+        if astray is None:
+            lifecycle.ledger.withdraw(delivery)
         lifecycle.finish(delivery, FAILED, now, error=error)
 
 

@@ -200,6 +200,18 @@ class Ledger(LedgerState):
         write_rows(self.rows, delivery.listing, queue.name, task_id, WAITING, ABSENT)
         self._assign(delivery, queue, key, worker, now)
 
+    def hand_over(self, delivery: Delivery, workers: list[Worker], now: int) -> bool:
+        """Assign a task that was just unassigned to one of these workers. Returns False if none can start it now."""
+        queue = self.mark_edited(delivery.queue)
+        free_workers = [(worker.last_token, worker.id) for worker in workers if worker.has_room]
+        if not free_workers or not self._may_start(queue, now):
+            return False
+        _, worker_id = min(free_workers)
+        delivery.attempt -= 1  # it stays the same attempt
+        delivery.awaits_start = False
+        self._assign(delivery, queue, None, self.workers[worker_id], now)  # its key has counted it already
+        return True
+
     def _assign(self, delivery: Delivery, queue: Queue, key: Key | None, worker: Worker, now: int) -> None:
         if key is not None:
             key.count_start(delivery)

@@ -54,12 +54,17 @@ def read_head(rows: TaskRows, id_: str) -> JournalHead | None:
     return None if encoded is None else JournalHead.FromString(encoded)
 
 
+def successor_id(id_: str) -> str:
+    """Return the id of the journal of a run's successor (transitions/successors.py). No task can have that id."""
+    return id_ + "\0"
+
+
 def read_run_status(rows: TaskRows, head: JournalHead) -> bytes:
     """Return the status that a run has last published, or b"" if it never has."""
     entry_number = head.status
     if not entry_number:
         return b""
-    return _read_data(rows, head.serial, entry_number)
+    return read_data(rows, head.serial, entry_number)
 
 
 def read_continued_payload(rows: TaskRows, id_: str) -> bytes:
@@ -70,10 +75,10 @@ def read_continued_payload(rows: TaskRows, id_: str) -> bytes:
     number = rows.get(_last_row(head.serial, _CONTINUED_KEY))
     if number is None:
         return b""
-    return _read_data(rows, head.serial, unpack_u64(number))
+    return read_data(rows, head.serial, unpack_u64(number))
 
 
-def _read_data(rows: TaskRows, serial: int, number: int) -> bytes:
+def read_data(rows: TaskRows, serial: int, number: int) -> bytes:
     encoded = rows.get_large(_ENTRY.pack(ENTRIES, serial, number))
     return b"" if encoded is None else JournalEntry.FromString(encoded).data
 
@@ -121,6 +126,11 @@ class Journals:
         if head.queue:
             self._ledger.usage.add(head.queue, -journal_bytes(head))
         return head.serial if head.last else 0
+
+    def move(self, old_id: str, new_id: str, head: JournalHead) -> None:
+        """Store a journal under another id, in place of an empty journal."""
+        self._rows.put(HEADS + old_id.encode(), None)
+        self.write(new_id, head)
 
     def last_with_key(self, head: JournalHead, key: str) -> int:
         """Return the number of the last entry that a worker has written with this key, or 0."""

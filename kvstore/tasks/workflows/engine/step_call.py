@@ -189,7 +189,7 @@ def decode_or_stop(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any
     try:
         return decode(data)
     except ValueError as error:
-        raise run.stop(replace(Failure.of(error), is_final=True)) from None
+        raise run.stop(replace(Failure.of(error), is_final=True, is_astray=run.function._is_strict)) from None
 
 
 def failed_entry(run: Run, operation: Operation, error: BaseException, text: str) -> JournalEntry:

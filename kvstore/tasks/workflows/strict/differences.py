@@ -11,7 +11,7 @@ An *operation* is one call, and has a *request* while it waits for the *delivery
 is *suspended*: it leaves its worker.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
@@ -107,14 +107,14 @@ class DifferenceFinder:
         """Return a failure that contrasts what the function does now with `journal_says`."""
         unrecorded = self._unrecorded_calls()
         if not unrecorded:
-            return went_astray(line="", difference=f"{self._describe_activity()}, but {journal_says}")
+            return _astray(line="", difference=f"{self._describe_activity()}, but {journal_says}")
 
         operation = unrecorded[0]
         if record is not None:
             operation = _most_similar(unrecorded, record)
             journal_says += _describe_mismatch(operation, record)
         call = f"the {operation.kind} {operation.name}".rstrip()
-        return went_astray(operation.branch.blocked_line(), f"it calls {call}, but {journal_says}")
+        return _astray(operation.branch.blocked_line(), f"it calls {call}, but {journal_says}")
 
     def _describe_activity(self) -> str:
         root = self.branches.root
@@ -124,6 +124,10 @@ class DifferenceFinder:
         if not root.cancelled() and isinstance(root.exception(), Exception):
             return f"it raises {root.exception()!r:.200}"
         return "the function ends"
+
+
+def _astray(line: str, difference: str) -> Failure:
+    return replace(went_astray(line, difference), is_astray=True)
 
 
 def _most_similar(calls: list[Operation], record: JournalEntry) -> Operation:

@@ -8,10 +8,12 @@ must be guarded with `patched()`.
 The scheduler *delivers* the entries: it hands them to the waiting operations, one at a time.
 """
 
+from dataclasses import replace
 from functools import partial
 from typing import Any, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.journal.entries import PATCH_APPLIED, PATCH_RETIRED, PATCH_SKIPPED, Kind
 from kvstore.tasks.workflows.loop.context import is_handling_error
@@ -53,6 +55,11 @@ class StrictRun(Run):
         """The CANCEL entries that still count after `continue_as_new`, because they never reached the function."""
         has_function_seen_cancel = self.is_root_cancelled
         return [] if has_function_seen_cancel else self.journal.index.cancel_requests
+
+    def stop(self, reason: Failure | BaseException) -> BaseException:
+        if isinstance(reason, Failure) and reason.is_final and self.replay.is_in_past:
+            reason = replace(reason, is_astray=True)  # other code has come further
+        return super().stop(reason)
 
     def make_entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
         """Make an entry of an operation, and stamp it with the run's state."""

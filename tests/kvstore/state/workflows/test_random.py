@@ -67,6 +67,7 @@ def steps(runs, rng, seen):
     yield lambda: runs.drop(*rng.choices(range(9), k=3), id_=id_)
     yield lambda: runs.finish(id_, tasks=tasks, keys_txn=some_txn(rng), result=entry["data"])
     yield lambda: runs.fail(held, **{rng.choice(["is_final", "is_released", "is_cancelled"]): rng.random() < 0.8})
+    yield lambda: runs.fail(held, is_astray=True)
     if rng.random() < 0.2:
         yield lambda: runs.must(ack(held))
 

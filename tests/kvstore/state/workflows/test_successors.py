@@ -1,0 +1,57 @@
+"""Tasks that are submitted with the unique key or the id of a cancelled run that is still compensating."""
+
+import pytest
+
+from kvstore.common import levels
+from kvstore.pb.tasks_pb2 import CANCELLED, RUNNING, Task
+from tests.kvstore.state.workflows.support import DAY, Kind, assert_counters_match, run, signal, then
+
+
+@pytest.fixture(autouse=True)
+async def stopping(runs):
+    await runs.start(unique_key="key")
+    await runs.step("a")
+    await runs.suspend()
+    await runs.cancel()
+
+
+async def test_unique_key_is_free_at_once_and_stays_with_the_new_run(runs):
+    await runs.start("second", unique_key="key")
+    await runs.fail(runs.held(), is_cancelled=True)
+    assert (await runs.submit(run("third", unique_key="key"))).ids == ["second"]
+
+
+@pytest.mark.parametrize("end", ["is_cancelled", "is_final", "is_astray", "completed"])
+async def test_run_with_the_same_id_follows_the_compensation_and_keeps_its_signals(runs, end):
+    payload = bytes(20_000)
+    assert not (await runs.start_with(run(payload=payload, unique_key="key"), then(signal(name="one")))).duplicates
+    assert (await runs.start_with(run(), then(signal(name="two")))).duplicates
+    assert (await runs.submit(run("other", unique_key="key"))).ids == ["r"]
+    await runs.step("undo")
+    assert runs.kinds() == [Kind.STEP, Kind.CANCEL, Kind.STEP]
+    assert_counters_match(runs.store)
+
+    await (runs.finish() if end == "completed" else runs.fail(runs.held(), **{end: True}))
+    if end == "is_astray":
+        await runs.cancel(dismiss=True)
+    await runs.wait(8 * DAY)
+    assert (runs.state_of(), runs.status("r").task.payload) == (RUNNING, payload)
+    assert [entry.name for entry in runs.journal()] == ["one", "two"]
+
+
+async def test_second_cancellation_makes_room_for_a_third_task(runs):
+    await runs.start_with(run(name="second", unique_key="key"), then(signal()))
+    await runs.cancel()
+    await runs.submit(Task(id="r", queue="q", name="third", unique_key="key"))
+    await runs.fail(runs.held(), is_cancelled=True)
+    assert runs.status("r").task.name == "third"
+    await runs.finish()
+    await runs.wait(2 * DAY)
+    assert runs.store.task_bytes == 0
+
+
+@pytest.mark.parametrize("level", [levels.DEPLOYS - 1])
+async def test_earlier_level_takes_them_for_duplicates(runs):
+    assert (await runs.submit(run(), run("second", unique_key="key"))).duplicates == [0, 1]
+    await runs.fail(runs.held(), is_cancelled=True)
+    assert runs.state_of() == CANCELLED
