@@ -96,6 +96,9 @@ class Signature:
                 return bound.args, bound.kwargs
         return args, kwargs
 
+    def positional_names(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        return self._parameters.positional_names(args, kwargs)
+
     def encode_result(self, result: object) -> bytes:
         """Encode a result, or None as no bytes. A result that could not be decoded is refused."""
         if result is None:

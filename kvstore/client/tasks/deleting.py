@@ -163,7 +163,8 @@ class _Selection:
     async def narrow(self, candidates: AsyncIterator[TaskInfo]) -> AsyncIterator[TaskInfo]:
         """Apply `finished_before`, and skip the dead letters of subscriptions unless their queue was named."""
         async for task in candidates:
-            has_finished_in_time = task.state in FINISHED and task.time_ms < self.finished_before_ms
+            has_finished = task.state in FINISHED and not task.is_astray
+            has_finished_in_time = has_finished and task.time_ms < self.finished_before_ms
             if self._skips_late_tasks and not has_finished_in_time:
                 continue
             if task.queue.startswith(SUBSCRIPTION_QUEUE) and not self._queue:

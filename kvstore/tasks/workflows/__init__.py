@@ -13,6 +13,7 @@ returns its recorded outcome. So the function must do all I/O in steps. An ordin
 
 from kvstore.tasks.workflows.children import Child, child
 from kvstore.tasks.workflows.errors import Cancelled, StepFailed
+from kvstore.tasks.workflows.finishing import finish
 from kvstore.tasks.workflows.function import WorkflowFunction, continue_as_new
 from kvstore.tasks.workflows.reports import is_replaying, logger, set_status
 from kvstore.tasks.workflows.run import in_workflow
@@ -28,6 +29,7 @@ __all__ = [
     "WorkflowFunction",
     "child",
     "continue_as_new",
+    "finish",
     "in_workflow",
     "is_replaying",
     "logger",

@@ -9,6 +9,7 @@ A replay finds these entries, and so neither starts the child again nor waits fo
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar, cast, final
 
 from kvstore.client import txn
@@ -22,6 +23,7 @@ from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.engine.step_call import decode_or_stop, failed_entry
 from kvstore.tasks.workflows.errors import load_error
+from kvstore.tasks.workflows.identity import Arguments
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.steps import step
@@ -127,9 +129,15 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
 
     task = function.task(*args, **kwargs)
     # A replay recognises the call by the child's id, or by its arguments if that id is random.
-    has_chosen_id = "id" in function._options
-    identity = task.id if has_chosen_id else function._signature().normalise(args, kwargs)
-    operation = run.begin_operation("child", task.name, identity=[function.name, identity])
+    identity: object
+    if "id" in function._options:
+        identity = task.id
+        arguments = Arguments((), {"the id": task.id})
+    else:
+        signature = function._signature()
+        identity = normalised = signature.normalise(args, kwargs)
+        arguments = Arguments(*normalised, partial(signature.positional_names, *normalised))
+    operation = run.begin_call("child", task.name, [function.name, identity], arguments)
     entry = await run.receive(EntryRequest(operation, lambda: _submit(run, operation, task)))
     if entry.error:
         raise run.causes.blame(load_error(entry), entry_numbers=[entry.number])

@@ -6,22 +6,42 @@ A digest must be the same in every process and every release, or the steps of ex
 import dataclasses
 import json
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from hashlib import blake2b
 from json.encoder import encode_basestring_ascii
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID
 
 from kvstore.common.codec.models import is_model
 
+Fields: TypeAlias = Callable[[Any], dict[str, str]]  # returns the texts of a dataclass's or model's fields, by name
 
-def digest(*values: object) -> str:
+
+class Arguments(NamedTuple):
+    """The values that identify a call of a step or a child."""
+
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    positional_names: Callable[[], list[str]] = list  # only error messages need them
+
+
+def plain_fields(value: Any) -> dict[str, str]:
+    """Return the fields that differ from their defaults, so that a class may get a new field with a default."""
+    texts = {}
+    for name, default in defaults_of(value).items():
+        item = getattr(value, name)
+        if item != default:
+            texts[name] = text_of(item, plain_fields)
+    return texts
+
+
+def digest(*values: object, fields: Fields = plain_fields) -> str:
     """Return 128 bits as hexadecimal text. Raises TypeError if a value is not data."""
-    texts = [encode_basestring_ascii(value) if type(value) is str else _text(value) for value in values]
+    texts = [encode_basestring_ascii(value) if type(value) is str else text_of(value, fields) for value in values]
     return blake2b(f"[{','.join(texts)}]".encode(), digest_size=16).hexdigest()
 
 
@@ -30,48 +50,39 @@ def short_digest(*values: object) -> int:
     return int.from_bytes(blake2b(ascii(values).encode(), digest_size=8).digest())
 
 
-def _text(value: Any) -> str:  # noqa: PLR0911
+def text_of(value: Any, fields: Fields) -> str:  # noqa: PLR0911
     """Return a text that does not depend on the order of a dict or a set."""
     kind = type(value)  # the most frequent types take a fast path, since each step needs several digests
     if kind is int:
         return repr(value)
     if kind is tuple or kind is list:
-        return f"[{','.join(map(_text, value))}]"
+        return f"[{','.join([text_of(item, fields) for item in value])}]"
     if kind is str:
         return encode_basestring_ascii(value)
     if kind is dict and not value:
         return "{}"
 
     if isinstance(value, Enum):
-        return f"{type(value).__name__}:{_text(value.value)}"
+        return f"{type(value).__name__}:{text_of(value.value, fields)}"
     if value is None or isinstance(value, str | int | float):
         return json.dumps(value)
     if isinstance(value, list | tuple):
         name = kind.__name__ if hasattr(value, "_fields") else ""  # the type's name counts only for a named tuple
-        return f"{name}[{','.join(map(_text, value))}]"
+        return f"{name}[{','.join([text_of(item, fields) for item in value])}]"
     if isinstance(value, Mapping):
-        pairs = sorted(f"{_text(key)}:{_text(item)}" for key, item in value.items())
+        pairs = sorted(f"{text_of(key, fields)}:{text_of(item, fields)}" for key, item in value.items())
         return "{" + ",".join(pairs) + "}"
     if isinstance(value, set | frozenset):
-        return f"({','.join(sorted(map(_text, value)))})"
+        return f"({','.join(sorted([text_of(item, fields) for item in value]))})"
     if isinstance(value, bytes | bytearray):
         return f"<{b64encode(value).decode()}>"
     if isinstance(value, date | time | timedelta | Decimal | UUID | PurePath):
         return json.dumps(str(value))
-    return type(value).__name__ + _text(_fields(value))
+    pairs = sorted(f"{encode_basestring_ascii(name)}:{text}" for name, text in fields(value).items())
+    return kind.__name__ + "{" + ",".join(pairs) + "}"
 
 
-def _fields(value: Any) -> dict[str, Any]:
-    """Return the fields that differ from their defaults, so that a class may get a new field with a default."""
-    fields = {}
-    for name, default in _defaults(value).items():
-        item = getattr(value, name)
-        if item != default:
-            fields[name] = item
-    return fields
-
-
-def _defaults(value: Any) -> dict[str, Any]:
+def defaults_of(value: Any) -> dict[str, Any]:
     """Return the default of each field of a dataclass or a Pydantic model."""
     kind = type(value)
     if dataclasses.is_dataclass(kind):

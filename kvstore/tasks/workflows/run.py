@@ -29,7 +29,8 @@ from kvstore.tasks.workflows.engine.deliveries import Deliveries
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.replay import Operation, Replay
 from kvstore.tasks.workflows.engine.timers import begin_asyncio_timer
-from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.errors import RunStopped, load_error
+from kvstore.tasks.workflows.identity import Arguments
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branch, Branches
@@ -138,6 +139,9 @@ class Run(ABC):
         """Return the result of the function that has ended, or raise its error."""
         return self.root.result()
 
+    def recorded_error(self, entry: JournalEntry) -> Exception:
+        return load_error(entry)
+
     def unknown_result(self, _entry: JournalEntry, /) -> object:
         """Return a stand-in for the result, if a replay without effects (a dry run) has invented the entry."""
         return None
@@ -175,10 +179,17 @@ class Run(ABC):
         identity: the values that make its key, together with `kind`.
         variant: tells apart the calls of a branch that have the same identity, such as timers by their duration.
         """
+        return self._begin(kind, name, self.replay.identity(kind, *identity), variant)
+
+    def begin_call(self, kind: str, name: str, identity: Sequence[object], _arguments: Arguments, /) -> Operation:
+        """Begin a step or a child, whose identity follows from these arguments."""
+        return self.begin_operation(kind, name, identity=identity)
+
+    def _begin(self, kind: str, name: str, digest: str, variant: int = 0) -> Operation:
+        """digest: the same for all equal calls."""
         if asyncio.get_running_loop() is not self.loop:
             raise LookupError("this works only on the event loop on which the workflow's function was started")
         branch = self.loop.branches.current()
-        digest = self.replay.identity(kind, *identity)  # the same for all equal calls
         call_hash = branch.next_id(digest, variant)  # unique to this call, and the same in every replay
         operation = self._operation_type(kind, name, digest, branch, call_hash)
         self.replay.begin(operation)  # finds the key of its entries by that hash, or allocates a new key

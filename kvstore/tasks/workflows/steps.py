@@ -13,7 +13,7 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows.engine.step_call import StepCall
-from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.identity import Arguments, digest
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.sync_bridge import awaited
 
@@ -75,11 +75,16 @@ class StepBase:
         if self._grace is not None and inspect.iscoroutinefunction(function):
             raise InvalidOption(f"grace waits for a step's thread, but {name} is async; make it an ordinary function")
         signature = _signature(name, function)
+        normalised = signature.normalise(args, kwargs)
         try:
-            identity = self._identity(run, name, function, signature.normalise(args, kwargs))
+            identity = self._identity(run, name, function, normalised)
         except TypeError as error:
             raise InvalidOption(f"cannot identify the step {name}, because {error}; use step.using(key=...)") from None
-        operation = run.begin_operation("step", name, identity=[name, identity])
+        if "key" in self._options:
+            arguments = Arguments((), {"the key": self._options["key"]})
+        else:
+            arguments = Arguments(*normalised, partial(signature.positional_names, *normalised))
+        operation = run.begin_call("step", name, [name, identity], arguments)
         call = partial(function, *args, **kwargs)
         return await StepCall(run, operation, call, signature, self._template, self._options, self._grace).outcome()
 
@@ -89,8 +94,8 @@ class StepBase:
         Fails the run if another function has made a step with the same name and arguments.
         """
         if "key" in self._options:
-            return digest(self._options["key"])
-        identity = digest(name, arguments)
+            return digest(self._options["key"], fields=run.replay.fields)
+        identity = digest(name, arguments, fields=run.replay.fields)
         # Only their order would tell such steps apart, and new code may change that order.
         first_function = run.step_functions.setdefault(identity, function)
         if first_function != function:

@@ -60,12 +60,17 @@ export function runTimeline(run, rows, children, limit, extend) {
 }
 
 /** A wait that has lost a race leaves no entry, so an open row may be one for which the run no longer waits. */
-function isPending(run, { kind, name, end, due }) {
+function isPending(run, { kind, name, end, due, isLeft }) {
   if (end !== null || isFinished(run)) return false;
   const { progress = "", is_suspended: isSuspended } = run;
-  if (kind === "WAIT" && isSuspended && utf8(progress).length < REASON_BYTES) {
-    return progress.split("; ").includes(`signal ${name}`);
+  const mayAwait = (reason) =>
+    !isSuspended || utf8(progress).length >= REASON_BYTES || progress.split("; ").includes(reason);
+  if (kind === "SLEEP") {
+    if (isSuspended && due === Number(run.time_ms)) return true; // a resumed run returns to the sleep that it had left
+    const reasons = name === "asyncio" ? ["timer", "timeout"] : [`sleep ${name}`.trimEnd()];
+    if (isLeft || !reasons.some(mayAwait)) return false;
   }
+  if (kind === "WAIT" && isSuspended && utf8(progress).length < REASON_BYTES) return mayAwait(`signal ${name}`);
   return kind === "STEP" || !isSuspended || (due ?? Infinity) > Date.now();
 }
 

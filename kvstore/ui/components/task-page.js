@@ -154,6 +154,7 @@ export class TaskPage {
     const parts = task.waits_for ? "result and its group" : "result";
     const what = task.is_workflow ? "run with its journal and its descendants" : `task with its ${parts}`;
     return html`${["FAILED", "CANCELLED"].includes(state) ? retry : nothing}
+      ${status.is_astray ? html`<button @click=${act("cancel")}>Cancel ${noun}</button>` : nothing}
       ${
         isFinished(status)
           ? confirmButton(`${state} ${id}`, "Delete", `Delete this ${what}`, remove)

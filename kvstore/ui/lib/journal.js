@@ -23,17 +23,22 @@ export async function readJournal(id, known, signal) {
  * Return a row for each operation: {kind, name, first, last, start, end, due, failures}.
  * first, last: its first and newest entries. end: null while it is open. due: when its wait ends at the latest, or null.
  * failures: the RETRY entries of a step.
+ * A sleep also has isLeft if its branch of the function has gone on without it, as after a cancellation.
  */
 export function operationsOf(journal) {
   const rows = [];
   const open = new Map(); // by key
   const waits = new Map(); // by the name of the signal
+  const sleeps = new Map(); // the newest of each branch
   for (const entry of journal) {
     const { kind, key, name = "", time, took_ms: took = 0, wait_ms: wait } = entry;
     let row = ["STEP", "RETRY", "TIMEOUT", "CHILD_END"].includes(kind) && open.get(key);
     if (!row) {
       row = { kind: kind === "RETRY" ? "STEP" : kind, name, first: entry, start: time - took, failures: [] };
       rows.push(row);
+      const isNextCall = (entry.call && !entry.is_inserted) || kind === "CANCELLING";
+      if (isNextCall && sleeps.has(entry.branch)) sleeps.get(entry.branch).isLeft = true;
+      if (kind === "SLEEP" && name !== "asyncio") sleeps.set(entry.branch, row); // a timeout does not block its branch
     }
     const isOpen = ["RETRY", "SLEEP", "WAIT", "CHILD"].includes(kind);
     Object.assign(row, { last: entry, end: isOpen ? null : time, due: wait ? time + Number(wait) : null });

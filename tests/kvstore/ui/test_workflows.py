@@ -122,6 +122,25 @@ def test_timeline_follows_a_run_and_links_to_its_child(browser, client, app, mem
     assert "tasks" not in post(member, "tasks/list")
 
 
+def test_cancelled_sleep_stops_counting(browser, client, app):
+    @app.workflow(name="nap", strict=True)
+    async def nap():
+        try:
+            await asyncio.gather(wf.sleep(3600, name="nap"), asyncio.sleep(3600))
+        finally:
+            await wf.sleep(7200)
+
+    client.tasks.submit([nap.using(id="nap").task()])
+    work_until(app, "nap", "delayed", "sleep nap; timer")
+    client.tasks.cancel("nap")
+    work_until(app, "nap", "delayed", "sleep")
+    go(browser, "#/tasks?id=nap")
+    browser.wait_text("cancelling", "main")
+    assert browser.run("document.querySelectorAll('svg.pending').length") == 1
+    client.tasks.cancel("nap", force=True)
+    client.tasks.dismiss("nap")
+
+
 def test_timeline_forgets_the_entries_of_a_run_that_is_replaced_or_continues_as_new(browser, client, app):
     @app.workflow(name="loop")
     async def loop():

@@ -14,12 +14,13 @@ A *patch* is a call of `patched(name)`, which guards a change of the code. It is
 """
 
 from collections import OrderedDict, defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.identity import Arguments, Fields, digest, plain_fields
 from kvstore.tasks.workflows.journal.entries import PATCH_APPLIED, Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branch
@@ -38,6 +39,9 @@ class Operation:
     record_number: int = 0  # the number of its first entry, if an earlier attempt has written that; otherwise 0
     called_after: int = 0  # the number of the newest delivered entry when the operation was called
     is_handling_error: bool = False  # it was called while an exception was being handled
+    # Only for the steps and children of a strict run (strict/arguments.py)
+    arguments: Arguments | None = None
+    value_hashes: Sequence[int] = ()
 
     @property
     def has_record(self) -> bool:
@@ -59,6 +63,7 @@ class Replay(Generic[OperationT]):
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
+        self.fields: Fields = plain_fields  # how the dataclasses and models in a call count towards its identity
         self.unclaimed: OrderedDict[str, JournalEntry] = OrderedDict()  # records by key, in the journal's order
         # The number of the newest delivered entry. A replay starts at 0, or at the last `continue_as_new`.
         self.last_delivered = journal.continued.number
@@ -79,7 +84,7 @@ class Replay(Generic[OperationT]):
 
     def identity(self, *values: object) -> str:
         """Return a digest of the values. It changes whenever the run continues as new, so old records never match."""
-        return digest(self._journal.continued.number, *values)
+        return digest(self._journal.continued.number, *values, fields=self.fields)
 
     def allocate_key(self, identity: str, branch: Branch | None = None) -> str:
         """Allocate the next key for this identity that is neither in use, nor recorded for another call.

@@ -30,7 +30,7 @@ from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.engine.step_function import call_step_function
 from kvstore.tasks.workflows.error_records import dump_error
-from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
+from kvstore.tasks.workflows.errors import RunStopped, StepFailed, lost_parts
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run
@@ -69,7 +69,7 @@ class StepCall:
 
         # If the run fails and is resumed, `causes` tells which steps to try again.
         if entry.error:
-            raise run.causes.blame(load_error(entry), [*failed_entry_numbers, entry.number])
+            raise run.causes.blame(run.recorded_error(entry), [*failed_entry_numbers, entry.number])
         is_in_root_branch = operation.branch is run.root
         run.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, is_in_root_branch))
         return self._decode_result(entry)

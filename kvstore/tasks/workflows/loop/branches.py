@@ -53,7 +53,7 @@ class Branch(asyncio.Task[Any]):
         self.last_timer_entries: list[int] = []  # the journal entries to blame if the branch raises `TimeoutError`
 
         if parent is not None:
-            self.id = parent.next_id(*_identity(coroutine))
+            self.id = parent.next_id(*branches.identity(parent, coroutine))
             self.attempt_context = parent.attempt_context
             self._inherit(parent)
 
@@ -70,6 +70,10 @@ class Branch(asyncio.Task[Any]):
         calls = self._calls_by_identity.get(identity, 0) + 1
         self._calls_by_identity[identity] = calls
         return short_digest(self.id, identity, calls)
+
+    def peek_id(self, *identity: object) -> int:
+        """Return what `next_id` would return."""
+        return short_digest(self.id, identity, self._calls_by_identity.get(identity, 0) + 1)
 
     def release(self) -> None:
         """Break the cycles of a branch that has ended, so that it is freed without the garbage collector."""
@@ -222,13 +226,12 @@ class Branches:
             return False
         return self.root.done()
 
-
-def _identity(coroutine: Any) -> list[object]:
-    """Return the coroutine's name, and those of its arguments that are text or integers."""
-    code = getattr(coroutine, "cr_code", None)
-    if code is None:
-        return []
-    values = inspect.getcoroutinelocals(coroutine)
-    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    arguments = [values.get(name) for name in parameters]
-    return [code.co_name, *[argument for argument in arguments if type(argument) in (str, int)]]
+    def identity(self, _parent: Branch, coroutine: Any, /) -> list[object]:
+        """Return the coroutine's name, and those of its arguments that are text or integers."""
+        code = getattr(coroutine, "cr_code", None)
+        if code is None:
+            return []
+        values = inspect.getcoroutinelocals(coroutine)
+        parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+        arguments = [values.get(name) for name in parameters]
+        return [code.co_name, *[argument for argument in arguments if type(argument) in (str, int)]]

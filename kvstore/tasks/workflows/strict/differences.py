@@ -19,6 +19,7 @@ from kvstore.tasks.workflows.engine.replay import Operation, describe, unknown_p
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branches
+from kvstore.tasks.workflows.strict.arguments import differing_arguments
 from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
 from kvstore.tasks.workflows.strict.replay import END_OF_JOURNAL, StrictReplay
 
@@ -147,4 +148,8 @@ def _describe_mismatch(operation: Operation, record: JournalEntry) -> str:
     has_same_arguments = record.key.startswith(operation.identity)  # a key begins with a digest of the call
     if has_same_arguments and operation.branch.id != record.branch:
         return " in another task"
+    if operation.arguments is not None:
+        names = differing_arguments(operation.arguments, operation.value_hashes, record)
+        if names:
+            return f" with other arguments (the difference is in {', '.join(names)})"
     return " with other arguments"

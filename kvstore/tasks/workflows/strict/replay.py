@@ -14,9 +14,10 @@ from math import inf
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.engine.replay import Operation, Replay
+from kvstore.tasks.workflows.engine.replay import Operation, Replay, identity_of
 from kvstore.tasks.workflows.journal.entries import BEGINNINGS, PATCH_APPLIED, Kind
 from kvstore.tasks.workflows.journal.journal import Journal
+from kvstore.tasks.workflows.strict.arguments import changed_fields, recorded_hashes
 from kvstore.tasks.workflows.strict.resumption import Resumption
 from kvstore.tasks.workflows.strict.stamps import NO_FINGERPRINT, Stamp, has_stamp
 
@@ -30,6 +31,8 @@ _FINGERPRINTED_KINDS: Final = {*BEGINNINGS, Kind.TIMEOUT} - {Kind.PATCH}
 class StrictReplay(Replay[Operation]):
     def __init__(self, journal: Journal) -> None:
         super().__init__(journal)
+        self.fields = changed_fields
+        self._identities_by_values: dict[int, set[str]] = {}  # of the recorded calls, by their first value hash
         self._pending_stamps: list[Stamp] = []  # a heap of the stamps that the replay has not reached yet
         self.last_unverified_number = 0  # the number of the newest record if it has no valid fingerprint; otherwise 0
         self.follows_lenient_code = False  # code without `strict=True` has written the newest record
@@ -40,8 +43,15 @@ class StrictReplay(Replay[Operation]):
         resumption = Resumption(self._journal)  # a run that has failed and was resumed need not repeat everything
         for entry in past.newly_loaded:
             self._load_stamp(entry, resumption)
+            if hashes := recorded_hashes(entry):
+                self._identities_by_values.setdefault(hashes[0], set()).add(identity_of(entry))
         past.records_to_claim = resumption.required_records()  # the base class takes them from there
         super().load_records()
+
+    def recorded_identity(self, identity: str, value_hash: int) -> str:
+        """Return the identity under which the journal has a call with these values, or else the call's own."""
+        recorded = self._identities_by_values.get(value_hash)
+        return identity if recorded is None or identity in recorded else min(recorded)
 
     def _load_stamp(self, entry: JournalEntry, resumption: Resumption) -> None:
         """Queue the entry's stamp for comparison, and note whether a past that ends with this entry is verified."""

@@ -8,18 +8,23 @@ must be guarded with `patched()`.
 The scheduler *delivers* the entries: it hands them to the waiting operations, one at a time.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, final
+from typing import Any, cast, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.engine.replay import Operation
+from kvstore.tasks.workflows.identity import Arguments
 from kvstore.tasks.workflows.journal.entries import PATCH_APPLIED, PATCH_RETIRED, PATCH_SKIPPED, Kind
 from kvstore.tasks.workflows.loop.context import is_handling_error
 from kvstore.tasks.workflows.run import Run
+from kvstore.tasks.workflows.strict.arguments import value_hashes
+from kvstore.tasks.workflows.strict.branches import StrictBranches
 from kvstore.tasks.workflows.strict.children import ChildCanceller
 from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
+from kvstore.tasks.workflows.strict.moved_errors import with_current_modules
 from kvstore.tasks.workflows.strict.replay import StrictReplay
 from kvstore.tasks.workflows.strict.stamps import Stamp
 from kvstore.tasks.workflows.strict.unverified import UnverifiedPast
@@ -31,6 +36,7 @@ class StrictRun(Run):
 
     replay: StrictReplay
     deliveries: StrictDeliveries
+    _branches_type = StrictBranches
 
     def _set_up(self) -> None:
         """Create the parts of this mode. The constructor of `Run` calls this."""
@@ -39,6 +45,7 @@ class StrictRun(Run):
         self.stamp = Stamp()  # the run's state at the last moment at which nothing was left to deliver
         self.unverified_past = UnverifiedPast(self.journal, self.deliveries)  # for entries that have no stamp
         self.child_canceller = ChildCanceller(self.actions)
+        cast(StrictBranches, self.loop.branches).recorded_ids = self.journal.index.first_number_by_branch
 
     def _load_records(self) -> None:
         """Prepare to replay the entries that were loaded at the start of an attempt."""
@@ -61,6 +68,19 @@ class StrictRun(Run):
             reason = replace(reason, is_astray=True)  # other code has come further
         return super().stop(reason)
 
+    def begin_call(self, kind: str, name: str, identity: Sequence[object], arguments: Arguments, /) -> Operation:
+        """Begin a step or a child, which finds its record even if the default of a field has changed."""
+        digest = self.replay.identity(kind, *identity)
+        hashes = value_hashes(kind, name, arguments)
+        operation = self._begin(kind, name, self.replay.recorded_identity(digest, hashes[0]))
+        operation.arguments = arguments
+        operation.value_hashes = hashes
+        return operation
+
+    def recorded_error(self, entry: JournalEntry) -> Exception:
+        renamed = JournalEntry(name=entry.name, error=entry.error, data=with_current_modules(entry.data))
+        return super().recorded_error(renamed)
+
     def make_entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
         """Make an entry of an operation, and stamp it with the run's state."""
         entry = super().make_entry(operation, kind, **fields)
@@ -70,6 +90,7 @@ class StrictRun(Run):
             called_after=operation.called_after, is_handling_error=int(operation.is_handling_error)
         )
         entry.numbers.extend(stamp.numbers())
+        entry.numbers.extend(operation.value_hashes)
         return entry
 
     async def patched(self, name: str, *, retired: bool) -> bool:

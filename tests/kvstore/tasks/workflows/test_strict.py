@@ -3,7 +3,6 @@
 import asyncio
 import sys
 from contextlib import suppress
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -356,20 +355,16 @@ async def test_cancellation_does_nothing_once_the_function_has_ended(history):
 
 @pytest.mark.parametrize("outcome", ["cancelled", "NonRetryable"])
 @in_virtual_time
-async def test_compensation_of_the_guide_outlasts_cancellations_and_reports_its_failure(history, outcome):
+async def test_finish_outlasts_cancellations_and_reports_its_failure(history, outcome):
     async def undo():
         await wf.sleep(5)
         await wf.step(history.do, "refund")
         if outcome != "cancelled":
             await wf.step(fail)
 
-    guide = (Path(__file__).parents[4] / "docs/guides/workflows.md").read_text()
-    names = {"asyncio": asyncio, "suppress": suppress}
-    exec(guide[guide.index("async def finish(") :].partition("\n\n\n")[0], names)
-
     async def main():
         async with asyncio.timeout(1), asyncio.timeout(3):
-            await names["finish"](undo())
+            await wf.finish(undo())
 
     history.is_strict = True
     history.cancel_at = 3

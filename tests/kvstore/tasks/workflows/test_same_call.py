@@ -1,0 +1,156 @@
+"""In a strict run, the same call with the same values is the same call."""
+
+import asyncio
+import json
+from dataclasses import make_dataclass
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import pytest
+from google.protobuf.json_format import ParseDict
+from pydantic import BaseModel, HttpUrl, SecretStr, create_model
+
+from kvstore.tasks import App, NonRetryable
+from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.strict.arguments import changed_fields
+from tests.kvstore.tasks.workflows import released_journal
+from tests.kvstore.tasks.workflows.histories import in_virtual_time
+from tests.properties.workflows.worlds import Kind, run_virtually
+
+
+def dataclass_with(**defaults):
+    return make_dataclass("Options", [(name, int, default) for name, default in defaults.items()])
+
+
+def model_with(**defaults):
+    return create_model("Options", **{name: (int, default) for name, default in defaults.items()})
+
+
+@pytest.mark.parametrize("make_class", [dataclass_with, model_with])
+@pytest.mark.parametrize("new_defaults", [{"dpi": 600}, {"dpi": 300, "added": 1}])
+@in_virtual_time
+async def test_changed_default_or_added_field_changes_no_call(history, make_class, new_defaults):
+    def version(is_new):
+        options = make_class(**new_defaults) if is_new else make_class(dpi=300)
+
+        async def scan(given: options) -> int:
+            await history.do(given.dpi)
+            return given.dpi
+
+        async def main():
+            results = [await wf.step(scan, options(dpi=dpi)) for dpi in (300, 600, 300)]
+            await wf.child(App().task(scan), options(dpi=300))
+            await wf.wait_for("go")
+            results += [await wf.step(scan, options(dpi=dpi)) for dpi in (600, 300)]
+            await wf.sleep(1)
+            return results
+
+        return main
+
+    history.is_strict = True
+    assert await history.upgrade(version) == history.done == [300, 600, 300, 600, 300]
+    assert await history.finish(version(is_new=False)) == history.done
+
+
+@in_virtual_time
+async def test_classes_with_one_name_and_equal_values_keep_their_own_records(history):
+    async def main():
+        for default in (300, 600):
+            await wf.step(history.do, dataclass_with(dpi=default)(dpi=300))
+        await wf.wait_for("go")
+        return len(history.done)
+
+    history.is_strict = True
+    assert await history.upgrade(lambda is_new: main) == 2
+
+
+@in_virtual_time
+async def test_error_names_the_arguments_that_differ(history):
+    async def mail(to, text, *, sender, urgent): ...
+
+    def version(is_new):
+        async def main():
+            await wf.step(mail, "ann", text=str(is_new), urgent=is_new, sender="shop")
+            await wf.wait_for("go")
+
+        return main
+
+    history.is_strict = True
+    assert "(the difference is in text, urgent)" in await history.upgrade(version)
+
+
+@in_virtual_time
+async def test_exception_is_caught_after_its_class_has_moved(history):
+    class OutOfLamps(NonRetryable):
+        pass
+
+    async def reserve():
+        raise OutOfLamps
+
+    async def main():
+        try:
+            await wf.step(reserve)
+        except OutOfLamps:
+            await wf.wait_for("go")
+            return "caught"
+
+    def version(is_new):
+        OutOfLamps.__module__ = "shop.errors" if is_new else "shop"
+        return main
+
+    history.is_strict = True
+    assert await history.upgrade(version) == "caught"
+
+
+class Source(BaseModel):
+    url: HttpUrl
+    hosts: dict[str, set[IPv4Address]] = {}
+    password: SecretStr | None = None
+
+
+@pytest.mark.parametrize(("new_url", "outcome"), [("http://a.test", "finished"), ("http://b.test", "is in what")])
+@in_virtual_time
+async def test_step_takes_a_model_that_a_workflow_takes(history, new_url, outcome):
+    def version(is_new):
+        async def main():
+            hosts = sorted([f"192.0.2.{number}" for number in range(70)], reverse=is_new)
+            await wf.step(history.do, Source(url=new_url if is_new else "http://a.test", hosts={"all": hosts}))
+            await wf.wait_for("go")
+            return "finished"
+
+        return main
+
+    history.is_strict = True
+    assert outcome in await history.upgrade(version)
+
+
+def test_masked_secret_identifies_no_call():
+    with pytest.raises(TypeError, match="secrets"):
+        digest(Source(url="http://a.test", password="word"), fields=changed_fields)
+
+
+def released_entries():
+    text = Path(released_journal.__file__).with_suffix(".json").read_text()
+    return [ParseDict(entry, Kind()) for entry in json.loads(text)]
+
+
+def name_wait_for(monkeypatch, name):
+    """Give `asyncio.wait_for` the name that it has on some version of Python."""
+    monkeypatch.setattr(asyncio.wait_for, "__code__", asyncio.wait_for.__code__.replace(co_name=name))
+
+
+@pytest.mark.parametrize("name", ["_wait_in_place", "wait_for"])
+@in_virtual_time
+async def test_released_journal_replays_on_each_python(history, monkeypatch, name):
+    name_wait_for(monkeypatch, name)
+    history.entries = released_entries()
+    history.is_strict = True
+    assert (await history.finish(released_journal.workflow(history, wf.finish)), history.done) == ("finished", [])
+
+
+def test_new_journal_has_all_that_a_released_worker_compares(monkeypatch):
+    name_wait_for(monkeypatch, "_wait_in_place")
+    for new, old in zip(run_virtually(released_journal.record()), released_entries(), strict=True):
+        assert (new.key, new.call, new.branch) == (old.key, old.call, old.branch)
+        assert new.numbers[: len(old.numbers)] == old.numbers
