@@ -80,8 +80,8 @@ def _ask_run_to_stop(lifecycle: Lifecycle, delivery: Delivery, now: int, user: s
 
     if lifecycle.level >= levels.DEPLOYS:
         delivery.task.was_asked_to_stop = True
-        _free_unique_key(lifecycle, delivery, now)
         lifecycle.ledger.write(delivery)
+        _free_unique_key(lifecycle, delivery, now)
     if not journal.is_cancelled:
         journal.is_cancelled = True
         append_and_wake(lifecycle, delivery.item, journal, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
@@ -90,9 +90,11 @@ def _ask_run_to_stop(lifecycle: Lifecycle, delivery: Delivery, now: int, user: s
 
 def _free_unique_key(lifecycle: Lifecycle, delivery: Delivery, now: int) -> None:
     """Keep a new task with the same unique key from being merged into this cancelled one."""
-    if delivery.task.unique_key:
-        release_unique_key(lifecycle, delivery.queue, delivery.task.unique_key, delivery.item, now)
+    unique_key = delivery.task.unique_key
+    if unique_key:
         delivery.task.unique_key = ""
+        lifecycle.ledger.write(delivery)  # first, because the key's heir may link itself to this task's row
+        release_unique_key(lifecycle, delivery.queue, unique_key, delivery.item, now)
 
 
 def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "TaskState.ValueType":
@@ -103,9 +105,9 @@ def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "T
 
     # The task finishes when its worker reports, or when its predecessor with the same ordering key has finished.
     delivery.task.is_cancelled = True
+    lifecycle.ledger.write(delivery)
     if lifecycle.level >= LEVEL_TRANSACTIONS:
         _free_unique_key(lifecycle, delivery, now)
-    lifecycle.ledger.write(delivery)
     if delivery.is_behind:
         return CANCELLED
     lifecycle.ask_worker_to_stop(delivery)

@@ -10,6 +10,7 @@ from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
 from kvstore.state.tasks.tables.journals import read_data, successor_id
 from kvstore.state.tasks.task_store import TaskStore, unique_row
 from kvstore.state.tasks.timer_rows import JOURNAL
+from kvstore.state.tasks.transitions.unique_keys import release_unique_key
 
 _DEFINITION: Final = 1  # the number of the entry
 _RUN: Final = "run"  # the key of that entry says what the successor is
@@ -21,8 +22,9 @@ def add_successor(store: TaskStore, task: Task, now: int) -> str:
     owner = store.unique_key_owner(task)
     if owner is not None:
         return owner.decode()
-    if task.unique_key:
-        store.rows.put(unique_row(task.queue, task.unique_key), task.id.encode())
+    key_row = unique_row(task.queue, task.unique_key)
+    if task.unique_key and store.rows.get(key_row) is None:  # otherwise it debounces once it is created
+        store.rows.put(key_row, task.id.encode())
 
     journal = JournalHead(serial=store.ledger.next_number(), queue=task.queue)
     entry = JournalEntry(kind=JournalEntry.VALUE, key=_RUN if task.is_workflow else _TASK)
@@ -40,14 +42,23 @@ def signalled_journal(store: TaskStore, id_: str) -> str:
 
 
 def take_successor(store: TaskStore, id_: str) -> Task | None:
-    """Remove and return the definition of a run's successor, if any. The caller must move or close its journal."""
+    """Return a run's successor, if any. The caller must create it, and then call `pass_signals`."""
+    task = _take_definition(store, id_)
+    if task is not None and _owns_unique_key(store, task):
+        store.rows.put(unique_row(task.queue, task.unique_key), None)  # it takes the key again, so no heir gets it
+    return task
+
+
+def _owns_unique_key(store: TaskStore, task: Task) -> bool:
+    return store.rows.get(unique_row(task.queue, task.unique_key)) == task.id.encode()
+
+
+def _take_definition(store: TaskStore, id_: str) -> Task | None:
     journal = store.journals.head(successor_id(id_))
     if journal is None:
         return None
     task = Task.FromString(read_data(store.rows, journal.serial, _DEFINITION))
     store.journals.drop(successor_id(id_), journal, [_DEFINITION])
-    if task.unique_key:
-        store.rows.put(unique_row(task.queue, task.unique_key), None)
     return task
 
 
@@ -61,6 +72,10 @@ def pass_signals(store: TaskStore, id_: str) -> None:
 
 
 def delete_successor(store: TaskStore, id_: str, now: int) -> None:
-    if take_successor(store, id_) is not None:
-        serial = store.journals.close(successor_id(id_))
-        store.set_timer(now, JOURNAL, str(serial))
+    task = _take_definition(store, id_)
+    if task is None:
+        return
+    if _owns_unique_key(store, task):
+        release_unique_key(store, task.queue, task.unique_key, id_, now)
+    serial = store.journals.close(successor_id(id_))
+    store.set_timer(now, JOURNAL, str(serial))

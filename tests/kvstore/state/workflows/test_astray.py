@@ -88,6 +88,17 @@ async def test_each_end_of_an_astray_run_reaches_its_parent_and_frees_its_key(ru
     assert (await runs.submit(run("second", unique_key="key"))).ids == ["second"]
 
 
+async def test_astray_run_counts_for_the_limit_of_its_key(runs):
+    await runs.ask(set_queue={"name": "q", "key_concurrency": 1})
+    await astray_child(runs, key="ann")
+    await runs.start("next", key="ann")
+    await runs.retry()
+    await refuse(runs)
+    assert runs.state_of("next") == WAITING
+    await runs.cancel(force=True)
+    assert runs.state_of("next") == RUNNING
+
+
 async def test_run_that_no_code_has_begun_fails_as_usual(runs):
     await runs.start()
     assert await refuse(runs) == FAILED

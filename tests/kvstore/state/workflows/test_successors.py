@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.common import levels
-from kvstore.pb.tasks_pb2 import CANCELLED, RUNNING, Task
+from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, RUNNING, Task
 from tests.kvstore.state.workflows.support import DAY, Kind, assert_counters_match, run, signal, then
 
 
@@ -48,6 +48,29 @@ async def test_second_cancellation_makes_room_for_a_third_task(runs):
     await runs.finish()
     await runs.wait(2 * DAY)
     assert runs.store.task_bytes == 0
+
+
+@pytest.mark.parametrize("is_dropped", [True, False])
+async def test_later_edit_waits_for_the_successor(runs, is_dropped):
+    await runs.start(unique_key="key", debounce=True)
+    await runs.start("edit", unique_key="key", debounce=True)
+    if is_dropped:
+        await runs.cancel()
+    else:
+        await runs.fail(runs.held(), is_cancelled=True)
+        assert runs.state_of("edit") == DELAYED
+        await runs.finish()
+    assert runs.state_of("edit") == RUNNING
+
+
+async def test_heir_of_a_waiting_run_joins_the_line_of_their_key(runs):
+    await runs.start("owner", key="ann", unique_key="document")
+    await runs.step("a", "owner")
+    await runs.start("heir", key="ann", unique_key="document", debounce=True)
+    await runs.fail(runs.held("owner"), is_released=True, is_leaving=True)
+    await runs.cancel("owner")
+    await runs.work(9)
+    assert runs.state_of("owner") == runs.state_of("heir") == RUNNING
 
 
 @pytest.mark.parametrize("level", [levels.DEPLOYS - 1])
