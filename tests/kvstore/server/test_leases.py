@@ -169,3 +169,38 @@ async def test_lease_requests_wait_while_the_leader_loads_leases_from_a_snapshot
         may_load.set()
         renewed, found = await asked
     assert (renewed.ttl, found.granted_ttl) == (60, 60)
+
+
+@pytest.mark.slow
+@pytest.mark.plain_only("it replaces a function that compiled code calls directly")
+async def test_user_renews_a_lease_through_a_follower_while_no_member_applies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_apply = asyncio.Event()
+
+    async def hold(_failpoint: str) -> None:
+        await may_apply.wait()
+
+    async with Live(tmp_path, 3, heartbeat_interval=100, election_timeout=1000) as live:
+        leader = await live.leader()
+        async with client(leader) as admin:
+            lease = (await admin.lease_grant(60)).id
+            await admin.put("key", lease=lease)
+            for name in ("root", "team"):
+                await admin.auth.role_add(name)
+                await admin.auth.user_add(name, "password")
+                await admin.auth.user_grant_role(name, name)
+            await admin.auth.role_grant_permission("team", "readwrite", "key")
+            await admin.auth.enable()
+
+        async with Client((await live.follower()).url, user="team", password="password", timeout=60) as user:
+            await user.get("key")
+            monkeypatch.setattr("kvstore.state.applier.fail_async", hold)
+            put = asyncio.create_task(user.put("key", lease=lease))
+            try:
+                await until(lambda: leader.server.status().commit > leader.server.store.applied_index, "the commit")
+                assert (await user.lease_keep_alive_once(lease)).ttl == 60
+                assert not put.done()
+            finally:
+                may_apply.set()
+            await put
