@@ -44,7 +44,7 @@ from raft.errors import LostEntries, Stopped, TooManyProposals
 from raft.failpoints import fail_async
 from raft.fitness.monitor import BLOCKING_SECONDS, FitnessMonitor
 from raft.fitness.rule import Fitness
-from raft.messages import Forward, HeartbeatResponse, Message, ReadIndex
+from raft.messages import Forward, Heartbeat, HeartbeatResponse, Message, ReadIndex
 from raft.proposal_routing import ProposalRouter
 from raft.proposals import ProposalQueue, ProposalSource
 from raft.ready import Ready
@@ -435,6 +435,7 @@ class Node(Copyable):
         ticker = self._ticker
         if r.leader_id in self._unreachable:
             raw.leader_unreachable()
+            ticker.lost_leader(raw)
         self._unreachable.clear()
         for to in self._transfers:
             raw.transfer_leadership(to or _successor(raw.status(), self._transport.connected() - self.unfit_peers))
@@ -488,7 +489,7 @@ class Node(Copyable):
         if messages:
             if is_leader:
                 await fail_async("raftBeforeLeaderSend")
-            loop_has_work = not self._send(messages)
+            loop_has_work = not self._send(self._monitor.with_vitals(raw, messages))
         if ready.reads:
             if self._reads:
                 loop_has_work = True
@@ -599,6 +600,8 @@ class Node(Copyable):
             if isinstance(message, HeartbeatResponse) and message.vitals is not None:
                 self._monitor.receive(message.sender, message.vitals)
             else:
+                if isinstance(message, Heartbeat):
+                    self._ticker.heard_heartbeat()
                 for_core.append(message)
                 size += size_of(message)
         if not for_core or self._stopping or self._inbox_bytes + size > self._config.inbox_bytes_max:

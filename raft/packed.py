@@ -1,4 +1,4 @@
-"""Encode and decode the messages of a request's path as records of a fixed layout.
+"""Encode and decode the messages of a request's path, and vitals, as records of a fixed layout.
 
 Protobuf's objects cost several times as much as the system call that carries such a message. A packed frame is a series
 of records: a tag, the little-endian fields, and then the items of an AppendEntries or a Forward. The stream implies the
@@ -25,6 +25,7 @@ from raft.messages import (
     Message,
     ReadIndex,
     ReadIndexResponse,
+    Vitals,
 )
 from raft.types import INDEX_MAX, Entry, NodeId
 
@@ -47,6 +48,10 @@ def _make_forward(to: NodeId, sender: NodeId, term: int, follower_commit: bool) 
     return Forward(to, sender, term, [], follower_commit)
 
 
+def _make_report(to: NodeId, sender: NodeId, term: int, read_round: int, *vitals: Any) -> Message:
+    return HeartbeatResponse(to, sender, term, read_round, Vitals(*vitals))
+
+
 _BY_TYPE: Final[dict[type, _Layout]] = {
     AppendEntries: _Layout(1, _make_append, "6Q", "term prev_index prev_term commit read_round replicated_index"),
     AppendEntriesResponse: _Layout(
@@ -58,7 +63,13 @@ _BY_TYPE: Final[dict[type, _Layout]] = {
     ReadIndexResponse: _Layout(6, ReadIndexResponse, "3Q?", "term context index uncommitted"),
     Forward: _Layout(7, _make_forward, "Q?", "term follower_commit"),
 }
-_BY_TAG: Final = {layout.tag: layout for layout in _BY_TYPE.values()}
+_WITH_VITALS: Final = _Layout(
+    0,
+    _make_report,
+    "5Q2?Q",
+    "term read_round vitals.applied vitals.save_ms vitals.apply_ms vitals.is_fit vitals.hears_receiver vitals.delay_ms",
+)
+_BY_TAG: Final = {layout.tag: layout for layout in [*_BY_TYPE.values(), _WITH_VITALS]}
 _LENGTH: Final = Struct("<I")  # the number of items, or the size of a forwarded one
 _ENTRY: Final = Struct("<QBI")  # term, kind, size
 
@@ -68,8 +79,10 @@ def pack(messages: list[Message]) -> bytes:
     pieces: list[bytes] = []
     for message in messages:
         layout = _BY_TYPE.get(type(message))
-        if layout is None or (isinstance(message, HeartbeatResponse) and message.vitals is not None):
+        if layout is None:
             return encode_batch(messages)
+        if isinstance(message, HeartbeatResponse) and message.vitals is not None:
+            layout = _WITH_VITALS
         pieces.append(layout.record.pack(layout.tag, *layout.fields_of(message)))
         if isinstance(message, AppendEntries):
             pieces.append(_LENGTH.pack(len(message.entries)))

@@ -47,6 +47,8 @@ class ThriftyReplication:
         if is_due and self._is_missed(r):
             self._owed = r.log.last_index
             raw.defer([])
+        elif r.heartbeat_due:
+            return  # it goes to all members, with whatever they lack
         elif r.send_due or r.reads_waiting or (is_due and r.read_rounds):
             raw.defer(self._deferrable(r, tick))
             if r.deferred and self._timer is None:

@@ -13,6 +13,10 @@ An overloaded member is not stalled. Its driver needs several iterations of the 
 they may outlast the election timeout. So with `check_fitness`, the timer stands in for a late driver and sends signs of
 life. It does so only for a few iterations, while the member hears a quorum and no save is overdue. With
 `check_fitness`, a leader also steps down only after two election timeouts, since its followers may wait for that long.
+
+Ticks have a jitter, so that two members do not always campaign at the same moment. With `check_fitness`, a cluster that
+has a leader keeps in step instead: the leader ticks regularly, so that its heartbeats can carry the vitals, and a
+follower ticks at a heartbeat, which wakes it anyway.
 """
 
 import asyncio
@@ -28,6 +32,7 @@ from raft.transport.base import Transport
 from raft.types import NO_NODE, Role
 
 STAND_IN_ITERATIONS: Final = 7
+TIMER_SLACK_SECONDS: Final = 0.001  # uvloop rounds its timers to milliseconds, so they may fire early
 
 
 @final
@@ -45,6 +50,9 @@ class Ticker:
         self.interval_ns = int(config.tick_seconds * 1_000_000_000)
         self.due_ns = 0  # the time of the next tick
         self.late_heartbeats = 0  # heartbeats that this node sent as leader after more than two intervals
+        self._keeps_in_step = config.check_fitness and not config.core.lease_reads
+        self._ticked_at_ns = 0
+        self._is_at_heartbeat = False  # whether a heartbeat has brought the due tick forward
         self._defers_until = 0
         self._may_stand_in = may_stand_in
         self._stall_ticks = config.core.election_ticks * (2 if config.check_fitness else 1)
@@ -60,17 +68,33 @@ class Ticker:
 
     def start(self, raw: RawNode) -> None:
         self.due_ns = self._runtime.clock() + self.interval_ns
-        self._on_timer(raw)
+        self._set_timer(raw, self._interval_seconds)
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
+
+    def heard_heartbeat(self) -> None:
+        """Make the next tick due now, if the jitter could have made it so."""
+        now = self._runtime.clock()
+        if self._keeps_in_step and self._ticked_at_ns + self.interval_ns * 3 // 4 <= now < self.due_ns:
+            self.due_ns = now
+            self._is_at_heartbeat = True
+
+    def lost_leader(self, raw: RawNode) -> None:
+        """Tick at a random moment within an interval, instead of waiting for a heartbeat as the other followers do."""
+        now = self._runtime.clock()
+        if self._keeps_in_step and now < self.due_ns:
+            self.due_ns = now + self._runtime.rng.below(self.interval_ns)
+            self._move_timer(raw, now)
 
     def tick(self, raw: RawNode, passed: int) -> None:
         """Tick the core once, even if `passed` intervals have elapsed during a stall."""
-        self.due_ns += passed * self.interval_ns
-        if not self._core.lease_reads:  # add jitter, so that two members do not always campaign at the same moment
-            self.due_ns += self._runtime.rng.below(self.interval_ns // 2) - self.interval_ns // 4
+        self.due_ns += passed * self.interval_ns + self._jitter_ns(raw)
+        self._is_at_heartbeat = False
+        self._ticked_at_ns = self._runtime.clock()
+        self._move_timer(raw, self._ticked_at_ns)
         self.count += 1
         self._late_iterations = 0
         self._stood_in_at_ns = None
@@ -118,14 +142,29 @@ class Ticker:
             ticks -= 1
         return True
 
+    def _jitter_ns(self, raw: RawNode) -> int:
+        if self._is_at_heartbeat:
+            return self.interval_ns // 4  # the most, so that the next heartbeat comes first
+        if self._core.lease_reads or (self._keeps_in_step and raw.role is Role.LEADER):
+            return 0
+        return self._runtime.rng.below(self.interval_ns // 2) - self.interval_ns // 4
+
+    def _move_timer(self, raw: RawNode, now_ns: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._set_timer(raw, (self.due_ns - now_ns) / 1_000_000_000)
+
+    def _set_timer(self, raw: RawNode, seconds: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(seconds + TIMER_SLACK_SECONDS, self._on_timer, raw)
+
     def _on_timer(self, raw: RawNode) -> None:
         left = (self.due_ns - self._runtime.clock()) / 1_000_000_000
-        if left <= 0:
-            self._wake()
-            self._stand_in(raw)
-            # Check again soon; the driver will have ticked and set a new `due_ns` by then
-            left = self._interval_seconds / 4
-        self._timer = asyncio.get_running_loop().call_later(max(left, 0.001), self._on_timer, raw)
+        if left > 0:
+            self._set_timer(raw, left)
+            return
+        self._set_timer(raw, self._interval_seconds / 4)  # in case the driver is late; its tick moves the timer
+        self._stand_in(raw)
+        self._wake()
 
     def _stand_in(self, raw: RawNode) -> None:
         self._late_iterations += 1

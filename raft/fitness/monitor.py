@@ -1,6 +1,7 @@
 """Runs the fitness rule of a node: exchanges vitals with the peers, and makes an unfit leader hand over.
 
-It has a timer of its own, because it must go on while the driver waits for a save.
+It has a timer of its own, because it must go on while the driver waits for a save. But an idle node's timer never
+fires: every other heartbeat, or the response to it, brings the poll forward and takes the vitals along.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from raft.core import quorum
 from raft.core.raw_node import RawNode
 from raft.fitness.meters import WINDOW_POLLS, LoadMeter, SliceCounter, Stopwatch
 from raft.fitness.rule import POLLS_PER_PERIOD, Condition, Fitness, FitnessRule, Observation
-from raft.messages import HeartbeatResponse, Message, Vitals
+from raft.messages import Heartbeat, HeartbeatResponse, Message, Vitals
 from raft.runtime import Runtime
 from raft.transport.base import Transport
 from raft.types import NO_NODE, NodeId, Role, Term
@@ -29,6 +30,8 @@ BLOCKING_SECONDS: Final = 0.2
 WAIT_POLLS: Final = 2 * POLLS_PER_PERIOD
 BACKOFF: Final = 4
 RECENT_POLLS: Final = 3600 * POLLS_PER_PERIOD
+# After a poll at a heartbeat, the timer waits this much longer for the next one. Peers count it as a delay.
+SLACK_SECONDS: Final = 0.005
 
 
 @final
@@ -54,11 +57,12 @@ class FitnessMonitor:
         self._transfer = transfer
         self._timer: asyncio.TimerHandle | None = None
         self._polls = 0
+        self._may_poll_at = 0.0  # on the event loop's clock
         self._slow_saves = 0  # in a row
         self._handovers: list[int] = []  # the polls at which this node has recently handed over because it was slow
 
     def start(self, raw: RawNode) -> None:
-        self._timer = asyncio.get_running_loop().call_later(self.rule.poll_ms / 1000, self._poll, raw)
+        self._schedule(raw, slack_seconds=0)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -91,19 +95,42 @@ class FitnessMonitor:
         """Return the fitness now. A member that has caught up must not refuse clients until the next poll."""
         return self.fitness if self.fitness.makes_progress else self.rule.recheck(self._observe(raw))
 
-    def _poll(self, raw: RawNode) -> None:
-        self.start(raw)
+    def with_vitals(self, raw: RawNode, messages: list[Message]) -> list[Message]:
+        """Return the messages to send. If they end with a heartbeat or its response, a poll may add the vitals."""
+        timer = self._timer
+        if timer is None or not isinstance(messages[-1], (Heartbeat, HeartbeatResponse)):
+            return messages
+        if timer.cancelled() or asyncio.get_running_loop().time() < self._may_poll_at:
+            return messages
+        timer.cancel()
+        self._schedule(raw, SLACK_SECONDS)
+        return self._poll(raw) + messages
+
+    def _on_timer(self, raw: RawNode) -> None:
+        self._schedule(raw, slack_seconds=0)
+        if vitals := self._poll(raw):
+            self._transport.send(vitals)
+
+    def _schedule(self, raw: RawNode, slack_seconds: float) -> None:
+        """The rule counts polls as time, so all early polls together may gain only half an interval."""
+        loop = asyncio.get_running_loop()
+        interval = self.rule.poll_ms / 1000
+        self._may_poll_at = max(self._may_poll_at + interval, loop.time() + interval / 2)
+        self._timer = loop.call_later(interval + slack_seconds, self._on_timer, raw)
+
+    def _poll(self, raw: RawNode) -> list[Message]:
+        """Reach a verdict, and return the vitals for the peers."""
         self._polls += 1
         self._poll_meters()
         before = self.fitness
         self.fitness = self.rule.poll(self._observe(raw))
         if self.fitness.condition is not before.condition:
             self._log_change()
-        self._send_vitals(raw)
         if raw.role is Role.LEADER and self.fitness.successors and self._config.hand_over_if_unfit:
             self._hand_over(raw)
         for listener in self.listeners:
-            listener(self.fitness)
+            asyncio.get_running_loop().call_soon(listener, self.fitness)  # not in the middle of the driver's turn
+        return self._vitals(raw)
 
     def _poll_meters(self) -> None:
         excused_ms = self._load.poll()
@@ -138,16 +165,16 @@ class FitnessMonitor:
         else:
             logger.warning("member %x is %s", self._core.node_id, fitness.problem)
 
-    def _send_vitals(self, raw: RawNode) -> None:
+    def _vitals(self, raw: RawNode) -> list[Message]:
         is_fit = self.rule.has_contact and self.fitness.condition is Condition.FIT
         delay_ms = min([reports.longest_ms() for reports in self._reports.values()], default=0)
-        own = Vitals(raw.applied_index, self.saves.longest_ms(), self.applies.longest_ms(), is_fit, False, delay_ms)
+        save_ms = self.saves.longest_ms()
+        apply_ms = self.applies.longest_ms()
         messages: list[Message] = []
         for peer in sorted(self._transport.connected()):
-            vitals = own._replace(hears_receiver=self.rule.hears(peer))
+            vitals = Vitals(raw.applied_index, save_ms, apply_ms, is_fit, self.rule.hears(peer), delay_ms)
             messages.append(HeartbeatResponse(peer, self._core.node_id, 0, vitals=vitals))
-        if messages:
-            self._transport.send(messages)
+        return messages
 
     def _hand_over(self, raw: RawNode) -> None:
         if raw.term == self.resigned_term:

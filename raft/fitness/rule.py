@@ -54,7 +54,10 @@ class Fitness:
         return self.condition in (Condition.FIT, Condition.SLOW)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+_FIT: Final = Fitness()
+
+
+@dataclass(slots=True, kw_only=True)
 class Observation:
     """What a member knows about itself at a poll."""
 
@@ -75,6 +78,10 @@ class _Peer:
         self.vitals = vitals
         self.silent_polls = 0  # polls since its last report
         self.doubtful_polls = 0  # polls since it last reported that it is fit
+
+    @property
+    def is_unfit(self) -> bool:
+        return self.doubtful_polls > POLLS_PER_PERIOD
 
 
 @final
@@ -103,11 +110,13 @@ class FitnessRule:
 
     def unfit_peers(self) -> frozenset[NodeId]:
         """Return the peers that have reported nothing but trouble for a period. Older releases never do."""
-        return frozenset(node_id for node_id, peer in self._peers.items() if peer.doubtful_polls > POLLS_PER_PERIOD)
+        return frozenset(node_id for node_id, peer in self._peers.items() if peer.is_unfit)
 
     def receive(self, sender: NodeId, vitals: Vitals) -> None:
-        peer = self._peers.setdefault(sender, _Peer(vitals))
-        self._reporters.add(sender)
+        peer = self._peers.get(sender)
+        if peer is None:
+            peer = self._peers[sender] = _Peer(vitals)
+            self._reporters.add(sender)
         peer.vitals = vitals
         peer.silent_polls = 0
         if vitals.is_fit:
@@ -158,8 +167,7 @@ class FitnessRule:
 
     def _quorum_that(self, does_better: Callable[[Vitals], bool], own: Observation) -> tuple[NodeId, ...]:
         """Return the fit voters that do better than this member if they are a quorum, and otherwise nobody."""
-        unfit = self.unfit_peers()
-        better = [node_id for node_id, peer in self._peers.items() if node_id not in unfit and does_better(peer.vitals)]
+        better = [node_id for node_id, peer in self._peers.items() if does_better(peer.vitals) and not peer.is_unfit]
         return _quorum_among(better, own.configuration)
 
     def _quorum_ahead(self, own: Observation) -> tuple[NodeId, ...]:
@@ -192,7 +200,7 @@ class FitnessRule:
             return Fitness(Condition.SLOW, f"applying entries takes {own.apply_ms} ms", voters)
         if voters := much_faster(own.delay_ms, lambda peer: peer.delay_ms, SLOW_PERIODS):
             return Fitness(Condition.SLOW, f"its network, CPU or disk delays messages by {own.delay_ms} ms", voters)
-        return Fitness(Condition.SLOW, self._slow_reason) if self._probation_polls else Fitness()
+        return Fitness(Condition.SLOW, self._slow_reason) if self._probation_polls else _FIT
 
     def _why_behind(self, own: Observation) -> str:
         if not self.has_contact:

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Callable
+from itertools import pairwise
 
 import pytest
 
@@ -56,5 +57,23 @@ def test_idle_cluster_meets_its_deadlines() -> None:
             cluster.leader.spawn(server.node.transfer_leadership())
             await check_becomes_true(lambda: server.store.get_latest(b"key") is None, 2)
             assert not server.leads
+
+    simulate(scenario)
+
+
+def test_frequent_heartbeats_neither_hasten_nor_delay_the_fitness_polls() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        polls: list[list[float]] = [[] for _ in cluster.members]
+        for times, (server, _) in zip(polls, cluster.members.values(), strict=True):
+            server.node.on_fitness.append(lambda _, times=times: times.append(cluster.env.loop.time()))
+        async with Client(f"{cluster.leader.name}:2379") as client:
+            for _ in range(100):
+                await client.get("key")  # its read round is a heartbeat
+                await asyncio.sleep(0.03)
+        await asyncio.sleep(1)
+        for times in polls:
+            gaps = [after - before for before, after in pairwise(times)]
+            assert max(gaps) < 0.206
+            assert sum(gaps) == pytest.approx(0.2 * len(gaps), abs=0.101)
 
     simulate(scenario)

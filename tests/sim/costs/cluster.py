@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 
 from kvstore.member.opening import OpenedServer
 from kvstore.member.serving import ServingMember
+from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.engine.cold_reads import ColdReads
 from kvstore.mvcc.store import StoreOptions
 from kvstore.rpc import make_peer_channel, make_peer_server
@@ -92,7 +93,9 @@ def simulate(scenario: Callable[[Cluster], Awaitable[T]]) -> T:
         capture_logs(),
         patch.object(Server, "add_port", add_port),
         patch("kvstore.rpc.server.native.can_listen", AsyncMock()),
-        patch.object(ColdReads, "note_slow_read", lambda *_: None),  # it depends on how long real reads take
+        # Whether these two are called depends on how long real reads take.
+        patch.object(ColdReads, "note_slow_read", lambda *_: None),
+        patch.object(Engine, "note_slow_scan", lambda *_: None),
     ):
         env = Environment(replace(draw(seed=1, seconds=0), client_delay=MILLISECOND // 5), Path(path), trace=None)
         cluster = Cluster(env)

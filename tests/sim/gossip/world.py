@@ -85,7 +85,8 @@ class World:
         if until > self.clock.now:
             self.clock.at(until, self._tick, node)
             return
-        self._send(node.tick(self.now))
+        if self.now >= node.quiet_until(self.now):
+            self._send(node.tick(self.now))
         self.clock.after(TICK, self._tick, node)
 
     def _send(self, messages: list[Message]) -> None:
