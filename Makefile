@@ -250,6 +250,8 @@ celery-tests: $(DEV_READY) ## suite: Celery's integration tests on kvstore, and 
 	$(SCRATCH) $(BIN)/python -m tests.compat.celery $(ARGS)
 celery-faults: $(DEV_READY) ## suite: 10,000 tasks on Celery workers with Flower, through killed members and workers and partitions
 	$(SCRATCH) $(BIN)/uv run --no-project --python $(BIN)/python --with flower==2.2.0,celery==5.7.0 python -m tests.compat.celery.faults $(ARGS)
+floors: $(DEV_READY) ## suite: the tests of each extra on the oldest versions that it allows (ARGS=celery)
+	$(SCRATCH) $(BIN)/python -m tests.compat.floors $(ARGS)
 pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with the MCP case that CI leaves out
 	$(BIN)/uv run --no-project --python $(BIN)/python --with 'fastmcp-slim[client,server]==4.2.11' \
 		python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py $(ARGS)

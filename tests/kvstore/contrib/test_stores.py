@@ -286,6 +286,7 @@ def test_copied_thread_is_independent_and_deleting_its_run_removes_all_keys(save
 
 
 def test_pruning_keeps_what_a_delta_channel_needs(saver):
+    pytest.importorskip("langgraph.channels.delta", reason="the oldest supported LangGraph has no delta channels")
     from langgraph.channels import DeltaChannel
     from langgraph.graph import START, StateGraph
 
