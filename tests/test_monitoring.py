@@ -150,6 +150,7 @@ SCENARIOS = {
     "a subscription is far behind": Scenario("SubscriptionHoldsHistory", {"history_unread_bytes.*m1": 1.5e9}),
     "a prefix is nearly full": Scenario("PrefixQuotaNear", {"prefix_quota_used.*keys": 9}),
     "a queue has filled the store": Scenario("ProducersRefused", {"reserve_refusals": lambda second: second}),
+    "a member stays overloaded": Scenario("Overloaded", {"overloaded.*m1": 1}),
     "a client keeps exceeding its rate": Scenario("ClientRateLimited", {"rate_limited": lambda second: 10 * second}),
     "the log is not shipped": Scenario("LogShippingLags", {"shipping_lag.*m1": lambda second: second}),
     "the heartbeat is refused": Scenario("LogShippingLags", {"heartbeat_refused.*m1": 1}),

@@ -801,6 +801,7 @@ class Standing(_message.Message):
     ZONE_FIELD_NUMBER: _builtins.int
     SHIPPING_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
+    OVERLOAD_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The member's release of kvstore."""
     term: _builtins.int
@@ -827,6 +828,10 @@ class Standing(_message.Message):
     def shipping(self) -> Global___ShippingStatus:
         """Unset if the member does not ship the log, or runs an earlier release."""
 
+    @_builtins.property
+    def overload(self) -> Global___Overload:
+        """Set if the member has been overloaded within the last 30 s."""
+
     def __init__(
         self,
         *,
@@ -840,14 +845,45 @@ class Standing(_message.Message):
         zone: _builtins.str = ...,
         shipping: Global___ShippingStatus | None = ...,
         unfit: _builtins.str = ...,
+        overload: Global___Overload | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["shipping", b"shipping"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["overload", b"overload", "shipping", b"shipping"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "leader", b"leader", "links", b"links", "member", b"member", "next", b"next", "shipping", b"shipping", "term", b"term", "unfit", b"unfit", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "leader", b"leader", "links", b"links", "member", b"member", "next", b"next", "overload", b"overload", "shipping", b"shipping", "term", b"term", "unfit", b"unfit", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Standing: _TypeAlias = Standing  # noqa: Y015
+
+@_typing.final
+class Overload(_message.Message):
+    """The client with the most waiting calls at an overloaded member. Only root and that user are told who it is."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    PEER_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """Empty for a caller without a user."""
+    peer: _builtins.str
+    """The address of that user's busiest connection."""
+    method: _builtins.str
+    """Such as "/etcdserverpb.KV/Put"."""
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        peer: _builtins.str = ...,
+        method: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["method", b"method", "peer", b"peer", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Overload: _TypeAlias = Overload  # noqa: Y015
 
 @_typing.final
 class ShippingStatus(_message.Message):

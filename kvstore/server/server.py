@@ -153,7 +153,9 @@ class KvServer:
         self._make_request_path(member)
         self.waiting_room = make_waiting_room(self, self.auth, runtime)
         self._make_storage(member)
-        self.overview = Overview(self, self.leader_calls, self.peers, self.autopilot, self.shipper.status)
+        self.overview = Overview(
+            self, self.leader_calls, self.peers, self.autopilot, self.shipper.status, self.waiting_room
+        )
         self._make_sinks()
         self._make_node(member, runtime, tracer)
         self._subscribe()

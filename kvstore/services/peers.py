@@ -24,6 +24,7 @@ from kvstore.server.maintenance.comparison import NOBODY
 from kvstore.server.members.features import VOTER_TARGET
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
+from kvstore.server.user_quotas import user_of
 from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check, check_root, check_user, identify, queue_readers, while_allowed
 from kvstore.state.command import Op
@@ -48,9 +49,17 @@ class PeersService(PeersServicer):
 
     async def List(self, request: pb.ListPeersRequest, context: Any) -> pb.ListPeersResponse:
         """Query all members for their status."""
+        user = user_of(self._server.auth, ContextCaller(context))
+        peers = await self._server.overview.look()
+        table = self._server.auth.table
+        sees_all_users = not table.enabled or table.is_root(user)
+        for peer in peers:
+            overload = peer.standing.overload
+            if overload.method and overload.user != user and not sees_all_users:
+                overload.Clear()
         return pb.ListPeersResponse(
             header=self._server.header_message(revision=0),
-            peers=await self._server.overview.look(),  # one status for each member
+            peers=peers,
             voters_wanted=self._server.cluster.voters_wanted(),
         )
 

@@ -228,6 +228,15 @@ groups:
           action: "Delete keys or tasks under the prefix, drain its backlog, or raise the limit with `kvctl quota set`."
           runbook: docs/operations/quotas.md#when-an-alert-fires
 
+      - alert: KvstoreOverloaded
+        expr: kvstore_overloaded{job=~"kvstore.*"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded, and most waiting calls are from the user '{{ $labels.user }}'"
+          action: "Find the client's address in the member's log under `this member is overloaded`. Slow the client down, or give the members more CPU time."
+          runbook: docs/operations/overload.md#when-the-alert-fires
+
       - alert: KvstoreClientRateLimited
         expr: sum by (namespace, job, user) (rate(kvstore_rate_limited_requests_total{job=~"kvstore.*"}[5m])) > 1
         for: 15m

@@ -28,6 +28,7 @@ from kvstore.gateway.metrics.store import (
 )
 from kvstore.gateway.metrics.tasks import queue_metrics_in_parts
 from kvstore.gateway.metrics.text import render
+from kvstore.gateway.metrics.waiting import waiting_metrics
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.rpc.server.counts import Counts
 from kvstore.server.audit.record import STREAM
@@ -77,6 +78,7 @@ class Metrics(Collector):
         yield from queue_metrics_in_parts(server.tasks.ledger, server.log_time(), self._subscriptions)
         yield from space_metrics(server)
         yield from user_quota_metrics(server.user_quotas)
+        yield from waiting_metrics(server.waiting_room)
         yield from audit_metrics(self._audit)
         yield from idempotency_metrics(server)
         yield from clock_metrics(server)

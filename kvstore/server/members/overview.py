@@ -13,7 +13,8 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, PeerStatus, ShippingStatus, Standing
+from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, Overload, PeerStatus, ShippingStatus, Standing
+from kvstore.rpc.server.waiting.room import WaitingRoom
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.leader_calls import LOOK, LeaderCalls, query
 from kvstore.server.members.peers import Peers
@@ -34,7 +35,9 @@ class Overview:
         peers: Peers,
         autopilot: AutopilotLoop,
         shipping: Callable[[], ShippingStatus | None],
+        waiting_room: WaitingRoom,
     ) -> None:
+        self._waiting_room = waiting_room
         self._shipping = shipping
         self._replica = replica
         self._calls = calls
@@ -111,6 +114,7 @@ class Overview:
     def _standing(self) -> Standing:
         replica = self._replica
         now = replica.now()
+        source = self._waiting_room.overloaded_by
         return Standing(
             member=replica.member_id,
             version=VERSION,
@@ -125,4 +129,5 @@ class Overview:
             next=[NextStep(member=plan.member, text=plan.text) for plan in self._autopilot.plans],
             shipping=self._shipping(),
             unfit=replica.node.fitness.problem,
+            overload=None if source is None else Overload(**source._asdict()),
         )

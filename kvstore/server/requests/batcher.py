@@ -69,6 +69,7 @@ class Batcher(ProposalSource):
         self._linger = linger
         self._is_lingering = False  # whether the last `take` held the requests back to wait for more
         self._leading = False  # whether this member was the leader at the last `take`
+        self._has_skipped_forwarded = False  # whether the last entry had no room for a waiting forwarded request
         self._forward_term: Term | None = None  # the term of our last Forward, until a new term has begun
 
         # Set in a new cluster, whose first entry must begin with a request for its feature level (first_level.py).
@@ -195,10 +196,15 @@ class Batcher(ProposalSource):
         return not self._is_lingering
 
     def _make_entry(self, bytes_max: int) -> bytes | None:
-        """Encode the leader's next entry. If forwarded requests are waiting, our own get at most half of it."""
+        """Encode the leader's next entry. If forwarded requests are waiting, our own get at most half of it.
+
+        Large requests cannot share an entry, so then our own and the forwarded ones get entries in turns.
+        """
         if self._forwarded.queue:
-            requests = self.own.take(self._member.term(), bytes_max // 2, ENTRY_REQUESTS_MAX // 2)
+            own_count_max = 0 if self._has_skipped_forwarded else ENTRY_REQUESTS_MAX // 2
+            requests = self.own.take(self._member.term(), bytes_max // 2, own_count_max)
             self._forwarded.fill(requests, bytes_max, ENTRY_REQUESTS_MAX)
+            self._has_skipped_forwarded = not self._forwarded.taken
         else:
             requests = self.own.take(self._member.term(), bytes_max, ENTRY_REQUESTS_MAX)
         if not requests:  # all of them have timed out

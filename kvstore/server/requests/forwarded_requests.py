@@ -11,7 +11,6 @@ from raft.types import NodeId
 
 log = structlog.get_logger(__name__)
 
-FORWARDED_REQUESTS_MAX: Final = 20_000  # maximum number of forwarded requests in the queue
 # Allowance on top of the request size limit, so that adding an idempotency tag never makes a request too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
 
@@ -36,8 +35,7 @@ class ForwardedRequests:
                 if request.member != sender:  # a follower forwards only its own requests
                     continue
                 encoded = request.SerializeToString()
-                is_full = len(self.queue) >= FORWARDED_REQUESTS_MAX or self.queued_bytes >= WAITING_BYTES_MAX
-                if is_full or len(encoded) > self._request_bytes_max:
+                if self.queued_bytes >= WAITING_BYTES_MAX or len(encoded) > self._request_bytes_max:
                     return
                 self.queue.append(encoded)
                 self.queued_bytes += len(encoded)

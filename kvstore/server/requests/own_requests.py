@@ -19,7 +19,6 @@ from kvstore.state.applier import Result
 from kvstore.state.command import Op, encode_head, encode_tail
 from raft.types import Term
 
-WAITING_REQUESTS_MAX: Final = 10_000  # maximum number of requests without a response
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # maximum size of the queue
 NOT_TAKEN: Final = -1  # in place of a term: the node has not taken the request yet
 # An older request is not sent to a new leader. Its caller may have gone on at another member, and would be surprised.
@@ -95,7 +94,7 @@ class OwnRequests:
         """Queue a request, or return why it is refused. A refused request has certainly not been proposed."""
         if self._stopped:
             return STOPPED
-        if len(self._pending) >= WAITING_REQUESTS_MAX or self.queued_bytes >= WAITING_BYTES_MAX:
+        if self.queued_bytes >= WAITING_BYTES_MAX:
             return TOO_MANY_REQUESTS
 
         sequence = self.sequence + 1

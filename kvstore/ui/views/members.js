@@ -39,12 +39,21 @@ export function view() {
   return html`
     <h1>${summary()}</h1>
     ${status?.errors?.map((error) => html`<p class="problem" role="alert">${error}</p>`)} ${shippedLog()}
-    ${peers.map(unfitness)} ${status ? statistics() : nothing} ${table(COLUMNS, peers.map(cells))}
+    ${peers.map(unfitness)} ${peers.map(overload)} ${status ? statistics() : nothing}
+    ${table(COLUMNS, peers.map(cells))}
   `;
 }
 
 function unfitness({ member, standing }) {
   return standing?.unfit ? html`<p class="problem" role="alert">${nameOf(member)} is ${standing.unfit}.</p>` : nothing;
+}
+
+function overload({ member, standing }) {
+  if (!standing?.overload) return nothing;
+  const { user, peer = "an unknown address", method } = standing.overload;
+  const client = user ? `the user "${user}" at ${peer}` : peer;
+  const cause = method ? `Most waiting calls are from ${client} (${method}).` : "";
+  return html`<p class="problem" role="alert">${nameOf(member)} is overloaded, so clients take turns. ${cause}</p>`;
 }
 
 function summary() {

@@ -139,17 +139,6 @@ def test_oversized_request_is_rejected_without_using_a_sequence_number(world: Wo
     assert [one.sequence for one in batch.requests] == [1]
 
 
-def test_too_many_requests_are_refused_before_anything_is_proposed(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(own_requests, "WAITING_REQUESTS_MAX", 2)
-    world.add(b"a", b"b", b"c")
-    assert world.caller.answers == {b"c": errors.TOO_MANY_REQUESTS}
-    assert keys(world.take()) == [b"a", b"b"]
-    world.add(b"d")  # a and b still wait for their results
-    assert world.caller.answers[b"d"] == errors.TOO_MANY_REQUESTS
-
-
 def test_queued_bytes_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(own_requests, "WAITING_BYTES_MAX", 10)
     world.add(b"a", b"b")
@@ -332,10 +321,17 @@ def test_invalid_forward_is_dropped(world: World, data: bytes) -> None:
     assert keys(world.take()) == [b"f2"]
 
 
-def test_number_of_queued_forwarded_requests_is_limited(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forwarded_requests, "FORWARDED_REQUESTS_MAX", 2)
+def test_bytes_of_queued_forwarded_requests_are_limited(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forwarded_requests, "WAITING_BYTES_MAX", 2)
     world.batcher.receive(OTHER, [forwarded(1, 2, 3)])
-    assert keys(world.take()) == [b"f1", b"f2"]
+    assert keys(world.take()) == [b"f1"]
+
+
+def test_own_and_forwarded_requests_take_turns_if_each_fills_an_entry(world: World) -> None:
+    world.batcher.receive(OTHER, [forwarded(1, 2)])
+    world.add(b"a", b"b", b"c")
+    entries = [world.batcher.take(2, leading=True) for _ in range(5)]
+    assert [keys(decode_batch(entry)) for [entry] in entries] == [[b"a"], [b"f1"], [b"b"], [b"f2"], [b"c"]]
 
 
 def test_former_leader_drops_forwarded_requests_instead_of_passing_them_on(world: World) -> None:

@@ -17,6 +17,7 @@ from kvstore.auth.changes import TokenChange
 from kvstore.auth.settings import AuthSettings
 from kvstore.auth.table import Identity
 from kvstore.errors import Code, KvError
+from kvstore.pb import peer_pb2, peer_pb2_grpc
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission, UserAddOptions
 from kvstore.pb.history_pb2 import ReadHistoryRequest
@@ -119,6 +120,19 @@ async def test_password_hash_sent_by_a_client_is_ignored(peer: Peer) -> None:
 
 async def test_logins_beyond_the_window_wait_for_their_turns(peer: Peer) -> None:
     assert all(await asyncio.gather(*(peer.log_in("ann") for _ in range(80))))
+
+
+async def test_only_root_and_the_user_itself_learn_who_overloads_a_member(peer: Peer) -> None:
+    channel = make_channel(peer.member.url)
+    peer.server.cluster.voters_wanted = lambda: 0
+    for caller, greedy, shown in [("root", "ann", "ann"), ("ann", "ann", "ann"), ("ann", "bob", "")]:
+        standing = peer_pb2.Standing(overload=peer_pb2.Overload(user=greedy, method="Put"))
+        peer.server.overview.look.return_value = [peer_pb2.PeerStatus(standing=standing)]
+        token = (("token", await peer.log_in(caller)),)
+        [status] = (await peer_pb2_grpc.PeersStub(channel).List(peer_pb2.ListPeersRequest(), metadata=token)).peers
+        assert status.standing.HasField("overload")
+        assert status.standing.overload.user == shown
+    await channel.close()
 
 
 async def test_missing_user_costs_a_bcrypt_check_so_that_timing_reveals_nothing(

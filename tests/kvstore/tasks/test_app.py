@@ -249,6 +249,7 @@ async def test_calls_that_wait_for_the_same_task_each_count_against_the_limit(
             calls = asyncio.as_completed([TasksStub(channel).Get(request) for _ in range(3)], timeout=30)
             with pytest.raises(AioRpcError, match=TOO_MANY_REQUESTS.message):
                 await next(calls)
+            assert not member.server.waiting_room.lanes["/kvstore.v1.Tasks/Get"].window.used, "a waiter holds a place"
             await handle.cancel()
             assert [(await call).status.state for call in calls] == [TaskState.CANCELLED] * 2
 

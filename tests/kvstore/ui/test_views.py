@@ -13,6 +13,7 @@ import pytest
 
 from kvstore import embedded
 from kvstore.client import SyncClient, txn
+from kvstore.rpc.server.waiting.room import Source, WaitingRoom
 from kvstore.server.recovery import progress
 from kvstore.tasks.function import make_task
 from tests.kvstore.ui.support import MARKUP, OVERRIDE, column, command, go, post, texts
@@ -731,6 +732,15 @@ def test_members_view_shows_how_far_the_shipped_log_can_be_restored(chromium: Br
         chromium.wait_text("The shipped log can be restored up to 20")
         patch.setattr(progress, "STALE_SECONDS", -1)
         chromium.wait_text("The shipped log is stale", ".problem")
+        chromium.open("about:blank")
+        chromium.run("1")  # receive the browser's pending events
+
+
+def test_members_view_says_who_overloads_a_member(chromium: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(WaitingRoom, "overloaded_by", Source("ann", "ipv4:127.0.0.1:5000", "/etcdserverpb.KV/Put"))
+    with embedded.Member() as member:
+        chromium.open(f"http://{member.address}/ui/")
+        chromium.wait_text('Most waiting calls are from the user "ann" at ipv4:127.0.0.1:5000', ".problem")
         chromium.open("about:blank")
         chromium.run("1")  # receive the browser's pending events
 

@@ -84,7 +84,7 @@ RARE: Final = {
     "overload code": Known(
         "The status of `too many requests`",
         "Unknown",
-        "ResourceExhausted, as in etcd's error table, from 10,000 waiting writes on",
+        "ResourceExhausted, as in etcd's error table, for a call that cannot wait for its turn",
         fits=_said("UNKNOWN: etcdserver: too many requests", "RESOURCE_EXHAUSTED: etcdserver: too many requests"),
     ),
     "lease behind": Known(
