@@ -29,6 +29,7 @@ class CommittedQueue:
     def __init__(self, gather_seconds: float, turns: Turns | None = None) -> None:
         self._gather_seconds = gather_seconds
         self._is_gathering = False
+        self._next_hand_over = float("-inf")  # on the event loop's clock
         self.bytes_ahead = 0  # the size of the entries that are not applied yet
         self._entries_ahead = 0
         self._entries: list[Entry] = []
@@ -42,13 +43,23 @@ class CommittedQueue:
         if is_awaited or not self._gather_seconds or self.bytes_ahead > GATHERED_BYTES_MAX:
             self.hurry()
         elif not self._is_gathering:
-            self._hand_over()
+            self._gather()
+
+    def _gather(self) -> None:
+        """Hand the entries over, but no sooner than `gather_seconds` after the last ones."""
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        due = max(now, self._next_hand_over)
+        self._next_hand_over = due + self._gather_seconds
+        if due == now:
+            self.hurry()
+        else:
+            self._is_gathering = True
+            loop.call_at(due, self._hand_over)
 
     def _hand_over(self) -> None:
-        self._is_gathering = bool(self._entries) and not self._closed
-        if self._is_gathering:
-            self.hurry()
-            asyncio.get_running_loop().call_later(self._gather_seconds, self._hand_over)
+        self._is_gathering = False
+        self.hurry()
 
     async def take(self) -> list[Entry]:
         """Wait for entries and return all of them, or [] once the queue is closed."""

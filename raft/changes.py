@@ -43,6 +43,8 @@ class Changes:
     def propose(self, raw: RawNode) -> None:
         """Propose the requested changes to the core."""
         asked = self._asked
+        if not asked:
+            return
         self._asked = []
         for change, future in asked:
             if future.done():
@@ -57,13 +59,13 @@ class Changes:
 
     def notify(self, raw: RawNode, applied: Index) -> None:
         """Notify listeners and waiting callers. Called once per iteration of the driver."""
+        if self._settled and not self._begun and raw.raft.configurations == self._notified:
+            return
         configurations = raw.configurations
         if configurations != self._notified:
             self._notified = configurations
             for listener in list(self.on_configuration):
                 listener(configurations)
-        elif self._settled and not self._begun:
-            return
         for first, future in list(self._begun):
             _resolve(first, future, configurations, applied)
         self._settled = not self._begun and configurations[-1][0] <= applied

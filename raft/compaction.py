@@ -3,6 +3,7 @@
 import asyncio
 
 from raft.config import NodeConfig
+from raft.core import membership
 from raft.core.raw_node import RawNode
 from raft.errors import Stopped
 from raft.failpoints import fail_async
@@ -45,6 +46,7 @@ class Compactions:
         elif index >= self._storage.first_index:
             await fail_async("raftBeforeCompact")
             await runtime.run(self._storage.compact, index, *raw.configuration_at(index))
+        membership.compacted(raw.raft)
         for _, future in self._asked[:count]:
             if not future.done():
                 future.set_result(None)

@@ -8,8 +8,8 @@ One iteration of the loop:
             RawNode.saved -> send messages_after_save
 
 Committed entries go to the apply task (apply.py), which runs in the same callback as the driver (turns.py). They go
-there after the save, or before it if they are already on disk and local clients are waiting. A leader that has nothing
-more urgent to do does not even build the Ready first.
+there after the save, or before it if they are already on disk and local clients are waiting. If a commit is all that
+has happened on a leader, the entries go there at once, and the Ready waits for the next iteration.
 
 One Ready is in flight at a time, and whatever arrives during the fsync becomes the next batch. Messages that promise
 nothing about the local disk are sent before the fsync, so that the followers' fsyncs run in parallel (thesis 10.2.1).
@@ -365,14 +365,15 @@ class Node(Copyable):
 
     async def _drive(self) -> None:
         raw = self._running()
+        r = raw.raft
         try:
             while not self._stopping:
-                self._feed_events(raw)
-                waited_seconds = await self._apply_first(raw) if self._can_apply_first(raw.raft) else 0.0
-                if not self._stopping:
-                    await self._turn(raw, waited_seconds)
-                if raw.has_ready():
-                    self.wake()
+                self._driver.has_work = False
+                self._feed(raw, r)
+                is_thrift_due = self._thrifty.is_due
+                self._thrifty.turn(raw, self._ticker.count, self._round_trip.seconds)
+                if is_thrift_due or not self._try_apply_only(r):
+                    await self._work(raw)
                 await self._driver.sleep()
         except Exception as error:
             logger.critical("node %x dies: %r", self._config.core.node_id, error)
@@ -380,47 +381,43 @@ class Node(Copyable):
         await self._sending.stop()
         await self._transport.stop()
 
-    def _can_apply_first(self, r: Raft) -> bool:
-        """Whether this leader has committed entries on its disk, and nothing is more urgent than to apply them."""
+    def _try_apply_only(self, r: Raft) -> bool:
+        """If a leader has nothing urgent to do but to apply, pass the entries on without a Ready and return True.
+
+        The rest of the iteration happens with the next one, for which the commit notifier sets a timer.
+        """
         log = r.log
-        if r.role is not Role.LEADER or not log.can_apply(r.config.apply_bytes_max):
+        bytes_max = r.config.apply_bytes_max
+        if not r.send_due or not log.can_apply(bytes_max):  # only a leader has `send_due`
             return False
-        if r.heartbeat_due or r.messages or r.read_states or r.reads_waiting:
+        if not self._commit_notifier.try_postpone(r, self._ticker.count):
             return False
-        is_on_disk = log.commit_index <= log.stable_index
-        return is_on_disk and not self._commit_notifier.has_waiting_follower(self._ticker.count)
+        self._unsaved = HardState(r.term, r.vote, log.commit_index)  # in case the node stops before the next Ready
+        self._applier.queue.put(log.take_committed(bytes_max), True)
+        if log.applying_index < log.commit_index:
+            self.wake()
+        return True
 
-    async def _apply_first(self, raw: RawNode) -> float:
-        """Let the apply task run for one iteration of the event loop, and return the seconds that this took."""
-        began = self._runtime.clock()
-        self._applier.queue.put(raw.raft.log.take_committed(self._config.core.apply_bytes_max), True)
-        await self._driver.give_way()
-        if not self._stopping:
-            self._feed_events(raw)
-        return (self._runtime.clock() - began) / 1e9
-
-    async def _turn(self, raw: RawNode, waited_seconds: float) -> None:
-        """Take the waiting requests, and do everything that the core wants."""
-        ticks = self._ticker.count
-        self._feed_requests(raw)
+    async def _work(self, raw: RawNode) -> None:
+        """Handle the core's Ready, and then the snapshots, compactions and listeners."""
         installing = self._feed_snapshot(raw)
-        self._thrifty.turn(raw, ticks, self._round_trip.seconds)
         ready = raw.ready() if raw.has_ready() else None
         if ready is not None:
-            await self._handle(raw, ready, waited_seconds)
+            await self._handle(raw, ready)
         if installing and not self._stopping:
             await self._receiving.settle(ready is not None and ready.snapshot is not None)
         self._sending.turn(raw, [] if ready is None else ready.snapshots_to_send)
-        heartbeats = self._commit_notifier.due(self._applier.queue.idle, ticks)
+        heartbeats = self._commit_notifier.due(self._applier.queue.idle, self._ticker.count)
         if heartbeats:
             self._send(heartbeats)
         if self._compactions:
             await self._compactions.run(raw, self._runtime, self._applier.index, self._sending.pinned)
         self._notify(raw)
+        if raw.has_ready():
+            self.wake()
 
-    def _feed_events(self, raw: RawNode) -> None:
-        """Pass the messages that have arrived and the time that has passed to the core."""
-        self._driver.has_work = False
+    def _feed(self, raw: RawNode, r: Raft) -> None:
+        """Pass everything that has happened since the last iteration to the core."""
         ticker = self._ticker
         due = (self._runtime.clock() - ticker.due_ns) // ticker.interval_ns + 1
         if due >= self._config.core.election_ticks:
@@ -429,10 +426,6 @@ class Node(Copyable):
             self._feed_messages(raw)
         if due > 0:
             ticker.tick(raw, due)
-
-    def _feed_requests(self, raw: RawNode) -> None:
-        r = raw.raft
-        ticker = self._ticker
         if r.leader_id in self._unreachable:
             raw.leader_unreachable()
             ticker.lost_leader(raw)
@@ -482,10 +475,10 @@ class Node(Copyable):
         raw.step(whole.message)
         return True
 
-    async def _handle(self, raw: RawNode, ready: Ready, waited_seconds: float) -> None:
+    async def _handle(self, raw: RawNode, ready: Ready) -> None:
         is_leader = raw.role is Role.LEADER
         loop_has_work = False  # which must not wait for the fsync
-        messages = self._commit_notifier.hold(ready.messages, self._ticker.count, waited_seconds)
+        messages = self._commit_notifier.hold(ready.messages, self._ticker.count)
         if messages:
             if is_leader:
                 await fail_async("raftBeforeLeaderSend")
@@ -583,7 +576,7 @@ class Node(Copyable):
     def _on_applied(self, raw: RawNode) -> None:
         """After an apply, wake the driver only if it has work to do. After most entries it has none."""
         if (
-            raw.has_ready()
+            (not self._commit_notifier.is_postponing and raw.has_ready())
             or self._proposals.has_more
             or self._changes.wait_for_apply
             or self._commit_notifier.wait_for_apply

@@ -81,6 +81,9 @@ class SnapshotSender:
 
     def turn(self, raw: RawNode, peers: list[NodeId]) -> None:
         """Start and clean up transfers, once per driver iteration. `peers` are the members that now need a snapshot."""
+        has_transfers = self._waiting or self._tasks or self._ended or self._catching_up
+        if not peers and not has_transfers and self._kept is None:
+            return
         if raw.role is not Role.LEADER or raw.term != self._term:
             if self._tasks or self._kept is not None:
                 self._give_up()

@@ -27,7 +27,7 @@ class ThriftyReplication:
         self._seconds = seconds
         self._wake = wake
         self._timer: TimerHandle | None = None
-        self._is_due = False
+        self.is_due = False
         self._owed: Index = 0  # a member may be deferred only after it has been sent the log up to this index
         self._round = 0  # the first read round that began after the timer was started
         self._fastest: list[NodeId] = []
@@ -42,8 +42,8 @@ class ThriftyReplication:
         r = raw.raft
         if r.role is not Role.LEADER or not self._seconds:
             return
-        is_due = self._is_due
-        self._is_due = False
+        is_due = self.is_due
+        self.is_due = False
         if is_due and self._is_missed(r):
             self._owed = r.log.last_index
             raw.defer([])
@@ -91,5 +91,5 @@ class ThriftyReplication:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._is_due = True
+        self.is_due = True
         self._wake()

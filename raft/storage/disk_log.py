@@ -167,7 +167,7 @@ class DiskLog(Copyable):
                 self._append(buffers, RecordType.TRUNCATE, kept, self.term_at(kept))
         if hard_state is not None:
             self._append(buffers, RecordType.STATE, hard_state.commit, hard_state.term, VOTE.pack(hard_state.vote))
-        offset = segment.end + sum([len(buffer) for buffer in buffers])
+        offset = segment.end + sum(map(len, buffers))
         offsets = self._append_entries(buffers, entries, offset)
         self._write(buffers, must_sync)
         if hard_state is not None:
@@ -201,7 +201,7 @@ class DiskLog(Copyable):
 
     def _write(self, buffers: list[Buffer], must_sync: bool) -> None:
         segment = self._segments[-1]
-        end = segment.end + sum([len(buffer) for buffer in buffers])
+        end = segment.end + sum(map(len, buffers))
         if buffers and end + HEAD_SIZE > segment.filled:
             zeros = self._zeros(segment.end, end)
             buffers.append(zeros)
@@ -227,9 +227,10 @@ class DiskLog(Copyable):
         if first <= self._last_index:
             cut_after(self._segments, first - 1)
             self._cache.cut(first - 1)
-        segment.terms.extend([entry.term for entry in entries])
+        for entry in entries:
+            segment.terms.append(entry.term)
+            segment.lengths.append(len(entry.data))
         segment.offsets.extend(offsets)
-        segment.lengths.extend([len(entry.data) for entry in entries])
         self._cache.add(entries)
         self._last_index = entries[-1].index
 

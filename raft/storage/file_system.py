@@ -108,7 +108,7 @@ class OsFile(File):
     def pwritev(self, buffers: list[Buffer], offset: int) -> None:
         for i in range(0, len(buffers), BUFFERS_MAX):
             part = buffers[i : i + BUFFERS_MAX]
-            size = sum([len(buffer) for buffer in part])
+            size = sum(map(len, part))
             written = self._write(self._descriptor, part, offset)
             if written < size:
                 self._write_rest(memoryview(b"".join(part))[written:], offset + written)

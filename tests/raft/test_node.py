@@ -307,6 +307,21 @@ async def test_read_does_not_wait_for_the_round_in_flight_if_the_round_trip_is_l
         assert await first < await second
 
 
+async def test_last_commit_reaches_the_followers_without_a_tick_and_is_saved_at_a_stop() -> None:
+    async with Cluster(3, clock=True, node={"thrift_seconds": 0.005}) as cluster:
+        leader = await cluster.settled()
+        leader.node.propose(b"first")
+        await until(everywhere(cluster, [b"first"]))
+
+        cluster.network.isolate(cluster.followers()[0].node.status().node_id)
+        for _ in range(2):  # the first finds out which follower is left
+            index = leader.node.last_index + 1
+            leader.node.propose(b"more")
+            await leader.node.wait_applied(index)
+        await leader.node.stop()
+        assert leader.storage.load().hard_state.commit == index
+
+
 async def test_leader_measures_the_round_trip_to_the_nearest_majority_without_any_reads() -> None:
     async with Cluster(3, clock=True, election_ticks=50) as cluster:
         leader = await cluster.leader()
