@@ -22,6 +22,7 @@ OPTIONS = {
     "then": IDS,
     "waits_for": [1],
     "unique_key": ["u"],
+    "key": ["k"],
     "retries": [0, 1],
     "payload": [bytes(9000)],
     "on_failure": [run("", deadline_ms=1500)],
@@ -33,6 +34,8 @@ def some_task(rng):
     while True:
         options = {name: rng.choice(of) for name, of in OPTIONS.items() if rng.random() < 0.1}
         task = Task(id=rng.choice(IDS), queue="q", is_workflow=rng.random() < 0.9, **options)
+        if rng.random() < 0.2:
+            task.MergeFrom(Task(unique_key="u", debounce=True))
         with suppress(KvError):
             prepare_tasks([task])
             return task
@@ -93,7 +96,7 @@ async def test_random_commands_lose_no_wake_up_and_leave_no_rows(runs, monkeypat
         queues = runs.ledger.queues.values()
         assert states.count(FAILED) == sum(one.row.dead for one in queues)
         assert states.count(RUNNING) == sum(one.running for one in queues)
-        assert states.count(WAITING) == sum(one.row.waiting for one in queues)
+        assert states.count(WAITING) == sum(one.row.waiting + one.row.behind for one in queues)
         assert states.count(DELAYED) == sum(one.row.delayed for one in queues)
         for id_ in [one.task.id for one in statuses]:
             if (delivery := runs.ledger.find(id_)) and delivery.task.is_suspended:
