@@ -65,7 +65,7 @@ class CommittedQueue:
         """Wait for entries and return all of them, or [] once the queue is closed."""
         while not self._entries and not self._closed:
             self._sleeper.has_work = False
-            await self._sleeper.sleep()
+            await self._sleeper
         if self._closed:
             return []
         entries = self._entries

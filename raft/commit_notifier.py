@@ -29,7 +29,7 @@ class CommitNotifier:
     def __init__(self, wake: Callable[[], None]) -> None:
         """`wake` is called when `due` may have messages to return."""
         self._wake = wake
-        self.is_postponing = False  # the core has a Ready, which can wait for the timer
+        self._is_postponing = False  # the core has a Ready, which can wait for the timer
         self._waiting: dict[NodeId, Message] = {}
         self._forwarded: dict[NodeId, int] = {}  # the tick at which each member last forwarded requests
         self._since = 0  # the tick at which the oldest heartbeat began to wait
@@ -44,7 +44,7 @@ class CommitNotifier:
 
     def try_postpone(self, r: Raft, tick: int) -> bool:
         """Start the delay and return True if the leader's next Ready would only notify followers that can wait."""
-        if self.is_postponing or self._waiting or r.heartbeat_due:
+        if self._is_postponing or self._waiting or r.heartbeat_due:
             return False
         if r.messages or r.messages_after_save or r.read_states or r.reads_waiting:
             return False
@@ -58,7 +58,7 @@ class CommitNotifier:
             if not has_all_entries or peer.round_sent < r.read_round or tick <= self._forwarded.get(member, -2) + 1:
                 return False
         self._begin(tick)
-        self.is_postponing = True
+        self._is_postponing = True
         return True
 
     def hold(self, messages: list[Message], tick: int) -> list[Message]:
@@ -67,14 +67,14 @@ class CommitNotifier:
         for message in messages:
             is_notification = isinstance(message, Heartbeat) and message.quiet and not message.stored_index
             if is_notification and tick > self._forwarded.get(message.to, -2) + 1:
-                if not self._waiting and not self.is_postponing:
+                if not self._waiting and not self._is_postponing:
                     self._begin(tick)
                 self._waiting[message.to] = message
                 continue
             if isinstance(message, (AppendEntries, Heartbeat)):
                 self._waiting.pop(message.to, None)
             now.append(message)
-        self.is_postponing = False
+        self._is_postponing = False
         return now
 
     def due(self, applied: bool, tick: int) -> list[Message]:
@@ -103,7 +103,7 @@ class CommitNotifier:
 
     def _on_timer(self) -> None:
         self._timer = None
-        if not self._waiting and not self.is_postponing:
+        if not self._waiting and not self._is_postponing:
             return
         if self._is_new:
             self._start_timer()

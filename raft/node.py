@@ -103,7 +103,7 @@ class Node(Copyable):
 
         self._raw: RawNode | None = None
         self._turns = Turns()
-        self._driver = Sleeper(self._turns)
+        self._sleeper = Sleeper(self._turns)
         self._monitor = FitnessMonitor(config, self._runtime, transport, self._request_transfer)
         self._ticker = Ticker(config, self._runtime, transport, self.wake, self._monitor.may_be_only_busy)
         # With `check_fitness`, called with each verdict: five times per period (fitness/rule.py).
@@ -228,7 +228,7 @@ class Node(Copyable):
 
     def wake(self) -> None:
         """Wake the driver. Call this after adding something to the ProposalSource."""
-        self._driver.wake()
+        self._sleeper.wake()
 
     def propose(self, data: bytes) -> None:
         """Queue a command. There is no result: if the command is committed, the state machine applies it.
@@ -368,13 +368,13 @@ class Node(Copyable):
         r = raw.raft
         try:
             while not self._stopping:
-                self._driver.has_work = False
+                self._sleeper.has_work = False
                 self._feed(raw, r)
                 is_thrift_due = self._thrifty.is_due
                 self._thrifty.turn(raw, self._ticker.count, self._round_trip.seconds)
                 if is_thrift_due or not self._try_apply_only(r):
                     await self._work(raw)
-                await self._driver.sleep()
+                await self._sleeper
         except Exception as error:
             logger.critical("node %x dies: %r", self._config.core.node_id, error)
             self._end(error)
@@ -394,8 +394,6 @@ class Node(Copyable):
             return False
         self._unsaved = HardState(r.term, r.vote, log.commit_index)  # in case the node stops before the next Ready
         self._applier.queue.put(log.take_committed(bytes_max), True)
-        if log.applying_index < log.commit_index:
-            self.wake()
         return True
 
     async def _work(self, raw: RawNode) -> None:
@@ -538,7 +536,7 @@ class Node(Copyable):
             return
         if yields_first:
             # Let the loop send the messages, serve the reads and apply the entries before the fsync blocks it.
-            await self._driver.give_way()
+            await self._sleeper.give_way()
         if self._config.check_fitness:
             await self._runtime.run_briefly(partial(self._timed_save, hard_state, ready.entries), BLOCKING_SECONDS)
         else:
@@ -576,7 +574,7 @@ class Node(Copyable):
     def _on_applied(self, raw: RawNode) -> None:
         """After an apply, wake the driver only if it has work to do. After most entries it has none."""
         if (
-            (not self._commit_notifier.is_postponing and raw.has_ready())
+            raw.raft.log.can_apply(self._config.core.apply_bytes_max)
             or self._proposals.has_more
             or self._changes.wait_for_apply
             or self._commit_notifier.wait_for_apply

@@ -19,7 +19,7 @@ async def test_woken_task_follows_its_waker_before_other_callbacks_unless_cut_sh
 
     async def drive() -> None:
         NAME.set("drive")
-        await first.sleep()
+        await first
         asyncio.get_running_loop().call_soon(order.append, "other")
         if is_cut_short:
             turns.cut_short()
@@ -30,7 +30,7 @@ async def test_woken_task_follows_its_waker_before_other_callbacks_unless_cut_sh
 
     async def apply() -> None:
         NAME.set("apply")
-        await second.sleep()
+        await second
         assert asyncio.current_task() is tasks[1]
         order.append(NAME.get())
 
@@ -52,7 +52,7 @@ async def test_task_that_always_has_work_runs_once_per_iteration_and_can_be_canc
         while runs < 100:
             runs += 1
             sleeper.wake()
-            await sleeper.sleep()
+            await sleeper
 
     task = asyncio.create_task(spin())
     for _ in range(5):
@@ -61,3 +61,9 @@ async def test_task_that_always_has_work_runs_once_per_iteration_and_can_be_canc
     with pytest.raises(asyncio.CancelledError):
         await task
     assert runs == 5
+
+
+async def test_timeout_ends_a_sleep() -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await Sleeper(Turns())
