@@ -8,13 +8,13 @@ from tests.sim.costs.counting import count_all
 # The most calls and turns. They leave about 3 % of room, since a change may shift the timers against each other.
 BOUNDS = {
     ("put", "client"): (81, 4.2),
-    ("put", "followers"): (925, 9.6),
-    ("put", "leader"): (951, 13.4),
+    ("put", "followers"): (895, 7.6),
+    ("put", "leader"): (881, 12.4),
     ("submission", "client"): (83, 4.2),
-    ("submission", "followers"): (1011, 10.5),
-    ("submission", "leader"): (1011, 13.6),
-    ("idle second", "followers"): (5548, 153.3),
-    ("idle second", "leader"): (5033, 114.8),
+    ("submission", "followers"): (981, 8.4),
+    ("submission", "leader"): (942, 12.6),
+    ("idle second", "followers"): (5396, 153.3),
+    ("idle second", "leader"): (4786, 114.8),
 }
 
 
