@@ -45,7 +45,7 @@ SECTIONS: Final = {
     },
     "Workflows": {
         "kvstore.tasks.workflows": "step StepOptions sleep wait_for child Child now random uuid patched "
-        "continue_as_new set_status logger is_replaying in_workflow Cancelled StepFailed",
+        "finish continue_as_new set_status logger is_replaying in_workflow Cancelled StepFailed",
         "kvstore.tasks.workflows.sync": "step sleep wait_for child Child gather now random uuid patched set_status",
         "kvstore.tasks.workflows.testing": "InlineRun",
     },
