@@ -196,6 +196,18 @@ async def test_a_late_copy_of_a_replaced_submission_does_nothing(keyed: Cluster)
     assert (keyed.status("old").error, keyed.status("new").state) == ("replaced by the task new", WAITING)
 
 
+async def test_the_last_edit_runs_last_when_a_cancelled_run_is_submitted_again(keyed: Cluster) -> None:
+    await keyed.work()
+    await keyed.submit(edit("run", is_workflow=True))
+    await keyed.work(0)
+    await keyed.ask(cancel={"id": "run"})
+    await keyed.submit(edit("run", is_workflow=True), edit("older"))
+    await keyed.fail(keyed.assigned[0], is_cancelled=True)
+    await keyed.submit(edit("newest"))
+    await keyed.work()
+    assert (await drain(keyed))[-1] == "newest"
+
+
 @pytest.mark.parametrize("key", ["", "a"])
 async def test_steady_edits_get_through_a_backlog(keyed: Cluster, key: str) -> None:
     options = {"key": key, "delay_ms": 2000, "debounce_max_ms": 3000}

@@ -407,3 +407,16 @@ def test_user_sees_the_queues_that_they_may_read(browser, client, member):
     browser.open("about:blank")
     browser.run("1")  # receive the browser's pending events
     browser.complaints.clear()  # Chromium logs each error response
+
+
+def test_a_task_shows_its_key_and_that_it_waits_for_it(browser, client, app):
+    @app.workflow(name="hold", queue="keyed", key="<b>acme")
+    async def hold():
+        await wf.wait_for("go")
+
+    client.tasks.set_queue("keyed", key_concurrency=1)
+    client.tasks.submit([hold.using(id=id_).task() for id_ in ("holds", "held")])
+    work_until(app, "holds", "delayed", "signal go")
+    go(browser, "#/runs?id=held")
+    browser.wait_text("its key <b>acme, which is at its limit", "main")
+    assert facts(browser)["Key"] == "<b>acme"

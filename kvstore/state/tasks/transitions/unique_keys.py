@@ -29,9 +29,11 @@ def enqueue_debounced(store: TaskStore, task: Task, now: int) -> Delivery | None
     """Enqueue a new task that debounces. Returns the task that it replaces, which the caller must finish."""
     row = unique_row(task.queue, task.unique_key)
     owner_id = store.rows.get(row)
-    is_heir = owner_id is not None and _has_begun(store, owner_id.decode())
+    heir_row = _heir_row(task.queue, task.unique_key)
+    # An owner that was a successor (successors.py) can have an heir before it starts. That heir must not run last.
+    is_heir = owner_id is not None and (_has_begun(store, owner_id.decode()) or store.rows.get(heir_row) is not None)
     if is_heir:
-        row = _heir_row(task.queue, task.unique_key)
+        row = heir_row
     replaced_id = store.rows.get(row)
     store.rows.put(row, task.id.encode())
 
