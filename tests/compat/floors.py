@@ -21,7 +21,11 @@ TESTS = {
     "tracing": "tests/kvstore/test_tracing.py",
 }
 # These are installed with an extra, because their versions must fit its floor.
-COMPANIONS = {"celery": ["kombu==5.3.0"], "langgraph": ["langgraph"], "tracing": ["protobuf>=6.31"]}
+COMPANIONS = {
+    "celery": ["kombu==5.3.0"],
+    "langgraph": ["langgraph"],
+    "tracing": ["protobuf>=6.31", "grpcio-health-checking", "grpcio-reflection"],
+}
 
 
 def floor_of(text: str) -> str:
