@@ -17,7 +17,7 @@ rows; after a big delete, a stale lease may still be live. For example, lease 7 
 Neither clients nor other members can see how far the sweeper has got.
 """
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from heapq import merge
 from struct import Struct
 from typing import Final, NamedTuple, final
@@ -69,17 +69,27 @@ async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]
         await budget.pause_if_spent()
 
 
+async def visit_keys(reader: EngineReader, lease: int, visit: Callable[[bytes], None]) -> None:
+    """Call `visit` for each key that is bound to a lease, in key order."""
+    budget = reader.budget()
+    for key in _stored_keys(reader.scan(*binding_rows(lease))):
+        kv = reader.get_latest(key)
+        if kv is not None and lease_of(kv) == lease:
+            visit(key)
+        await budget.pause_if_spent()
+
+
 async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:
     """Return the keys bound to a lease, in key order. Raises KvError if they exceed the memory for responses."""
-    budget = reader.budget()
     keys: list[bytes] = []
-    with Meter(reader.responses) as meter:
-        for key in _stored_keys(reader.scan(*binding_rows(lease))):
-            kv = reader.get_latest(key)
-            if kv is not None and lease_of(kv) == lease:
-                meter.keep([key])
-                keys.append(key)
-            await budget.pause_if_spent()
+    meter = Meter(reader.responses)
+
+    def keep(key: bytes) -> None:
+        meter.keep([key])
+        keys.append(key)
+
+    with meter:
+        await visit_keys(reader, lease, keep)
     return keys
 
 

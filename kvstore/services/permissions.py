@@ -9,7 +9,7 @@ from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import AUTH_OLD_REVISION, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.leases import keys_of
+from kvstore.mvcc.leases import visit_keys
 from kvstore.mvcc.store import ReadView
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.auth import Auth, Login
@@ -115,5 +115,4 @@ async def check_leases(view: ReadView, who: Identity, leases: list[int], *, writ
 
     refuse = table.refuse_write if write else table.refuse_read
     for lease in leases:
-        for key in await keys_of(view, lease):
-            check(refuse(who, key))
+        await visit_keys(view, lease, lambda key: check(refuse(who, key)))

@@ -428,6 +428,15 @@ async def test_permissions_are_checked_for_every_keep_alive(peer: Peer) -> None:
     assert await refused(anext(aiter(stream))) == errors.PERMISSION_DENIED
 
 
+async def test_keep_alive_needs_no_memory_for_responses(peer: Peer) -> None:
+    await peer.lease.LeaseGrant(pb.LeaseGrantRequest(ID=1, TTL=100), metadata=peer.metadata)
+    await peer.kv.Put(pb.PutRequest(key=b"k" * 40_000, lease=1), metadata=peer.metadata)  # as much as 300 short keys
+    ann = (("token", await peer.log_in("ann")),)
+    budget = peer.server.store.responses
+    budget.used += budget.limit  # the lists of other clients have taken it all
+    assert (await peer.lease.LeaseKeepAlive([pb.LeaseKeepAliveRequest(ID=1)], metadata=ann).read()).TTL == 100
+
+
 # -- secrets stay out of logs (S-75) -----------------------------------------------------------------
 
 
