@@ -40,6 +40,7 @@ class LatestChanges:
         self._orders: CreationOrders | None = None
         self._ordered_creations = 0
         self._ordered_deletions = 0
+        self._copied_orders: set[Bounds] = set()
 
     def written_keys(self) -> list[bytes]:
         """Return the overlay's live keys in order."""
@@ -83,7 +84,9 @@ class LatestChanges:
         if self._has_bulk_deletes():
             return None
         orders = self._updated_orders()
-        if bounds not in orders.by_bounds and bounds in store.creation_orders.by_bounds:
+        # Updating a copy is not metered, so it happens only once. If that copy is discarded, the range is scanned.
+        if bounds not in self._copied_orders and bounds in store.creation_orders.by_bounds:
+            self._copied_orders.add(bounds)
             order = store.creation_orders.by_bounds[bounds].copy()  # other readers must not see these changes yet
             order.update(self.created_keys + self.deleted_keys, self.overlay)
             orders.keep(order)

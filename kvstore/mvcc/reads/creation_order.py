@@ -16,6 +16,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 ORDERS_MAX: Final = 16  # maximum number of ranges with a cached order
 KEYS_MIN: Final = 32  # fewer keys are quick to scan
 ORDER_BYTES_MAX: Final = 4 << 20  # enough for the 12,000 Lock calls that may wait at a member
+UPDATED_KEYS_MAX: Final = 4000  # for all orders in one update, which cannot pause (about 20 ms of work)
 _KEY_OVERHEAD_BYTES: Final = 180
 
 Bounds = tuple[bytes, bytes | None]  # the keys [low, high)
@@ -67,12 +68,13 @@ class CreationOrder:
         self._revisions[key] = revision
         self._size_bytes += len(key) + _KEY_OVERHEAD_BYTES
 
+    def within(self, keys: list[bytes]) -> list[bytes]:
+        low, high = self.bounds
+        return [key for key in keys if contains(low, high, key)]
+
     def update(self, keys: list[bytes], current: Mapping[bytes, bytes | None]) -> None:
         """Take note of created or deleted keys, given their current KeyValues. Repeating an update is harmless."""
-        low, high = self.bounds
-        for key in keys:
-            if not contains(low, high, key):
-                continue
+        for key in self.within(keys):
             if key in self._revisions:
                 del self._sorted[bisect_left(self._sorted, (self._revisions.pop(key), key))]
                 self._size_bytes -= len(key) + _KEY_OVERHEAD_BYTES
@@ -107,7 +109,13 @@ class CreationOrders:
             del self.by_bounds[next(iter(self.by_bounds))]
 
     def update(self, keys: list[bytes], current: Mapping[bytes, bytes | None]) -> None:
+        """Update the orders, and discard those with too many changes."""
+        room = UPDATED_KEYS_MAX
         for order in list(self.by_bounds.values()):
-            order.update(keys, current)
-            if not order.is_worth_keeping:
+            changed = order.within(keys)
+            fits = len(changed) <= room
+            if fits:
+                order.update(changed, current)
+                room -= len(changed)
+            if not (fits and order.is_worth_keeping):
                 del self.by_bounds[order.bounds]

@@ -3,13 +3,14 @@
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from google.protobuf.message import Message
 
 from kvstore.errors import TIMEOUT
 from kvstore.mvcc import schema
-from kvstore.mvcc.reads.creation_order import KEYS_MIN
+from kvstore.mvcc.reads.creation_order import KEYS_MIN, UPDATED_KEYS_MAX, CreationOrder
 from kvstore.mvcc.reads.meter import Allowance, Meter
 from kvstore.mvcc.reads.range import range_
 from kvstore.pb import rpc_pb2 as pb
@@ -52,6 +53,25 @@ async def test_contenders_do_not_examine_the_whole_queue(state: State) -> None:
     one_key = Allowance(common=(0, 0), share=(1, 100), error=TIMEOUT)
     with state.store.view() as view, Meter(state.store.responses, one_key) as meter:
         assert (await range_(view, predecessor, meter)).kvs == [view.get_latest(b"q/198")]
+
+
+@pytest.mark.plain_only("it replaces a method that compiled code calls directly")
+async def test_entry_replays_its_changes_for_an_order_only_once(state: State) -> None:
+    """A replay is not metered. Here the order becomes too short to keep, which must not cause one for each read."""
+    await state.apply(put_and_read([b"q/%d" % number for number in range(KEYS_MIN)], [OLDEST]))
+    with patch.object(CreationOrder, "copy", autospec=True, side_effect=CreationOrder.copy) as copy:
+        _, result = await state.apply(pb.DeleteRangeRequest(key=b"q/0"), put_and_read([b"other"], [OLDEST] * 5))
+    assert [read.kvs[0].key for read in ranges_in(result.body)] == [b"q/1"] * 5
+    assert copy.call_count == 1
+
+
+async def test_commit_discards_the_orders_that_would_take_long_to_update(state: State) -> None:
+    reads = [OLDEST, pb.RangeRequest(**QUEUE | {"key": b"q"}, sort_order="ASCEND")]
+    await state.apply(put_and_read([b"q/old%d" % number for number in range(KEYS_MIN)], reads))
+    await state.apply(*[pb.PutRequest(key=b"q/%d" % number) for number in range(UPDATED_KEYS_MAX)])
+    assert len(state.store.creation_orders.by_bounds) == 1
+    [result] = await state.apply(put_and_read([b"other"], reads))
+    assert [read.count for read in ranges_in(result.body)] == [KEYS_MIN + UPDATED_KEYS_MAX] * 2
 
 
 def random_key(rng: Random) -> bytes:
