@@ -12,8 +12,10 @@ from pydantic import BaseModel, HttpUrl, SecretStr, create_model
 
 from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.strict.arguments import changed_fields
+from kvstore.tasks.workflows.strict.moved_errors import with_current_modules
 from tests.kvstore.tasks.workflows import released_journal
 from tests.kvstore.tasks.workflows.histories import in_virtual_time
 from tests.properties.workflows.worlds import Kind, run_virtually
@@ -101,6 +103,17 @@ async def test_exception_is_caught_after_its_class_has_moved(history):
 
     history.is_strict = True
     assert await history.upgrade(version) == "caught"
+
+
+def test_exception_of_a_module_that_is_not_imported_yet_has_not_moved(tmp_path, monkeypatch):
+    class OutOfChairs(Exception):
+        pass
+
+    (tmp_path / "lazy_supplier.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    record = json.loads(dump_error(OutOfChairs()))
+    record["classes"][0] = "lazy_supplier.OutOfChairs"
+    assert json.loads(with_current_modules(json.dumps(record).encode())) == record
 
 
 class Source(BaseModel):
