@@ -14,7 +14,8 @@ from tests.kvstore.tasks.workflows.support import SECONDS, count, suspended
 from tests.support.waiting import until
 
 
-async def test_hundred_runs_finish_while_both_versions_run(member):
+@pytest.mark.parametrize("runs", [12, pytest.param(100, marks=pytest.mark.long)])
+async def test_runs_finish_while_both_versions_run(member, runs):
     outcomes = Counter()
 
     def release(version):
@@ -44,14 +45,15 @@ async def test_hundred_runs_finish_while_both_versions_run(member):
 
     old, order = release("old")
     new, _ = release("new")
-    async with old, new, working(old, concurrency=40):
-        handles = await begin(range(50))
-        async with working(new, concurrency=40):
+    # Each worker has room for all runs, since a run backs off for seconds while the worker that it needs is busy.
+    async with old, new, working(old, concurrency=runs):
+        handles = await begin(range(runs // 2))
+        async with working(new, concurrency=runs):
             await until(have_both_registered)
-            handles += await begin(range(50, 100))
+            handles += await begin(range(runs // 2, runs))
             await asyncio.gather(*[handle.signal("go") for handle in handles])
             assert {await handle.result(2 * SECONDS) for handle in handles} == {"old", "new"}
-        assert await counts(old) == {f"{step}/{number}": 1 for step in ("charge", "ship") for number in range(100)}
+        assert await counts(old) == {f"{step}/{number}": 1 for step in ("charge", "ship") for number in range(runs)}
     assert outcomes["released"]
     assert not outcomes["raised"]
 
