@@ -69,6 +69,8 @@ def _index_message(lifecycle: Lifecycle, message: Task, outcome: TaskEnd | None)
 
 def _index_finished(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, listing: bytes) -> None:
     outcome.listing = listing
+    if outcome.HasField("astray"):
+        outcome.astray.listing = listing
     index_outcome(lifecycle, task.queue, task.id, outcome, is_kept=bool(task.keep_ms))
     rewrite_outcome(lifecycle, task.id, outcome)
 

@@ -75,7 +75,7 @@ def due_failure(store: TaskStore, timer_name: str) -> GroupFailure | None:
     """Return the failure for which `count_finished_member` has set a timer, or None if it no longer applies."""
     final_task_id, _, member_id = timer_name.partition("\0")
     outcome = read_end(store.rows, member_id)
-    if outcome is None or outcome.state == DONE:
+    if outcome is None or outcome.state == DONE or outcome.HasField("astray"):
         return None  # the member has been retried
     if not is_waiting_for_members(store, final_task_id):
         return None

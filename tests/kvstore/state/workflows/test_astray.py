@@ -3,7 +3,8 @@
 import pytest
 
 from kvstore.common import levels
-from kvstore.pb.command_pb2 import LeaseRevoke
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX
+from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task
 from tests.kvstore.state.workflows.support import DAY, Kind, assert_counters_match, run
 
@@ -72,6 +73,16 @@ async def test_group_waits_for_an_astray_run(runs, allow_failures):
     assert runs.state_of("last") == RUNNING
 
 
+async def test_group_ignores_the_earlier_failure_of_a_run_that_is_astray(runs):
+    await runs.submit(Task(id="last", queue="q", waits_for=1), run(then="last"))
+    await runs.step("a")
+    await runs.dead_letter()
+    await runs.retry()
+    await refuse(runs)
+    await runs.wait(1)
+    assert runs.state_of("last") == BLOCKED
+
+
 @pytest.mark.parametrize("way", ["cancel", "force", "dismiss", "deadline"])
 async def test_each_end_of_an_astray_run_reaches_its_parent_and_frees_its_key(runs, way):
     await astray_child(runs, deadline_ms=5000)
@@ -103,6 +114,18 @@ async def test_run_that_no_code_has_begun_fails_as_usual(runs):
     await runs.start()
     assert await refuse(runs) == FAILED
     assert not runs.status("r").is_astray
+
+
+@pytest.mark.parametrize("level", [LEVEL_TASK_INDEX - 1])
+async def test_run_that_is_indexed_while_astray_stays_listed(runs):
+    await runs.start()
+    await runs.step("a")
+    await runs.must(FeatureLevel(level=levels.DEPLOYS))
+    await refuse(runs)
+    while not runs.ledger.totals.is_indexed:
+        await runs.ask(index={})
+    await runs.retry()
+    assert runs.held().listing
 
 
 @pytest.mark.parametrize("level", [levels.DEPLOYS - 1])
