@@ -34,7 +34,13 @@ from kvstore.state.tasks.transitions.group_members import (
 from kvstore.state.tasks.transitions.outcomes import store_outcome
 from kvstore.state.tasks.transitions.removal import delete_task, free_reservations
 from kvstore.state.tasks.transitions.runs import count_unread_signals, notify_parent
-from kvstore.state.tasks.transitions.successors import add_successor, pass_signals, take_successor
+from kvstore.state.tasks.transitions.successors import (
+    add_successor,
+    give_up_key,
+    has_successor,
+    pass_signals,
+    take_successor,
+)
 from kvstore.state.tasks.transitions.unique_keys import enqueue_debounced
 
 
@@ -168,16 +174,26 @@ class Lifecycle(TaskStore):
             self._notify_dependents(id_, options, outcome)
         if state == FAILED and self.level >= LEVEL_TRANSACTIONS and not is_message:
             self._submit_handler(read_options(self.rows, id_), outcome)
-        if has_options and options.was_asked_to_stop:
-            self._replace_by_successor(id_, outcome)
+        if has_options and options.was_asked_to_stop and state != FAILED and has_successor(self, id_):
+            self.delete(read_task(self.rows, id_), outcome, now)
         return state
 
-    def _replace_by_successor(self, id_: str, outcome: TaskEnd) -> None:
-        successor = take_successor(self, id_)
-        if successor is not None:
-            delete_task(self, read_task(self.rows, id_), outcome, outcome.time)
-            self.create(successor, outcome.time)
-            pass_signals(self, id_)
+    def delete(self, task: Task, outcome: TaskEnd, now: int) -> None:
+        """Delete a finished task, and create the successor that waits for its id, if any."""
+        delete_task(self, task, outcome, now)
+        successor = take_successor(self, task.id) if task.is_workflow else None
+        if successor is None:
+            return
+        if give_up_key(self, successor):  # it takes the key again, so no heir gets it
+            self.create(successor, now)
+            pass_signals(self, task.id)
+            return
+
+        store_definition(self, successor, task.queue, task.id, now)
+        pass_signals(self, task.id)
+        replaced = new_delivery(successor)
+        replaced.task.unique_key = ""
+        self.finish(replaced, CANCELLED, now, error="replaced by a later task", is_replaced=True)
 
     def _notify_dependents(self, id_: str, options: TaskDelivery, outcome: TaskEnd) -> None:
         if options.HasField("parent"):

@@ -26,7 +26,7 @@ from kvstore.state.tasks.tables.groups import is_in_group
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row
 from kvstore.state.tasks.transitions.astray import take_astray
 from kvstore.state.tasks.transitions.outcomes import delete_outcome, index_outcome, rewrite_outcome, unindex_outcome
-from kvstore.state.tasks.transitions.removal import begin_deleting_journal, delete_task
+from kvstore.state.tasks.transitions.removal import begin_deleting_journal
 
 PRUNED_BYTES_MAX: Final = 16 << 20  # one command stops after reading this much; the leader proposes the rest again
 
@@ -98,7 +98,7 @@ def _delete(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, now: int) -> Non
     if lifecycle.level >= LEVEL_TASK_INDEX:
         expiry = outcome.time + keep_ms(task, outcome.state) * MILLISECOND
         lifecycle.rows.drop(timer_row(expiry, outcome.timer))
-    delete_task(lifecycle, task, outcome, now)
+    lifecycle.delete(task, outcome, now)
 
 
 def may_prune(rows: TaskRows, id_: str, outcome: TaskEnd) -> bool:

@@ -43,7 +43,7 @@ from kvstore.state.tasks.tables import schedules
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_number, timer_time
 from kvstore.state.tasks.transitions.outcomes import rewrite_outcome
-from kvstore.state.tasks.transitions.removal import begin_deleting_journal, delete_journal_batch, delete_task
+from kvstore.state.tasks.transitions.removal import begin_deleting_journal, delete_journal_batch
 from kvstore.state.txn import AppliedResult
 
 KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
@@ -125,7 +125,7 @@ def _delete_finished(lifecycle: Lifecycle, id_: str, fired_timer: int, now: int)
         rewrite_outcome(lifecycle, id_, outcome)
         return
     begin_deleting_journal(lifecycle, task, now)
-    delete_task(lifecycle, task, outcome, now)
+    lifecycle.delete(task, outcome, now)
 
 
 def _expire_early(lifecycle: Lifecycle, timers: Sequence[bytes], work_limit: int, now: int) -> None:

@@ -1,7 +1,10 @@
 """A *successor* is a task that was submitted with the id of a cancelled workflow run, while that run was stopping.
 
-The run needs its id to compensate, so the successor is created only when the run has finished. Until then, the
+The run needs its id to compensate, so the successor is created only when the run is deleted. That happens as soon as
+the run finishes, unless it fails: a dead letter is the only trace of a compensation that is incomplete. Until then, the
 successor exists as a journal: the first entry holds its definition, and the others are the signals that it has got.
+
+A successor owns its unique key meanwhile, unless it debounces. Then it is only noted as the key's last edit.
 """
 
 from typing import Final
@@ -10,7 +13,7 @@ from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
 from kvstore.state.tasks.tables.journals import read_data, successor_id
 from kvstore.state.tasks.task_store import TaskStore, unique_row
 from kvstore.state.tasks.timer_rows import JOURNAL
-from kvstore.state.tasks.transitions.unique_keys import release_unique_key
+from kvstore.state.tasks.transitions.unique_keys import last_edit_row, release_unique_key
 
 _DEFINITION: Final = 1  # the number of the entry
 _RUN: Final = "run"  # the key of that entry says what the successor is
@@ -22,15 +25,22 @@ def add_successor(store: TaskStore, task: Task, now: int) -> str:
     owner = store.unique_key_owner(task)
     if owner is not None:
         return owner.decode()
-    key_row = unique_row(task.queue, task.unique_key)
-    if task.unique_key and store.rows.get(key_row) is None:  # otherwise it debounces once it is created
-        store.rows.put(key_row, task.id.encode())
+    if task.unique_key:
+        store.rows.put(_key_row(task), task.id.encode())
 
     journal = JournalHead(serial=store.ledger.next_number(), queue=task.queue)
     entry = JournalEntry(kind=JournalEntry.VALUE, key=_RUN if task.is_workflow else _TASK)
     entry.data = task.SerializeToString()
     store.journals.append(successor_id(task.id), journal, entry, now)
     return task.id
+
+
+def _key_row(task: Task) -> bytes:
+    return last_edit_row(task) if task.debounce else unique_row(task.queue, task.unique_key)
+
+
+def has_successor(store: TaskStore, id_: str) -> bool:
+    return store.journals.head(successor_id(id_)) is not None
 
 
 def signalled_journal(store: TaskStore, id_: str) -> str:
@@ -41,19 +51,18 @@ def signalled_journal(store: TaskStore, id_: str) -> str:
     return id_
 
 
+def give_up_key(store: TaskStore, successor: Task) -> bool:
+    """Delete a successor's row for its unique key. Returns False if a later edit has replaced the successor."""
+    if not successor.unique_key:
+        return True
+    if store.rows.get(_key_row(successor)) != successor.id.encode():
+        return False
+    store.rows.put(_key_row(successor), None)
+    return True
+
+
 def take_successor(store: TaskStore, id_: str) -> Task | None:
-    """Return a run's successor, if any. The caller must create it, and then call `pass_signals`."""
-    task = _take_definition(store, id_)
-    if task is not None and _owns_unique_key(store, task):
-        store.rows.put(unique_row(task.queue, task.unique_key), None)  # it takes the key again, so no heir gets it
-    return task
-
-
-def _owns_unique_key(store: TaskStore, task: Task) -> bool:
-    return store.rows.get(unique_row(task.queue, task.unique_key)) == task.id.encode()
-
-
-def _take_definition(store: TaskStore, id_: str) -> Task | None:
+    """Remove and return the definition of a run's successor, if any. Its key and its signals remain."""
     journal = store.journals.head(successor_id(id_))
     if journal is None:
         return None
@@ -72,10 +81,12 @@ def pass_signals(store: TaskStore, id_: str) -> None:
 
 
 def delete_successor(store: TaskStore, id_: str, now: int) -> None:
-    task = _take_definition(store, id_)
+    task = take_successor(store, id_)
     if task is None:
         return
-    if _owns_unique_key(store, task):
+    if task.debounce:
+        give_up_key(store, task)
+    elif task.unique_key:
         release_unique_key(store, task.queue, task.unique_key, id_, now)
     serial = store.journals.close(successor_id(id_))
     store.set_timer(now, JOURNAL, str(serial))

@@ -8,6 +8,10 @@
 An heir is delayed without end, until the owner gives up the key. From levels.TASK_KEYS on, it has the row
 
     U QUEUE 0x00 KEY -> ID
+
+A task that debounces may have to wait for its id (successors.py). Until a later one replaces it, it has the row
+
+    U QUEUE 0x00 KEY 0x00 -> ID
 """
 
 from typing import Final
@@ -25,8 +29,15 @@ def _heir_row(queue: str, unique_key: str) -> bytes:
     return _HEIRS + f"{queue}\0{unique_key}".encode()
 
 
+def last_edit_row(task: Task) -> bytes:
+    return _heir_row(task.queue, task.unique_key) + b"\0"
+
+
 def enqueue_debounced(store: TaskStore, task: Task, now: int) -> Delivery | None:
     """Enqueue a new task that debounces. Returns the task that it replaces, which the caller must finish."""
+    if store.rows.get(last_edit_row(task)) is not None:
+        store.rows.put(last_edit_row(task), None)
+
     row = unique_row(task.queue, task.unique_key)
     owner_id = store.rows.get(row)
     heir_row = _heir_row(task.queue, task.unique_key)
@@ -58,7 +69,7 @@ def enqueue_debounced(store: TaskStore, task: Task, now: int) -> Delivery | None
 
 def _has_begun(store: TaskStore, id_: str) -> bool:
     delivery = store.ledger.find(id_)
-    if delivery is None or has_started(delivery) or delivery.started:
+    if delivery is None or has_started(delivery) or delivery.started or delivery.task.was_asked_to_stop:
         return True
     journal = store.journals.head(id_)  # a run that is resumed has a new Delivery
     return journal is not None and journal.records != 0

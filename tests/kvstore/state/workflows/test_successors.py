@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.common import levels
-from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, RUNNING, Task
+from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, FAILED, RUNNING, Task
 from tests.kvstore.state.workflows.support import DAY, Kind, assert_counters_match, run, signal, then
 
 
@@ -39,6 +39,41 @@ async def test_run_with_the_same_id_follows_the_compensation_and_keeps_its_signa
     assert [entry.name for entry in runs.journal()] == ["one", "two"]
 
 
+@pytest.mark.parametrize("way", ["resume", "dismiss"])
+async def test_failed_compensation_stays_until_it_is_dealt_with(runs, way):
+    await runs.start(name="second", unique_key="key")
+    await runs.dead_letter()
+    assert (runs.state_of(), runs.kinds()) == (FAILED, [Kind.STEP, Kind.CANCEL])
+    if way == "resume":
+        await runs.retry()
+        await runs.finish()
+    else:
+        await runs.cancel(dismiss=True)
+    assert (runs.state_of(), runs.status("r").task.name) == (RUNNING, "second")
+    assert (await runs.submit(run("other", unique_key="key"))).ids == ["r"]
+
+
+@pytest.mark.parametrize("finished", [[], ["owner"], ["owner", "edit"]])
+async def test_later_edit_replaces_a_successor_that_debounces(runs, finished):
+    await runs.start("owner", unique_key="key")
+    await runs.start_with(run(unique_key="key", debounce=True), then(signal()))
+    await runs.start("edit", unique_key="key", debounce=True)
+    for id_ in finished:
+        await runs.finish(id_)
+    await runs.fail(runs.held(), is_cancelled=True)
+    assert runs.state_of("edit") != CANCELLED
+    assert runs.state_of() == CANCELLED
+    assert (await runs.submit(run(unique_key="key", debounce=True))).duplicates
+
+
+async def test_successor_that_is_the_last_edit_replaces_an_earlier_one(runs):
+    await runs.start("edit", unique_key="key", debounce=True, delay_ms=5000)
+    await runs.start(unique_key="key", debounce=True)
+    await runs.fail(runs.held(), is_cancelled=True)
+    assert (runs.state_of("edit"), runs.state_of()) == (CANCELLED, RUNNING)
+    assert b"U" not in runs.row_kinds()
+
+
 async def test_second_cancellation_makes_room_for_a_third_task(runs):
     await runs.start_with(run(name="second", unique_key="key"), then(signal()))
     await runs.cancel()
@@ -52,7 +87,7 @@ async def test_second_cancellation_makes_room_for_a_third_task(runs):
 
 @pytest.mark.parametrize("is_dropped", [True, False])
 async def test_later_edit_waits_for_the_successor(runs, is_dropped):
-    await runs.start(unique_key="key", debounce=True)
+    await runs.start(unique_key="key")
     await runs.start("edit", unique_key="key", debounce=True)
     if is_dropped:
         await runs.cancel()
