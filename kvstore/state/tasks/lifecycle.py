@@ -22,8 +22,9 @@ from kvstore.state.tasks.ledger.ordering import pass_to_successor
 from kvstore.state.tasks.options import keep_ms
 from kvstore.state.tasks.reads import read_end, read_options, read_task
 from kvstore.state.tasks.tables.consumer_groups import KEEP_MESSAGE_MS, is_subscription
+from kvstore.state.tasks.tables.journals import has_successor
 from kvstore.state.tasks.task_store import TaskStore, unique_row
-from kvstore.state.tasks.timer_rows import DELETE, MILLISECOND
+from kvstore.state.tasks.timer_rows import DELETE, MILLISECOND, SUCCESSOR
 from kvstore.state.tasks.transitions.creation import due_time, enqueue_task, new_delivery, store_definition
 from kvstore.state.tasks.transitions.group_members import (
     count_finished_member,
@@ -34,13 +35,7 @@ from kvstore.state.tasks.transitions.group_members import (
 from kvstore.state.tasks.transitions.outcomes import store_outcome
 from kvstore.state.tasks.transitions.removal import delete_task, free_reservations
 from kvstore.state.tasks.transitions.runs import count_unread_signals, notify_parent
-from kvstore.state.tasks.transitions.successors import (
-    add_successor,
-    give_up_key,
-    has_successor,
-    pass_signals,
-    take_successor,
-)
+from kvstore.state.tasks.transitions.successors import add_successor, give_up_key, pass_signals, take_successor
 from kvstore.state.tasks.transitions.unique_keys import enqueue_debounced
 
 
@@ -174,8 +169,8 @@ class Lifecycle(TaskStore):
             self._notify_dependents(id_, options, outcome)
         if state == FAILED and self.level >= LEVEL_TRANSACTIONS and not is_message:
             self._submit_handler(read_options(self.rows, id_), outcome)
-        if has_options and options.was_asked_to_stop and state != FAILED and has_successor(self, id_):
-            self.delete(read_task(self.rows, id_), outcome, now)
+        if has_options and options.was_asked_to_stop and has_successor(self.rows, id_):
+            self.set_timer(now, SUCCESSOR, id_)
         return state
 
     def delete(self, task: Task, outcome: TaskEnd, now: int) -> None:

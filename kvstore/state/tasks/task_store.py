@@ -19,7 +19,7 @@ from kvstore.state.tasks.reads import TASKS, read_options, read_unsuccessful_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables import finished
 from kvstore.state.tasks.tables.groups import Groups, is_in_group
-from kvstore.state.tasks.tables.journals import Journals, successor_id
+from kvstore.state.tasks.tables.journals import Journals, has_successor
 from kvstore.state.tasks.tables.schedules import Schedules
 from kvstore.state.tasks.timer_rows import timer_row
 
@@ -83,10 +83,10 @@ class TaskStore:
             return False
         if not self.has_task(task.id):
             return False
-        if not self.is_cancelled(task.id) and not self._takes_successor(task.id):
+        if not self.is_cancelled(task.id) and not self._is_stopping(task.id):
             return False
         old = read_options(self.rows, task.id)
-        return old.queue == task.queue and not is_in_group(old)
+        return old.queue == task.queue and not is_in_group(old) and not has_successor(self.rows, task.id)
 
     def is_cancelled(self, id_: str) -> bool:
         """Whether the task has been cancelled, even if its attempt is still running."""
@@ -96,22 +96,14 @@ class TaskStore:
         delivery = self.ledger.find(id_)
         return delivery is not None and delivery.task.is_cancelled
 
-    def _takes_successor(self, id_: str) -> bool:
-        """Whether the task is a cancelled workflow run that is still stopping, and no task waits for its id yet."""
+    def _is_stopping(self, id_: str) -> bool:
+        """Whether the task is a cancelled workflow run that has not finished. It may be astray."""
         journal = self.journals.head(id_)
         if journal is None or not journal.is_cancelled:
             return False
-        delivery = self.unfinished(id_)
-        if delivery is None or not delivery.task.was_asked_to_stop:
-            return False
-        return self.journals.head(successor_id(id_)) is None
-
-    def unfinished(self, id_: str) -> Delivery | None:
-        """Like `ledger.find`, but also finds a run that is astray. The result is only for reading."""
         outcome = read_unsuccessful_end(self.rows, id_)
-        if outcome is not None and outcome.HasField("astray"):
-            return outcome.astray
-        return self.ledger.find(id_)
+        delivery = self.ledger.find(id_) if outcome is None else outcome.astray
+        return delivery is not None and delivery.task.was_asked_to_stop
 
     def unique_key_owner(self, task: Task) -> bytes | None:
         """Return the id of the task for whose unique key this task would be skipped, if any."""

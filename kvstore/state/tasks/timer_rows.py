@@ -20,6 +20,7 @@ REDIRECT: Final = b"b"  # a redirect is deleted, unless its task still exists
 GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the final task fails
 JOURNAL: Final = b"j"  # the next entries of a deleted workflow run's journal are deleted
 KEY_LIMIT: Final = b"k"  # the next keys of a queue are visited, after their limit was raised
+SUCCESSOR: Final = b"n"  # a finished workflow run is replaced by the task that waits for its id
 
 STEP_BYTES: Final = 2048  # bytes charged against timers.DUE_BYTES_MAX for each task that a timer handles
 NO_TIMER: Final = 0  # the timer number that means "no timer"; real timers are numbered from 1

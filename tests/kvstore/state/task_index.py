@@ -3,7 +3,7 @@
 from collections import Counter
 from struct import unpack
 
-from kvstore.pb.tasks_pb2 import FAILED, RUNNING, TaskSchedule, TaskSubmitRequest
+from kvstore.pb.tasks_pb2 import FAILED, RUNNING, JournalHead, TaskSchedule, TaskSubmitRequest
 from kvstore.state.tasks.commands.staged_rows import PARTS
 from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.ledger.assignment import Ledger
@@ -34,6 +34,7 @@ def assert_index_matches(store):
         is_message = is_subscription(task.queue)
         if is_message and status.state != FAILED and not (end and end.listing):
             continue
+        stored[task.queue] += journal_bytes(read_head(rows, successor_id(task.id)) or JournalHead())
         size_before = stored[task.queue]
         stored[task.queue] += index.TASK_BYTES + (0 if is_message else task.ByteSize())
         if end is not None:
@@ -42,13 +43,13 @@ def assert_index_matches(store):
             assert not end.prunable_bytes or (end.state != FAILED and not task.keep_ms)
         elif (delivery := Ledger.read(rows, task.id)) is not None:
             stored[task.queue] += delivery.error_bytes
-        for head in filter(None, [read_head(rows, task.id), read_head(rows, successor_id(task.id))]):
+        if head := read_head(rows, task.id):
             stored[task.queue] += journal_bytes(head)
         if end is not None and end.state != FAILED and ENDS + row[1:] < totals.counted_until:
             finished[task.queue] += stored[task.queue] - size_before
         selections = [index.ALL, index.selection(index.BY_NAME, task.name), *[index.WORKFLOWS] * task.is_workflow]
         selections += [index.selection(index.BY_PARENT, task.parent.id)] * task.HasField("parent")
-        state = status.state + index.PRUNABLE * bool(end and end.prunable_bytes)
+        state = (end or status).state + index.PRUNABLE * bool(end and end.prunable_bytes)
         position = index.inverted(end.time if is_message else task.submitted) + task.id.encode()
         expected |= {index.series(state, one, task.queue) + position for one in selections if state != RUNNING}
     for row, _ in all_rows(rows, SCHEDULES):

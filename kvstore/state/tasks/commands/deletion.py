@@ -49,8 +49,7 @@ def dismiss(lifecycle: Lifecycle, request: TaskCancelRequest, now: int) -> "Task
     if astray is not None:  # what waits for the run must learn that it will not go on
         lifecycle.finish(astray, CANCELLED, now)
         cancelled = read_end(lifecycle.rows, request.id)
-        if cancelled is None:  # its successor has replaced it
-            return CANCELLED
+        assert cancelled is not None, f"the cancelled task {request.id} has no end"
         outcome = cancelled
 
     task = read_task(lifecycle.rows, request.id)

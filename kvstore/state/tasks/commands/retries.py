@@ -16,12 +16,12 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import NO_TASK, no_journal, read_end, read_options
 from kvstore.state.tasks.tables.groups import is_in_group
+from kvstore.state.tasks.tables.journals import has_successor
 from kvstore.state.tasks.task_store import unique_row
 from kvstore.state.tasks.transitions.creation import enqueue_task, timed_delivery, wait_for_group
 from kvstore.state.tasks.transitions.group_members import group_tolerates_failure
 from kvstore.state.tasks.transitions.outcomes import delete_outcome
 from kvstore.state.tasks.transitions.runs import append_and_wake
-from kvstore.state.tasks.transitions.successors import has_successor
 
 NOT_RETRYABLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"
@@ -67,7 +67,7 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
         append_and_wake(lifecycle, id_, journal_head, entry, now)
     if is_astray:
         lifecycle.ledger.enqueue(outcome.astray, now)
-    elif has_successor(lifecycle, id_):  # which still waits for the run, and may own its unique key
+    elif has_successor(lifecycle.rows, id_):  # which still waits for the run, and may own its unique key
         delivery = timed_delivery(lifecycle, task, now, start_at=now)
         delivery.task.unique_key = ""
         delivery.task.was_asked_to_stop = True

@@ -17,9 +17,7 @@ from kvstore.state.tasks.lifecycle import Lifecycle, unknown_tasks
 from kvstore.state.tasks.reads import has_finished, is_dead_letter, no_journal, queue_of
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.state.tasks.transitions.runs import append_and_wake
-from kvstore.state.tasks.transitions.successors import (
-    signalled_journal,
-)
+from kvstore.state.tasks.transitions.successors import signalled_journal
 
 
 def prepare(
@@ -93,10 +91,11 @@ def _journal_to_signal(lifecycle: Lifecycle, group: WriteGroup, id_: str) -> Jou
         if error is not None:
             raise error.fresh()
 
-    journal = lifecycle.journals.head(signalled_journal(lifecycle, id_))
+    journal_id = signalled_journal(lifecycle, id_)
+    journal = lifecycle.journals.head(journal_id)
     if journal is None:
         raise no_journal(lifecycle.rows, id_).fresh()
-    if has_finished(lifecycle.rows, id_) and not is_dead_letter(lifecycle.rows, id_):
+    if has_finished(lifecycle.rows, journal_id) and not is_dead_letter(lifecycle.rows, id_):
         raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the run {id_} has finished, and takes no more signals")
 
     # A suspended run may need a signal to finish and so to shrink the backlog. Quotas therefore refuse only the signals

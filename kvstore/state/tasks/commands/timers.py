@@ -41,6 +41,7 @@ from kvstore.state.tasks.reads import (
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables import schedules
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.tables.journals import has_successor
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_number, timer_time
 from kvstore.state.tasks.transitions.outcomes import rewrite_outcome
 from kvstore.state.tasks.transitions.removal import begin_deleting_journal, delete_journal_batch
@@ -77,7 +78,7 @@ def fire(lifecycle: Lifecycle, write_group: WriteGroup, due: TasksDue) -> None:
         lifecycle.ledger.edit_queue(queue)
 
 
-def _fire_timer(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, value: bytes, due: TasksDue) -> None:
+def _fire_timer(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, value: bytes, due: TasksDue) -> None:  # noqa: PLR0912
     now = write_group.entry_time
     kind = value[:_KIND_BYTES]
     name = _name_in(value)
@@ -105,6 +106,8 @@ def _fire_timer(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, value
         staging.timer_fired(lifecycle, name, now)
     elif kind == timer_rows.KEY_LIMIT:
         key_limits.renew_offers(lifecycle, name, now)
+    elif kind == timer_rows.SUCCESSOR:
+        _replace_by_successor(lifecycle, name, now)
 
 
 def _name_in(timer_value: bytes) -> str:
@@ -126,6 +129,12 @@ def _delete_finished(lifecycle: Lifecycle, id_: str, fired_timer: int, now: int)
         return
     begin_deleting_journal(lifecycle, task, now)
     lifecycle.delete(task, outcome, now)
+
+
+def _replace_by_successor(lifecycle: Lifecycle, id_: str, now: int) -> None:
+    outcome = read_end(lifecycle.rows, id_)
+    if outcome is not None and outcome.state != FAILED and has_successor(lifecycle.rows, id_):
+        lifecycle.delete(read_task(lifecycle.rows, id_), outcome, now)
 
 
 def _expire_early(lifecycle: Lifecycle, timers: Sequence[bytes], work_limit: int, now: int) -> None:

@@ -59,6 +59,10 @@ def successor_id(id_: str) -> str:
     return id_ + "\0"
 
 
+def has_successor(rows: TaskRows, id_: str) -> bool:
+    return read_head(rows, successor_id(id_)) is not None
+
+
 def read_run_status(rows: TaskRows, head: JournalHead) -> bytes:
     """Return the status that a run has last published, or b"" if it never has."""
     entry_number = head.status

@@ -1,8 +1,9 @@
 """A *successor* is a task that was submitted with the id of a cancelled workflow run, while that run was stopping.
 
-The run needs its id to compensate, so the successor is created only when the run is deleted. That happens as soon as
-the run finishes, unless it fails: a dead letter is the only trace of a compensation that is incomplete. Until then, the
-successor exists as a journal: the first entry holds its definition, and the others are the signals that it has got.
+The run needs its id to compensate, so the successor is created only when the run is deleted. A timer does that once
+the run has finished, because one log entry can finish more runs than it may copy definitions. A run that fails stays,
+since its dead letter is the only trace of an incomplete compensation. Meanwhile, the successor exists as a journal: the
+first entry holds its definition, and the others are the signals that it has got.
 
 A successor owns its unique key meanwhile, unless it debounces. Then it is only noted as the key's last edit.
 """
@@ -10,6 +11,7 @@ A successor owns its unique key meanwhile, unless it debounces. Then it is only 
 from typing import Final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
+from kvstore.state.tasks.reads import has_finished
 from kvstore.state.tasks.tables.journals import read_data, successor_id
 from kvstore.state.tasks.task_store import TaskStore, unique_row
 from kvstore.state.tasks.timer_rows import JOURNAL
@@ -37,10 +39,6 @@ def add_successor(store: TaskStore, task: Task, now: int) -> str:
 
 def _key_row(task: Task) -> bytes:
     return last_edit_row(task) if task.debounce else unique_row(task.queue, task.unique_key)
-
-
-def has_successor(store: TaskStore, id_: str) -> bool:
-    return store.journals.head(successor_id(id_)) is not None
 
 
 def signalled_journal(store: TaskStore, id_: str) -> str:
@@ -90,3 +88,5 @@ def delete_successor(store: TaskStore, id_: str, now: int) -> None:
         release_unique_key(store, task.queue, task.unique_key, id_, now)
     serial = store.journals.close(successor_id(id_))
     store.set_timer(now, JOURNAL, str(serial))
+    if has_finished(store.rows, id_):  # its status has hidden that from the clients that wait
+        store.finished_ids.append(id_)

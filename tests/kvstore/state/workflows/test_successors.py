@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.common import levels
-from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, FAILED, RUNNING, Task
+from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task
 from tests.kvstore.state.workflows.support import DAY, Kind, assert_counters_match, run, signal, then
 
 
@@ -15,9 +15,26 @@ async def stopping(runs):
     await runs.cancel()
 
 
+async def stop(runs):
+    await runs.fail(runs.held(), is_cancelled=True)
+    await runs.wait(0)
+
+
+async def test_end_of_a_run_copies_no_payload_and_is_hidden_until_its_successor_exists(runs):
+    await runs.start(name="second", payload=bytes(20_000))
+    work_before = runs.ledger.rows.work_bytes
+    await runs.fail(runs.held(), is_cancelled=True)
+    assert runs.ledger.rows.work_bytes == work_before
+    assert runs.state_of() == WAITING
+    assert_counters_match(runs.store)
+    assert (await runs.start_with(run(name="third"), then(signal()))).duplicates
+    await runs.wait(0)
+    assert (runs.status("r").task.name, runs.kinds()) == ("second", [Kind.SIGNAL])
+
+
 async def test_unique_key_is_free_at_once_and_stays_with_the_new_run(runs):
     await runs.start("second", unique_key="key")
-    await runs.fail(runs.held(), is_cancelled=True)
+    await stop(runs)
     assert (await runs.submit(run("third", unique_key="key"))).ids == ["second"]
 
 
@@ -43,10 +60,12 @@ async def test_run_with_the_same_id_follows_the_compensation_and_keeps_its_signa
 async def test_failed_compensation_stays_until_it_is_dealt_with(runs, way):
     await runs.start(name="second", unique_key="key")
     await runs.dead_letter()
+    await runs.wait(DAY)
     assert (runs.state_of(), runs.kinds()) == (FAILED, [Kind.STEP, Kind.CANCEL])
     if way == "resume":
         await runs.retry()
         await runs.finish()
+        await runs.wait(0)
     else:
         await runs.cancel(dismiss=True)
     assert (runs.state_of(), runs.status("r").task.name) == (RUNNING, "second")
@@ -60,7 +79,7 @@ async def test_later_edit_replaces_a_successor_that_debounces(runs, finished):
     await runs.start("edit", unique_key="key", debounce=True)
     for id_ in finished:
         await runs.finish(id_)
-    await runs.fail(runs.held(), is_cancelled=True)
+    await stop(runs)
     assert runs.state_of("edit") != CANCELLED
     assert runs.state_of() == CANCELLED
     assert (await runs.submit(run(unique_key="key", debounce=True))).duplicates
@@ -69,7 +88,7 @@ async def test_later_edit_replaces_a_successor_that_debounces(runs, finished):
 async def test_successor_that_is_the_last_edit_replaces_an_earlier_one(runs):
     await runs.start("edit", unique_key="key", debounce=True, delay_ms=5000)
     await runs.start(unique_key="key", debounce=True)
-    await runs.fail(runs.held(), is_cancelled=True)
+    await stop(runs)
     assert (runs.state_of("edit"), runs.state_of()) == (CANCELLED, RUNNING)
     assert b"U" not in runs.row_kinds()
 
@@ -78,7 +97,7 @@ async def test_second_cancellation_makes_room_for_a_third_task(runs):
     await runs.start_with(run(name="second", unique_key="key"), then(signal()))
     await runs.cancel()
     await runs.submit(Task(id="r", queue="q", name="third", unique_key="key"))
-    await runs.fail(runs.held(), is_cancelled=True)
+    await stop(runs)
     assert runs.status("r").task.name == "third"
     await runs.finish()
     await runs.wait(2 * DAY)
@@ -92,7 +111,7 @@ async def test_later_edit_waits_for_the_successor(runs, is_dropped):
     if is_dropped:
         await runs.cancel()
     else:
-        await runs.fail(runs.held(), is_cancelled=True)
+        await stop(runs)
         assert runs.state_of("edit") == DELAYED
         await runs.finish()
     assert runs.state_of("edit") == RUNNING
@@ -111,5 +130,5 @@ async def test_heir_of_a_waiting_run_joins_the_line_of_their_key(runs):
 @pytest.mark.parametrize("level", [levels.DEPLOYS - 1])
 async def test_earlier_level_takes_them_for_duplicates(runs):
     assert (await runs.submit(run(), run("second", unique_key="key"))).duplicates == [0, 1]
-    await runs.fail(runs.held(), is_cancelled=True)
+    await stop(runs)
     assert runs.state_of() == CANCELLED
