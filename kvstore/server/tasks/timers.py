@@ -99,43 +99,41 @@ class TaskClock:
         self._skipped_runs = SkippedRuns(replica)
 
     async def run(self) -> None:
+        quiet_seconds = POLL_SECONDS
         while True:
-            await self._rest.wait(POLL_SECONDS, self._quiet_seconds())
-            self._poll()
+            await self._rest.wait(POLL_SECONDS, quiet_seconds)
+            quiet_seconds = self._poll()
 
-    def _quiet_seconds(self) -> float:
-        """Return for how long no poll is needed, unless the state or the leadership changes."""
-        store = self._replica.store
-        if not self._replica.leads or store.format < schema.FORMAT_TASKS:
+    def _poll(self) -> float:
+        """Propose what is due. Return for how long no poll is needed, unless the state or the leadership changes."""
+        if not self._replica.leads or self._replica.store.format < schema.FORMAT_TASKS:
             return math.inf
-        ledger = self._tasks.ledger
-        if self._is_busy or ledger.running or not self._knows_time():
+        if self._is_busy or not self._knows_time():
             return POLL_SECONDS
-        soon = self._replica.log_time() + LOOK_AHEAD
-        next_timer = store.scan(schema.TASK + self._tasks.timers_from, schema.TASK + timers_until(soon)).first()
-        return POLL_SECONDS if next_timer or ledger.unblocked_queues(soon) else QUIET_SECONDS
-
-    def _poll(self) -> None:
-        if self._is_busy or not self._replica.leads:
-            return
-        has_tasks = self._replica.store.format >= schema.FORMAT_TASKS
-        if not has_tasks or not self._knows_time():
-            return
 
         try:
             self._skipped_runs.report()  # logs the schedules whose runs in the previous proposal were skipped
             due, has_more = self._collect_due(self._replica.log_time())
             self._skipped_runs.before_proposal(due.next)  # `next` has the due schedules' next run times, by name
+            is_anything_due = due.ByteSize() > 0
+            if not is_anything_due:
+                return POLL_SECONDS if self._may_have_work_soon() else QUIET_SECONDS
         except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
             log.exception("could not find the timers that are due")
             self._pause_after_failure()
-            return
+            return POLL_SECONDS
 
-        is_anything_due = due.ByteSize() > 0
-        if is_anything_due:
-            self._is_busy = True
-            on_result = partial(self._on_result, has_more=has_more)
-            self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), on_result)])
+        self._is_busy = True
+        on_result = partial(self._on_result, has_more=has_more)
+        self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), on_result)])
+        return POLL_SECONDS
+
+    def _may_have_work_soon(self) -> bool:
+        tasks = self._tasks
+        soon = self._replica.log_time() + LOOK_AHEAD
+        if tasks.ledger.running or tasks.ledger.unblocked_queues(soon):
+            return True
+        return bool(self._replica.store.scan(schema.TASK + tasks.timers_from, schema.TASK + timers_until(soon)).first())
 
     def _collect_due(self, now: int) -> tuple[TasksDue, bool]:
         """Return the next proposal, and whether more timers may be due than fit into it.
