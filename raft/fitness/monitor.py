@@ -30,7 +30,7 @@ BLOCKING_SECONDS: Final = 0.2
 WAIT_POLLS: Final = 2 * POLLS_PER_PERIOD
 BACKOFF: Final = 4
 RECENT_POLLS: Final = 3600 * POLLS_PER_PERIOD
-# After a poll at a heartbeat, the timer waits this much longer for the next one. Peers count it as a delay.
+# The timer is late by this much, so that a heartbeat comes first. Polls that are out of step drift until they meet one.
 SLACK_SECONDS: Final = 0.005
 
 
@@ -62,7 +62,7 @@ class FitnessMonitor:
         self._handovers: list[int] = []  # the polls at which this node has recently handed over because it was slow
 
     def start(self, raw: RawNode) -> None:
-        self._schedule(raw, slack_seconds=0)
+        self._schedule(raw)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -103,23 +103,22 @@ class FitnessMonitor:
         if timer.cancelled() or asyncio.get_running_loop().time() < self._may_poll_at:
             return messages
         timer.cancel()
-        self._schedule(raw, SLACK_SECONDS)
         return self._poll(raw) + messages
 
     def _on_timer(self, raw: RawNode) -> None:
-        self._schedule(raw, slack_seconds=0)
         if vitals := self._poll(raw):
             self._transport.send(vitals)
 
-    def _schedule(self, raw: RawNode, slack_seconds: float) -> None:
+    def _schedule(self, raw: RawNode) -> None:
         """The rule counts polls as time, so all early polls together may gain only half an interval."""
         loop = asyncio.get_running_loop()
         interval = self.rule.poll_ms / 1000
         self._may_poll_at = max(self._may_poll_at + interval, loop.time() + interval / 2)
-        self._timer = loop.call_later(interval + slack_seconds, self._on_timer, raw)
+        self._timer = loop.call_later(interval + SLACK_SECONDS, self._on_timer, raw)
 
     def _poll(self, raw: RawNode) -> list[Message]:
-        """Reach a verdict, and return the vitals for the peers."""
+        """Schedule the next poll, reach a verdict, and return the vitals for the peers."""
+        self._schedule(raw)
         self._polls += 1
         self._poll_meters()
         before = self.fitness

@@ -4,14 +4,17 @@ import asyncio
 import math
 from collections.abc import Callable
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.client import Client
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.rest import Changes, Rest
+from kvstore.state.tasks.ledger.assignment import Ledger
 from raft.testing.loop import SimLoop
 from tests.sim.costs.cluster import Cluster, simulate
+from tests.sim.costs.counting import count
 
 
 @pytest.mark.parametrize(
@@ -61,7 +64,21 @@ def test_idle_cluster_meets_its_deadlines() -> None:
     simulate(scenario)
 
 
-def test_frequent_heartbeats_neither_hasten_nor_delay_the_fitness_polls() -> None:
+@pytest.mark.plain_only("compiled methods cannot be patched")
+def test_leader_survives_an_error_in_the_search_for_timers() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        server = cluster.members[cluster.leader].server
+        async with Client(f"{cluster.leader.name}:2379") as client:
+            await client.tasks.submit([Task(queue="q", delay_ms=5000)])
+            with patch.object(Ledger, "unblocked_queues", autospec=True) as search:
+                search.side_effect = lambda _, now: [] if now <= server.log_time() else 1 / 0
+                await asyncio.sleep(2)
+            await check_becomes_true(lambda: not server.tasks.ledger.queues["q"].row.delayed, 3)
+
+    simulate(scenario)
+
+
+def test_fitness_polls_keep_their_pace_under_reads_and_return_to_the_heartbeats() -> None:
     async def scenario(cluster: Cluster) -> None:
         polls: list[list[float]] = [[] for _ in cluster.members]
         for times, (server, _) in zip(polls, cluster.members.values(), strict=True):
@@ -75,5 +92,9 @@ def test_frequent_heartbeats_neither_hasten_nor_delay_the_fitness_polls() -> Non
             gaps = [after - before for before, after in pairwise(times)]
             assert max(gaps) < 0.206
             assert sum(gaps) == pytest.approx(0.2 * len(gaps), abs=0.101)
+
+        await asyncio.sleep(3)
+        for cost in (await count(cluster, lambda: asyncio.sleep(0.5), 1)).values():
+            assert not cost.functions["raft.fitness.monitor:FitnessMonitor._on_timer"]
 
     simulate(scenario)
