@@ -13,8 +13,8 @@ BOUNDS = {
     ("submission", "client"): (83, 4.2),
     ("submission", "followers"): (981, 8.4),
     ("submission", "leader"): (942, 12.6),
-    ("idle second", "followers"): (5396, 153.3),
-    ("idle second", "leader"): (4786, 114.8),
+    ("idle second", "followers"): (5077, 135.9),
+    ("idle second", "leader"): (4533, 104.8),
 }
 
 

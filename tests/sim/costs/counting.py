@@ -84,5 +84,6 @@ async def count_all(cluster: Cluster) -> dict[str, dict[str, Cost]]:
         # A cluster must also rest while it has distant deadlines.
         await client.put("expiring", "value", ttl=3600)
         await client.tasks.submit([Task(name="job", delay_ms=3_600_000)])
+    await asyncio.sleep(4)  # the fitness polls return to the heartbeats
     idle = await count(cluster, partial(asyncio.sleep, 1), 10)
     return {"put": put, "submission": submission, "idle second": idle}
