@@ -17,14 +17,13 @@ from kombu.exceptions import OperationalError
 from kombu.message import Message
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
-from kvstore.client import Client
 from kvstore.contrib.celery import queues
 from kvstore.contrib.celery.clients import is_in_task
 from kvstore.contrib.celery.connection import AutoDeleteQueue, Connection
 from kvstore.contrib.celery.consumers import Consumer, Consumers
 from kvstore.contrib.celery.exchanges import EXCHANGE_TYPES, Binding, Exchange, unbind_everywhere
 from kvstore.contrib.celery.messages import Outgoing
-from kvstore.contrib.celery.outbox import outbox_of
+from kvstore.contrib.celery.outbox import carries_notices, outbox_of
 from kvstore.contrib.celery.worker import Worker
 
 
@@ -151,15 +150,27 @@ class Channel(StdChannel):  # type: ignore[misc]
         """Return when the message is on the disks of a majority. Only a notice may be left to the outbox."""
         payload = message.encode(exchange, routing_key)
         if exchange:
-            target = Exchange(exchange, self._options)
-            action = f"publish {len(payload)} bytes to the exchange {exchange!r}"
-            self._call(action, lambda client: _publish(client, target, message, payload, routing_key or ""))
+            self._publish_to(Exchange(exchange, self._options), message, payload, routing_key or "")
         elif routing_key in self.connection.temporary_queues:
             raise OperationalError(f"the queue {routing_key!r} is temporary and takes only broadcasts; make it durable")
         else:
             task = message.as_task(routing_key, payload, self._options)
             action = f"publish {len(payload)} bytes to the queue {task.queue!r}"
             self._call(action, lambda client: queues.submit(client, [task], is_under_way=message.is_under_way))
+
+    def _publish_to(self, exchange: Exchange, message: Outgoing, payload: bytes, routing_key: str) -> None:
+        action = f"publish {len(payload)} bytes to the exchange {exchange.name!r}"
+        is_notice = message.is_transient and carries_notices(exchange.name)
+        if is_notice and not message.is_under_way:
+            send = partial(exchange.publish, message=message, payload=payload, routing_key=routing_key)
+            is_heartbeat = routing_key == "worker.heartbeat"
+            self._call(action, lambda client: outbox_of(client).send(partial(send, client), is_heartbeat=is_heartbeat))
+            return
+
+        # These are two calls, so that a task that waits for room in a queue does not repeat the broadcast.
+        tasks = self._call(action, lambda client: exchange.broadcast(client, message, payload, routing_key))
+        if tasks:
+            self._call(action, lambda client: queues.submit(client, tasks, is_under_way=message.is_under_way))
 
     # Consuming
 
@@ -189,14 +200,6 @@ class Channel(StdChannel):  # type: ignore[misc]
             self._consumers.notify_worker(
                 Worker.dead_letter, delivery_tag, "Celery rejected the message; see the worker's log"
             )
-
-
-async def _publish(client: Client, exchange: Exchange, message: Outgoing, payload: bytes, routing_key: str) -> None:
-    publish = partial(exchange.publish, client, message, payload, routing_key)
-    if message.is_notice and not message.is_under_way:
-        await outbox_of(client).send(publish, is_heartbeat=routing_key == "worker.heartbeat")
-    else:
-        await publish()
 
 
 def _refuse_expiry(queue: str, arguments: dict[str, Any]) -> None:

@@ -88,11 +88,13 @@ class Consumers:
             return  # this is a forked child, and the consumers belong to its parent
         for tag in list(self._by_tag):
             self.cancel(tag)
-        if worker is not None:
-            loop_thread().clean_up(worker.close())
-        if self._keeper is not None:
-            self._keeper.close()
-            self._keeper = None
+        try:
+            if worker is not None:
+                loop_thread().clean_up(worker.close())
+        finally:
+            if self._keeper is not None:
+                self._keeper.close()
+                self._keeper = None
 
     def _register(self) -> None:
         """Tell the cluster which queues this channel consumes, and how many messages it may hold."""

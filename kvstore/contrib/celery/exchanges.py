@@ -24,6 +24,7 @@ from kvstore.contrib.celery import queues
 from kvstore.contrib.celery.clients import RETRY_SECONDS
 from kvstore.contrib.celery.messages import Outgoing
 from kvstore.contrib.celery.options import Options
+from kvstore.pb.tasks_pb2 import Task
 
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 TEMPORARY_QUEUES: Final = ""  # as a binding's queue, this stands for all temporary queues
@@ -93,6 +94,11 @@ class Exchange:
         await client.delete(self._bindings, prefix=True)
 
     async def publish(self, client: Client, message: Outgoing, payload: bytes, routing_key: str) -> None:
+        if tasks := await self.broadcast(client, message, payload, routing_key):
+            await queues.submit(client, tasks, is_under_way=message.is_under_way)
+
+    async def broadcast(self, client: Client, message: Outgoing, payload: bytes, routing_key: str) -> list[Task]:
+        """Send the message to the temporary queues, and return the tasks to submit for the other queues."""
         bindings = await self._route(client, routing_key)
         if message.task_name and not any(binding.takes_tasks for binding in bindings):
             raise OperationalError(f"no queue is bound to the exchange {self.name!r} for the key {routing_key!r}")
@@ -101,9 +107,7 @@ class Exchange:
         if TEMPORARY_QUEUES in names:
             names.remove(TEMPORARY_QUEUES)
             await client.put(self._broadcasts + routing_key, payload, ttl=BROADCAST_TTL)
-        if names:
-            tasks = [message.as_task(name, payload, self.options) for name in names]
-            await queues.submit(client, tasks, is_under_way=message.is_under_way)
+        return [message.as_task(name, payload, self.options) for name in names]
 
     async def _route(self, client: Client, routing_key: str) -> list[Binding]:
         """Return the matching bindings. Temporary queues always match, since each filters the broadcasts itself."""

@@ -35,11 +35,8 @@ class Outgoing:
     is_under_way: bool = False  # whether a running task sends it
 
     @property
-    def is_notice(self) -> bool:
-        """Whether this is an event, which names its host, or a reply to remote control, which names its ticket."""
-        if self.task_name or self.properties.get("delivery_mode") != TRANSIENT:
-            return False
-        return "hostname" in self.headers or "ticket" in self.headers
+    def is_transient(self) -> bool:
+        return self.properties.get("delivery_mode") == TRANSIENT
 
     @property
     def task_name(self) -> str:

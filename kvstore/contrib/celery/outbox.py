@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Final, final
 
+from celery import current_app
+
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
 from kvstore.client.logs import Logger, log_once
@@ -18,6 +20,11 @@ WAIT_SECONDS: Final = 1.0
 NOTICES_MAX: Final = 1000
 
 log = Logger(__name__)
+
+
+def carries_notices(exchange: str) -> bool:
+    settings = current_app.conf
+    return exchange in (settings.event_exchange, f"reply.{settings.control_exchange}.pidbox")
 
 
 @final

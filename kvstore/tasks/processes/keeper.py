@@ -45,6 +45,8 @@ class Keeper:
 
         Starts the process if it is not running.
         """
+        if getattr(sys, "frozen", False):
+            return  # `sys.executable` is the program itself, so each worker would start another
         self._deadline = deadline
         try:
             if self._process is None and time.monotonic() - self._started_at > RESTART_SECONDS:

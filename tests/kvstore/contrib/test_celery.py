@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from threading import Event
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from celery import VERSION, chord, exceptions
@@ -33,7 +34,9 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.client.watch_hub import WatchHub
 from kvstore.contrib.celery import clients, outbox, results
 from kvstore.contrib.celery.exchanges import Binding
+from kvstore.contrib.celery.worker import Worker
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.processes.keeper import Keeper
 from tests.compat.celery.app import ROOT, Program, make_app
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
@@ -136,6 +139,29 @@ def test_task_that_holds_the_gil_keeps_its_message(app, url, client, tmp_path, p
         wait_for(lambda: states(client) == {"hold_gil": "done"}, worker.log)
         assert app.tasks["add"].delay(1, 2).get(WAIT_SECONDS) == 3
         assert [task.attempt for task in client.tasks.find_all()] == [1, 1]
+
+
+def test_frozen_program_does_not_start_itself_as_its_keeper(app, monkeypatch):
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    monkeypatch.setattr(Keeper, "_start", Mock())
+    with Receiver(app):
+        assert not Keeper._start.called
+
+
+def test_keeper_ends_although_closing_is_interrupted(app, monkeypatch):
+    close = Worker.close
+
+    async def interrupted(worker):
+        await close(worker)
+        raise exceptions.SoftTimeLimitExceeded
+
+    monkeypatch.setattr(Worker, "close", interrupted)
+    with Receiver(app) as receiver:
+        channel = receiver.connection.default_channel
+        process = channel._consumers._keeper._keeper._process
+        with pytest.raises(exceptions.SoftTimeLimitExceeded):
+            channel.close()
+        assert process.poll() is not None
 
 
 @pytest.mark.long
@@ -296,6 +322,17 @@ def test_chain_goes_on_in_a_full_queue(app, client):
     assert states(client) == {"backlog": "waiting", "total": "waiting"}
 
 
+def test_task_that_waits_for_room_broadcasts_once(app, client, monkeypatch):
+    monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0)
+    monkeypatch.setattr(clients, "is_in_task", lambda: True)
+    monkeypatch.setattr(TaskCalls, "submit", AsyncMock(side_effect=[NoSpace("full"), NoSpace("full"), None]))
+    everyone = Broadcast("all")
+    with Receiver(app, everyone):
+        app.send_task("job", queue=Queue("archive", everyone.exchange))
+    assert TaskCalls.submit.call_count == 3
+    assert [stored.version for stored in client.get("celery/broadcasts/", prefix=True).kvs] == [1]
+
+
 def test_events_and_replies_do_not_wait_for_the_end_of_an_outage(app, monkeypatch):
     async def fail(*_arguments, **_options):
         raise DeadlineExceeded("no response")
@@ -307,7 +344,10 @@ def test_events_and_replies_do_not_wait_for_the_end_of_an_outage(app, monkeypatc
             outage.setattr("kvstore.contrib.celery.exchanges.Exchange._route", fail)
             for kind in ("task-started", "worker-heartbeat", "task-succeeded"):
                 events.send(kind, retry=True)
-            app.control.mailbox(connection)._publish_reply("pong", "replies", "caller", "ticket")
+            mailbox = app.control.mailbox(connection)
+            mailbox._publish_reply("pong", mailbox.reply_exchange.name, "caller", "ticket")
+            with pytest.raises(connection.recoverable_connection_errors):  # this only looks like an event
+                connection.Producer().publish("line", exchange="logs", headers={"hostname": "web"}, delivery_mode=1)
         assert [receiver.next().decode()["type"] for _ in range(2)] == ["task-started", "task-succeeded"]
 
 
