@@ -157,6 +157,8 @@ class Reserve:
     def _error_for_client(self, request: Request, demand: Demand, space_error: KvError) -> KvError:
         if demand.is_report:  # a worker reports the outcome of a task
             return RETRY_LATER
+        if request.task.submit.is_under_way:
+            space_error = NO_SPACE  # no quota refuses such work, and its sender waits only after this error
         return self._permission_error(request) or space_error
 
     def _permission_error(self, request: Request) -> KvError | None:

@@ -52,8 +52,11 @@ async def test_a_large_queue_is_refused_first_and_keys_last(client):
     assert not (await client.alarms()).alarms
 
 
-async def test_a_submission_under_way_goes_further_than_new_work(client):
+@pytest.mark.parametrize("has_quota", [False, True])
+async def test_a_submission_under_way_goes_further_than_new_work(client, has_quota):
     await submit(client, "large", 89)
+    if has_quota:
+        await client.set_prefix_quota("kvstore/tasks/large", max_bytes=1000)
     await submit(client, "large", 3, is_under_way=True)
     with pytest.raises(errors.NoSpace):
         await submit(client, "large", 2, is_under_way=True)
