@@ -41,7 +41,10 @@ _OLD_TASK_FIELDS: Final = _TASK_FIELDS | _fields(Task, "on_failure")
 
 
 def _has_only(fields: frozenset[object], message: Message) -> bool:
-    return fields.issuperset(dict(message.ListFields()))
+    for descriptor, _ in message.ListFields():  # noqa: SIM110 (a loop is faster than `all`)
+        if descriptor not in fields:
+            return False
+    return True
 
 
 def try_submit(

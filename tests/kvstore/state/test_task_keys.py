@@ -150,6 +150,18 @@ async def test_tasks_from_before_the_upgrade_share_one_turn(cluster: Cluster) ->
     assert await drain(cluster) == ["0", "a0", "b0", "1", "a1", "2", "a2"]
 
 
+@pytest.mark.long
+async def test_another_key_gets_one_of_the_next_two_slots_behind_100_000_tasks(keyed: Cluster) -> None:
+    backlog = tasks_of("a", 100_000)
+    await keyed.work()
+    for first in range(0, len(backlog), 1000):
+        await keyed.submit(*backlog[first : first + 1000])
+    await keyed.submit(*tasks_of("b", 1))
+    for _ in range(3):
+        await keyed.complete(keyed.assigned[-1])
+    assert [attempt.item for attempt in keyed.assigned] == ["a0", "a1", "b0", "a2"]
+
+
 async def test_a_suspended_run_counts_for_its_key_and_is_not_replaced(keyed: Cluster) -> None:
     await set_limit(keyed, 1)
     await keyed.work(5)

@@ -186,10 +186,11 @@ class Ledger(LedgerState):
         assert delivery is not None, f"a waiting task has no delivery: {task_id}"
         self.edited_queues[queue.name] = queue
 
-        key = Key(self, queue, delivery.key) if delivery.key else None
+        has_keys = queue.row.keyed != 0
+        key = Key(self, queue, delivery.key) if has_keys and delivery.key else None
         if key is None:
             queue.remove_first(self.rows)
-            if queue.row.keyed:
+            if has_keys:
                 queue.set_keyless_turn(delivery.priority, self.next_number())
         elif key.may_start(delivery):
             key.remove_waiting(delivery, uses_turn=True)
