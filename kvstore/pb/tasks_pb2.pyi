@@ -187,7 +187,7 @@ class Task(_message.Message):
     """
     debounce: _builtins.bool
     """Requires `unique_key`, and creates the task even if that is taken. A task with the same unique key is cancelled if
-    it has not started, and its id stays taken. If it has started, this task is DELAYED until the unique key is free.
+    it has not started, and its id stays taken. If it has started, this task is DELAYED until it has finished.
     """
     debounce_max_ms: _builtins.int
     """With `debounce`: the task is due at most this long after the first of the submissions that have replaced each
@@ -3378,6 +3378,7 @@ class TaskDelivery(_message.Message):
     RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     FIRST_SUBMITTED_FIELD_NUMBER: _builtins.int
     DUE_FIELD_NUMBER: _builtins.int
+    FORMER_UNIQUE_KEY_FIELD_NUMBER: _builtins.int
     REFUSED_BY_FIELD_NUMBER: _builtins.int
     WAS_ASKED_TO_STOP_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
@@ -3405,6 +3406,8 @@ class TaskDelivery(_message.Message):
     """For a task that debounces: the time from which Task.debounce_max_ms counts."""
     due: _builtins.int
     """For a task that waits for its unique key: when it would otherwise be due."""
+    former_unique_key: _builtins.str
+    """The unique key that the task gave up when it was cancelled."""
     was_asked_to_stop: _builtins.bool
     """The run has got a CANCEL entry, so it may have a successor (successors.py)."""
     @_builtins.property
@@ -3432,12 +3435,13 @@ class TaskDelivery(_message.Message):
         reserved_bytes: _builtins.int = ...,
         first_submitted: _builtins.int = ...,
         due: _builtins.int = ...,
+        former_unique_key: _builtins.str = ...,
         refused_by: _abc.Iterable[_builtins.int] | None = ...,
         was_asked_to_stop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

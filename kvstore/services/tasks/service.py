@@ -119,7 +119,7 @@ class TaskService:
 
     def _check_readable(self, who: Identity, status: pb.TaskStatus) -> None:
         check(refuse_reading_task(self._server.store.auth, who, status.task, self._server.store))
-        if status.is_pruned:
+        if status.is_pruned and status.state == pb.DONE:  # a replaced task has no result that a client could miss
             raise PRUNED.fresh()
 
     async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:

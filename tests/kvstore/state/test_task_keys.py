@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from kvstore.common import levels
+from kvstore.errors import KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, DONE, FAILED, WAITING, Task, TaskCommand
@@ -206,6 +207,38 @@ async def test_a_late_copy_of_a_replaced_submission_does_nothing(keyed: Cluster)
     await keyed.submit(edit("new"), txn=put(b"page"))
     assert (await keyed.submit(edit("old"), txn=put(b"page"))).repeated
     assert (keyed.status("old").error, keyed.status("new").state) == ("replaced by the task new", WAITING)
+
+
+async def test_pruning_keeps_the_chosen_id_of_a_replaced_task(keyed: Cluster) -> None:
+    await keyed.submit(edit("old", payload=bytes(1000)), edit("new"))
+    await keyed.ask(prune={"ids": ["old"]})
+    assert (await keyed.submit(edit("old"))).repeated
+    assert keyed.status("old").is_pruned
+    assert isinstance(await keyed.ask(retry={"id": "old"}), KvError)
+    assert_index_matches(keyed.state.store)
+    await keyed.work()
+    assert await drain(keyed) == ["new"]
+    assert_nothing_is_left(keyed)
+    await keyed.wait(100_000)
+    assert keyed.state.store.task_bytes == 0
+
+
+@pytest.mark.parametrize("is_workflow", [False, True])
+@pytest.mark.parametrize("has_heir", [False, True])
+async def test_an_edit_waits_for_its_cancelled_duplicates(keyed: Cluster, is_workflow: bool, has_heir: bool) -> None:
+    await keyed.work(5)
+    await keyed.submit(edit("first", is_workflow=is_workflow))
+    await keyed.ask(cancel={"id": "first"})
+    await keyed.submit(Task(id="plain", queue="q", unique_key="page"))
+    if has_heir:
+        await keyed.submit(edit("heir"))
+    await keyed.ask(cancel={"id": "plain"})
+    await keyed.submit(edit("last"))
+    assert list(running(keyed)) == ["first", "plain"]
+    await keyed.complete(running(keyed)["plain"])
+    assert list(running(keyed)) == ["first"]
+    assert await drain(keyed) == ["first", "last"]
+    assert_nothing_is_left(keyed)
 
 
 async def test_the_last_edit_runs_last_when_a_cancelled_run_is_submitted_again(keyed: Cluster) -> None:

@@ -38,7 +38,7 @@ async def task_show(session: Session, id_: arguments.TaskId) -> None:
         # work, so show the task whose ID matches exactly instead of failing.
         task = await session.client.tasks.get(id_)
         say(f"warning: showing the task of the queue {escaped(task.queue)}; {escaped(str(error))}")
-    journal = await session.client.tasks.journal(id_) if task.is_workflow else []
+    journal = await session.client.tasks.journal(id_) if task.is_workflow and not task.is_pruned else []
     if session.is_json:
         document = output.record_json(task)
         if task.is_workflow:

@@ -26,7 +26,7 @@ from kvstore.state.tasks.transitions.creation import new_delivery
 from kvstore.state.tasks.transitions.removal import delete_task
 from kvstore.state.tasks.transitions.runs import append_and_wake
 from kvstore.state.tasks.transitions.successors import delete_successor
-from kvstore.state.tasks.transitions.unique_keys import release_unique_key
+from kvstore.state.tasks.transitions.unique_keys import count_stopping, release_unique_key
 
 
 def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
@@ -93,7 +93,10 @@ def _free_unique_key(lifecycle: Lifecycle, delivery: Delivery, now: int) -> None
     unique_key = delivery.task.unique_key
     if unique_key:
         delivery.task.unique_key = ""
-        lifecycle.ledger.write(delivery)  # first, because the key's heir may link itself to this task's row
+        if lifecycle.level >= levels.TASK_KEYS:
+            delivery.task.former_unique_key = unique_key
+            count_stopping(lifecycle, delivery.queue, unique_key, 1, now)
+        lifecycle.ledger.write(delivery)
         release_unique_key(lifecycle, delivery.queue, unique_key, delivery.item, now)
 
 

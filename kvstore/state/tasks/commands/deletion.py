@@ -2,7 +2,7 @@
 
 Pruning frees the payload, the result and the journal of a completed task. If the program has chosen the task's id, the
 rest of the task stays for its whole `keep_ms`, so that submitting the id again still does nothing. A cancelled task
-is deleted whole, because its id is free anyway.
+is deleted whole, because its id is free anyway. A task that was replaced by debouncing is pruned like a completed one.
 """
 
 from typing import Final
@@ -14,6 +14,7 @@ from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Task, TaskCancelReques
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import keep_ms
 from kvstore.state.tasks.reads import (
+    ENDS,
     NO_TASK,
     TASKS,
     is_needed_by_group,
@@ -25,7 +26,7 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.groups import is_in_group
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row
 from kvstore.state.tasks.transitions.astray import take_astray
-from kvstore.state.tasks.transitions.outcomes import delete_outcome, index_outcome, rewrite_outcome, unindex_outcome
+from kvstore.state.tasks.transitions.outcomes import index_outcome, rewrite_outcome, unindex_outcome
 from kvstore.state.tasks.transitions.removal import begin_deleting_journal
 
 PRUNED_BYTES_MAX: Final = 16 << 20  # one command stops after reading this much; the leader proposes the rest again
@@ -124,16 +125,17 @@ def prune(lifecycle: Lifecycle, request: TasksPrune, now: int) -> None:
         begin_deleting_journal(lifecycle, task, now)
         # No program will submit a generated id again, so such an id stays taken only if the task asks for that.
         keeps_id = task.is_prunable or not is_generated_at(id_, task.submitted)
-        if outcome.state == CANCELLED or not keeps_id:
+        is_id_free = outcome.state == CANCELLED and not outcome.is_replaced
+        if is_id_free or not keeps_id:
             _delete(lifecycle, task, outcome, now)
         else:
             _keep_only_id(lifecycle, task, outcome)
 
 
 def _keep_only_id(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) -> None:
-    """Strip a completed task of its data. The rows that remain keep its id taken."""
-    # Deleting the outcome subtracts the task's old size from the counters, and storing it again adds the new size.
-    delete_outcome(lifecycle, task, outcome)
+    """Strip a finished task of its data. The rows that remain keep its id taken."""
+    # Unindexing the outcome subtracts the task's old size from the counters, and storing it again adds the new size.
+    unindex_outcome(lifecycle, task.queue, task.id, outcome)
     _strip_definition(lifecycle, task)
     _store_without_result(lifecycle, task, outcome)
 
@@ -151,6 +153,8 @@ def _strip_definition(lifecycle: Lifecycle, task: Task) -> None:
 
 
 def _store_without_result(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) -> None:
+    lifecycle.rows.delete_large(ENDS + task.id.encode(), outcome.ByteSize())
+    lifecycle.ledger.totals.bytes -= len(outcome.result)
     outcome.result = b""
     outcome.prunable_bytes = 0
     outcome.is_pruned = True

@@ -48,6 +48,8 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
         return b""  # an empty response: the task is unfinished, so there is nothing to retry
     if outcome.state == DONE and not is_rerun:
         raise NOT_RETRYABLE.fresh()
+    if outcome.is_pruned:
+        raise KvError(Code.FAILED_PRECONDITION, "kvstore: the task cannot be retried, because it was pruned")
     queue = lifecycle.ledger.queues.get(task.queue)
     if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
         raise IS_CLEARING.fresh()

@@ -12,13 +12,15 @@ from kvstore.state.tasks.tables.journals import journal_bytes
 from kvstore.state.tasks.task_store import TaskStore
 from kvstore.state.tasks.timer_rows import JOURNAL
 from kvstore.state.tasks.transitions.outcomes import delete_outcome
-from kvstore.state.tasks.transitions.unique_keys import release_unique_key
+from kvstore.state.tasks.transitions.unique_keys import count_stopping, release_unique_key
 
 
 def free_reservations(store: TaskStore, queue: str, id_: str, options: TaskDelivery, now: int) -> None:
     """Release a finished task's unique key, its deadline timer, and the space reserved for its failure."""
     if options.unique_key:
         release_unique_key(store, queue, options.unique_key, id_, now)
+    elif options.former_unique_key:
+        count_stopping(store, queue, options.former_unique_key, -1, now)
     if options.deadline:
         store.rows.drop(options.deadline)
     store.ledger.totals.bytes -= options.reserved_bytes

@@ -12,10 +12,16 @@ An heir is delayed without end, until the owner gives up the key. From levels.TA
 A task that debounces may have to wait for its id (successors.py). Until a later one replaces it, it has the row
 
     U QUEUE 0x00 KEY 0x00 -> ID
+
+A cancelled task gives up its key at once, but it may still commit or compensate while it is *stopping*. So an owner
+that debounces is delayed like an heir, until no such task is left. They are counted in the row
+
+    U QUEUE 0x00 KEY 0x01 -> COUNT
 """
 
 from typing import Final
 
+from kvstore.mvcc.schema import pack_u64, unpack_u64
 from kvstore.pb.tasks_pb2 import Delivery, Task
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY, has_started
 from kvstore.state.tasks.task_store import TaskStore, unique_row
@@ -31,6 +37,15 @@ def _heir_row(queue: str, unique_key: str) -> bytes:
 
 def last_edit_row(task: Task) -> bytes:
     return _heir_row(task.queue, task.unique_key) + b"\0"
+
+
+def _stopping_row(queue: str, unique_key: str) -> bytes:
+    return _heir_row(queue, unique_key) + b"\1"
+
+
+def _stopping_count(store: TaskStore, queue: str, unique_key: str) -> int:
+    count = store.rows.get(_stopping_row(queue, unique_key))
+    return 0 if count is None else unpack_u64(count)
 
 
 def enqueue_debounced(store: TaskStore, task: Task, now: int) -> Delivery | None:
@@ -50,7 +65,7 @@ def enqueue_debounced(store: TaskStore, task: Task, now: int) -> Delivery | None
 
     replaced = None if replaced_id is None else _unfinished(store, replaced_id)
     delivery = _debounced_delivery(store, task, replaced, now)
-    if is_heir:
+    if is_heir or _stopping_count(store, task.queue, task.unique_key):
         delivery.task.due = delivery.at
         delivery.task.progress = "behind a started task with its unique key"
         delivery.at = NEVER
@@ -105,11 +120,27 @@ def release_unique_key(store: TaskStore, queue: str, unique_key: str, id_: str, 
         return
 
     store.rows.put(unique_row(queue, unique_key), heir_id)
-    heir = _unfinished(store, heir_id)
-    store.ledger.withdraw(heir)
-    heir.at = heir.task.due
-    heir.task.progress = ""
-    store.ledger.enqueue(heir, now)
+    _wake_owner(store, queue, unique_key, now)
+
+
+def count_stopping(store: TaskStore, queue: str, unique_key: str, change: int, now: int) -> None:
+    count = _stopping_count(store, queue, unique_key) + change
+    store.rows.put(_stopping_row(queue, unique_key), pack_u64(count) if count else None)
+    _wake_owner(store, queue, unique_key, now)
+
+
+def _wake_owner(store: TaskStore, queue: str, unique_key: str, now: int) -> None:
+    """Let the key's owner start, if it has been waiting for duplicates and none is left."""
+    owner_id = store.rows.get(unique_row(queue, unique_key))
+    if owner_id is None or _stopping_count(store, queue, unique_key):
+        return
+    owner = store.ledger.find(owner_id.decode())
+    if owner is None or owner.at != NEVER or owner.task.is_suspended:
+        return
+    store.ledger.withdraw(owner)
+    owner.at = owner.task.due
+    owner.task.progress = ""
+    store.ledger.enqueue(owner, now)
 
 
 def _unfinished(store: TaskStore, id_: bytes) -> Delivery:

@@ -111,6 +111,7 @@ async def test_random_commands_lose_no_wake_up_and_leave_no_rows(runs, monkeypat
         await runs.wait(8 * DAY)
     # A group keeps its tasks for as long as its final task exists, and random groups may wait for each other.
     assert all(one.task.then for one in list_tasks(runs.store, "", 1000))
+    assert not {b"K", b"W", b"u", b"U"} & set(runs.row_kinds())
     heads = [runs.head(one.task.id) for one in list_tasks(runs.store, "", 1000) if one.task.is_workflow]
     for prefix in (b"qj", b"qm"):
         serials = {int.from_bytes(row[2:10]) for row, _ in runs.store.scan(prefix, prefix + b"\xff").rest()}

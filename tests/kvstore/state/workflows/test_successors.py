@@ -77,9 +77,10 @@ async def test_later_edit_replaces_a_successor_that_debounces(runs, finished):
     await runs.start("owner", unique_key="key")
     await runs.start_with(run(unique_key="key", debounce=True), then(signal()))
     await runs.start("edit", unique_key="key", debounce=True)
+    await runs.fail(runs.held(), is_cancelled=True)
     for id_ in finished:
         await runs.finish(id_)
-    await stop(runs)
+    await runs.wait(0)
     assert runs.state_of("edit") != CANCELLED
     assert runs.state_of() == CANCELLED
     assert (await runs.submit(run(unique_key="key", debounce=True))).duplicates
@@ -110,6 +111,7 @@ async def test_later_edit_waits_for_the_successor(runs, is_dropped):
     await runs.start("edit", unique_key="key", debounce=True)
     if is_dropped:
         await runs.cancel()
+        await stop(runs)
     else:
         await stop(runs)
         assert runs.state_of("edit") == DELAYED
@@ -117,14 +119,16 @@ async def test_later_edit_waits_for_the_successor(runs, is_dropped):
     assert runs.state_of("edit") == RUNNING
 
 
-async def test_heir_of_a_waiting_run_joins_the_line_of_their_key(runs):
+async def test_heir_of_a_waiting_run_starts_after_its_compensation(runs):
     await runs.start("owner", key="ann", unique_key="document")
     await runs.step("a", "owner")
     await runs.start("heir", key="ann", unique_key="document", debounce=True)
     await runs.fail(runs.held("owner"), is_released=True, is_leaving=True)
     await runs.cancel("owner")
     await runs.work(9)
-    assert runs.state_of("owner") == runs.state_of("heir") == RUNNING
+    assert runs.state_of("heir") == DELAYED
+    await runs.fail(runs.held("owner"), is_cancelled=True)
+    assert runs.state_of("heir") == RUNNING
 
 
 @pytest.mark.parametrize("level", [levels.DEPLOYS - 1])
