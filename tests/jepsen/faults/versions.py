@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "d8d2ebe02de3ab2aadbd59c34a78da78db609515"
+OLDEST = "2b8447574bdc15288c4f1b699e54c1fa8919036f"
 
 
 def older_commit() -> str:
