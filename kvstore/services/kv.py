@@ -18,6 +18,8 @@ import asyncio
 from functools import partial
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
 from kvstore.common.histogram import REQUESTS, Histogram
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.pb.rpc_pb2 import CompactionRequest, RangeRequest, TxnRequest
@@ -64,6 +66,18 @@ def is_serializable(request: TxnRequest) -> bool:
     return bool(ops) and all(op.request_range.serializable for op in ops)
 
 
+def _side_lane_of(message: type[RangeRequest] | type[TxnRequest], call: Call) -> str:
+    """A read that accepts stale data needs no leader, so it must not wait for its turn behind the calls that do."""
+    try:
+        request = message.FromString(call.request)
+    except DecodeError:
+        return ""
+    is_local = is_serializable(request) if isinstance(request, TxnRequest) else request.serializable
+    if is_local:
+        return "serializable"
+    return MAX_STALENESS if call.text(MAX_STALENESS) else ""
+
+
 class KvService:
     def __init__(self, server: KvServer, writes: Writes, background: Background) -> None:
         self._server = server
@@ -77,6 +91,9 @@ class KvService:
         rpc.add_calls("/etcdserverpb.KV/DeleteRange", self.delete_range)
         rpc.add_calls("/etcdserverpb.KV/Txn", self.txn)
         rpc.add_calls("/etcdserverpb.KV/Compact", self.compact)
+        side_lane_of = self._server.waiting_room.side_lane_of
+        side_lane_of["/etcdserverpb.KV/Range"] = partial(_side_lane_of, RangeRequest)
+        side_lane_of["/etcdserverpb.KV/Txn"] = partial(_side_lane_of, TxnRequest)
 
     # Writes
 

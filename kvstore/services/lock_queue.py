@@ -47,6 +47,7 @@ SESSION_TTL: Final = 60
 # Maximum number of waiting Lock and Election calls, as (per client, total). Each needs a task and a watch.
 WAITER_SLOTS: Final = (10_000, 12_000)
 TIDY_SECONDS: Final = 1.0  # time limit at shutdown for deleting the keys of cancelled calls
+RETRY_SECONDS: Final = 0.5  # between the attempts to withdraw a key at an overloaded member
 
 Value: TypeAlias = tuple[ResponseHeader, KeyValue]
 
@@ -182,7 +183,15 @@ class Queue:
     async def _withdraw(self, key: bytes, written_at: int) -> None:
         """Delete the key of an abandoned call, unless another call has adopted it."""
         compare = Compare(key=key, target=Compare.MOD, mod_revision=written_at)
-        await self._inner.txn(TxnRequest(compare=[compare], success=[_deletion(key)]))
+        while True:
+            try:
+                await self._inner.txn(TxnRequest(compare=[compare], success=[_deletion(key)]))
+                return
+            except KvError as error:
+                # A full waiting room refuses a greedy caller first, but its key would block the other contenders.
+                if error != unknown(TOO_MANY_REQUESTS):
+                    raise
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def first(self) -> RangeResponse:
         """Read the oldest key, whose creator holds the lock or leads."""

@@ -28,7 +28,7 @@ import structlog
 
 from kvstore.common.histogram import Histogram
 from kvstore.common.reserved import HEARTBEAT_SECONDS, HEARTBEATS
-from kvstore.common.rpcs import RPCS, TAKE_TURNS, Idempotency
+from kvstore.common.rpcs import TAKE_TURNS
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.rpc.server.base import (
     UNEXPECTED,
@@ -74,8 +74,7 @@ class Gate:
         """Return a handler that passes each call to `handler` at its turn."""
         if self._room is None:
             return handler
-        is_read = RPCS[self.method].idempotency is Idempotency.READ
-        return self._room.lane(self.method, partial(handle, handler=handler), is_read=is_read).enter
+        return self._room.lane(self.method, partial(handle, handler=handler)).enter
 
     def turn(self, caller: Sender, time_remaining: float | None, request: bytes) -> AbstractAsyncContextManager[None]:
         """Return a context that begins at the turn of a call to a generated servicer. Entering may raise KvError."""

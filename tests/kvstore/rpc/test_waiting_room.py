@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.origin import LocalCall, Origin
-from kvstore.rpc.server.waiting.room import Host, WaitingRoom
+from kvstore.rpc.server.waiting.room import NO_TURN, Host, WaitingRoom
 from kvstore.rpc.server.waiting.window import CALL_WEIGHT, UNMEASURED, WorkClocks
 from raft.testing.loop import SECOND, SimLoop
 
@@ -89,8 +89,8 @@ def model() -> Iterator[Model]:
     model.loop.bury()
 
 
-def refusals(calls: list[LocalCall]) -> int:
-    return sum(call.answer.done() and call.answer.result() == TOO_MANY_REQUESTS for call in calls)
+def refusals(calls: list[LocalCall], error: KvError = TOO_MANY_REQUESTS) -> int:
+    return sum(call.answer.done() and call.answer.result() == error for call in calls)
 
 
 def test_users_share_equally_and_then_their_connections(model: Model) -> None:
@@ -165,17 +165,15 @@ def test_call_is_refused_before_it_times_out(model: Model) -> None:
     model.delay = 60
     calls = model.send("/1", PLACES + 3, timeout=1)
     model.run(0.99)
-    assert refusals(calls) == 3
+    assert refusals(calls, NO_TURN) == 3
 
 
-@pytest.mark.parametrize("is_read", [True, False])
-def test_without_a_leader_reads_pass_and_writes_do_not_wait_for_ever(model: Model, is_read: bool) -> None:
-    model.lane = model.room.lane("other", model.serve, is_read=is_read)
+def test_without_a_leader_calls_do_not_wait_for_ever(model: Model) -> None:
     model.delay = 60
     model.is_cut_off = True
     calls = model.send("/1", PLACES + 3)
     model.run(8)
-    assert (len(model.started), refusals(calls)) == ((PLACES + 3, 0) if is_read else (PLACES, 3))
+    assert (len(model.started), refusals(calls, NO_TURN)) == (PLACES, 3)
     assert model.room.overloaded_by is None
 
 
@@ -206,3 +204,11 @@ def test_coroutine_that_is_cancelled_around_its_turn_keeps_no_place(model: Model
     model.loop.run_until_complete(cancel_the_second())
     model.run(0.5)
     assert (lane.window.used, model.room.lines()) == (0, [])
+
+
+def test_waiting_for_a_dead_leader_or_a_slow_disk_is_no_overload(model: Model) -> None:
+    model.cost = 0.00005
+    model.delay = 1.5
+    model.send("/1", 10 * PLACES)
+    model.run(5)
+    assert model.room.overloaded_by is None

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, final
 
 import structlog
 
-from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.errors import NOT_APPLIED, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.rpc.server.base import Call, CallHandler
 from kvstore.rpc.server.rate_limits import Sender
 from kvstore.rpc.server.waiting.tickets import Ticket, wake
@@ -26,6 +26,9 @@ KEPT_SHARE: Final = 15 / 16  # a full room is cleared to this share, so that not
 SWEEP_SECONDS: Final = 0.2
 OVERLOAD_SECONDS: Final = 0.5  # a member is overloaded if a call has waited this long, or if the room is full
 REPORT_SECONDS: Final = 30.0  # an overload is reported for this long, so that a scrape sees it, and logged this often
+
+# This takes the place of a timeout, so it has the code after which clients try again or try another member.
+NO_TURN: Final = KvError(Code.UNAVAILABLE, f"{NOT_APPLIED}its turn did not come in time")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +55,8 @@ class WaitingRoom:
     def __init__(self, host: Host) -> None:
         self.host = host
         self.lanes: dict[str, Lane] = {}
+        # By method: returns a suffix for the name of the lane of a call that must not wait behind the others, or "".
+        self.side_lane_of: dict[str, Callable[[Call], str]] = {}
         self.refused: Counter[str] = Counter()  # calls by user
         self._used_bytes = 0
         self._call_bytes_min = host.bytes_max // CALLS_MAX  # this makes one limit of the bytes and the number
@@ -59,12 +64,10 @@ class WaitingRoom:
         self._overloaded_by: Source | None = None
         self._reported_until = 0.0
 
-    def lane(
-        self, name: str, handler: CallHandler = wake, *, is_read: bool = False, calls_max: int | None = None
-    ) -> "Lane":
+    def lane(self, name: str, handler: CallHandler = wake, *, calls_max: int | None = None) -> "Lane":
         """Return the lane of this name, which the first call creates. Without a handler, use it with `turn`."""
         if name not in self.lanes:
-            self.lanes[name] = Lane(self, handler, Window(self.host.clocks, calls_max), is_read)
+            self.lanes[name] = Lane(self, name, handler, Window(self.host.clocks, calls_max))
         return self.lanes[name]
 
     @property
@@ -101,7 +104,7 @@ class WaitingRoom:
             for _, line in self._largest_lines():
                 kept_calls = len(line) // 2
                 while len(line) > kept_calls and self._used_bytes > KEPT_SHARE * self.host.bytes_max:
-                    self.refuse(line.pop())
+                    self.refuse(line.pop(), TOO_MANY_REQUESTS)
 
     def _largest_lines(self) -> list[tuple[Source, Line]]:
         """Return the largest line of the largest user, followed by its lines of more than half that size."""
@@ -115,10 +118,10 @@ class WaitingRoom:
         _, largest_bytes = ranked[0]
         return [(source, lines[source]) for source, size in ranked if 2 * size > largest_bytes]
 
-    def refuse(self, waiter: Waiter) -> None:
+    def refuse(self, waiter: Waiter, error: KvError) -> None:
         self.remove(waiter)
         self.refused[waiter.user] += 1
-        waiter.call.fail(TOO_MANY_REQUESTS)
+        waiter.call.fail(error)
 
     # While calls are waiting
 
@@ -131,12 +134,12 @@ class WaitingRoom:
         now = self.host.clocks.now()
         is_cut_off = self.host.is_cut_off()
         lines = self.lines()
-        if not is_cut_off and any(now - line[0].since >= OVERLOAD_SECONDS for _, line in lines):
+        if not is_cut_off and any(self._shows_overload(source, line[0], now) for source, line in lines):
             self._report_overload()
         seconds_max = self.host.request_timeout if is_cut_off else math.inf
         for _, line in lines:
             while line and (line[0].waits_in_vain(now) or now - line[0].since >= seconds_max):
-                self.refuse(line.popleft())
+                self.refuse(line.popleft(), NO_TURN)
 
         for lane in list(self.lanes.values()):
             if lane.users:
@@ -144,6 +147,10 @@ class WaitingRoom:
                 lane.let_in()
         if self._used_bytes and not self._is_sweep_scheduled:
             self._schedule_sweep()
+
+    def _shows_overload(self, source: Source, waiter: Waiter, now: float) -> bool:
+        """Whether the call has long waited behind work, and not just for a dead leader or a slow disk."""
+        return now - waiter.since >= OVERLOAD_SECONDS and self.lanes[source.method].window.was_busy(waiter.since)
 
     def _report_overload(self) -> None:
         now = self.host.clocks.now()
@@ -159,13 +166,13 @@ class WaitingRoom:
 class Lane:
     """The calls of one method, on their way to its handler."""
 
-    def __init__(self, room: WaitingRoom, handler: CallHandler, window: Window, is_read: bool) -> None:
+    def __init__(self, room: WaitingRoom, name: str, handler: CallHandler, window: Window) -> None:
         self.window = window
         self.users: Turns[Turns[Line]] = Turns(lambda: Turns(Line))
         self._room = room
         self._host = room.host
         self._handler = handler
-        self._is_read = is_read
+        self._name = name
 
     def turn(self, sender: Sender, time_remaining: float | None, request: bytes = b"") -> Ticket:
         return Ticket(self.enter, sender, request, time_remaining)
@@ -182,7 +189,7 @@ class Lane:
             self._start(calls, weight, now)
             return
 
-        for call in calls:
+        for call in self._pass_to_side_lanes(calls):
             waiter = Waiter(call, self._host.user_of(call), CALL_WEIGHT + len(call.request), now)
             connections = self.users.join(waiter.user, waiter.weight)
             connections.join(call.peer, waiter.weight).append(waiter)
@@ -190,17 +197,28 @@ class Lane:
         self.let_in()
         self._room.refuse_if_full()
 
+    def _pass_to_side_lanes(self, calls: list[Call]) -> list[Call]:
+        """Pass on the calls that must not wait in this lane, and return the others."""
+        side_lane_of = self._room.side_lane_of.get(self._name)
+        if side_lane_of is None:
+            return calls
+        by_suffix: dict[str, list[Call]] = {"": []}
+        for call in calls:
+            by_suffix.setdefault(side_lane_of(call), []).append(call)
+        remaining = by_suffix.pop("")
+        for suffix, passed in by_suffix.items():
+            self._room.lane(f"{self._name}, {suffix}", self._handler).enter(passed)
+        return remaining
+
     def let_in(self) -> None:
         """Fill the window. The last call may exceed it, so that no request is too large."""
         now = self._host.clocks.now()
         free = self.window.free(now)
-        # A serializable read needs no leader, so it must not wait behind the reads that do.
-        admits_all = self._is_read and self._host.is_cut_off()
         calls = []
         weight = 0
-        while (weight < free or admits_all) and (waiter := self.users.take(now)):
+        while weight < free and (waiter := self.users.take(now)):
             if waiter.waits_in_vain(now):
-                self._room.refuse(waiter)
+                self._room.refuse(waiter, NO_TURN)
             else:
                 self._room.remove(waiter)
                 calls.append(waiter.call)

@@ -38,6 +38,7 @@ class Window:
         self._clocks = clocks
         self._is_fixed = calls_max is not None
         self._measured_at = 0.0
+        self._late_at = -1.0  # when a late batch has last finished
         self._places: dict[Place, None] = {}  # oldest first
         self._entered = 0  # all the weight that was ever let in
         self.size: float = UNMEASURED if calls_max is None else calls_max * CALL_WEIGHT
@@ -49,6 +50,10 @@ class Window:
         if not self.used and not self._is_fixed and now - self._measured_at > VALID_SECONDS:
             self.size = UNMEASURED
         return self.size - self.used
+
+    def was_busy(self, since: float) -> bool:
+        """Whether work has kept the window small since this time. Otherwise it has only had no time to grow."""
+        return self._is_fixed or self._late_at >= since
 
     def enter(self, calls: int, weight: int, now: float) -> "Place":
         """Count a batch of calls as in progress."""
@@ -70,6 +75,8 @@ class Window:
         finished = self._entered - self.used - place.finished_before
         measured = INCREMENT + finished / max(lateness, 1 / GROWTH_MAX)
 
+        if lateness > 1:
+            self._late_at = now
         if lateness > 1 or measured >= self.size:
             self.size = measured
             self._measured_at = now
