@@ -514,7 +514,7 @@ class Node(Copyable):
 
     def _send(self, messages: list[Message]) -> bool:
         """Return whether the messages have left. If not, the transport gets to run before the apply task."""
-        if self._transport.send(messages):
+        if self._transport.send(messages) is True:  # and not, say, the task that will send them
             return True
         self._turns.cut_short()
         return False

@@ -322,6 +322,22 @@ async def test_last_commit_reaches_the_followers_without_a_tick_and_is_saved_at_
         assert leader.storage.load().hard_state.commit == index
 
 
+@pytest.mark.plain_only("a compiled node checks the type of the result")
+async def test_send_that_returns_its_handle_gets_to_run_before_the_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(2, clock=True) as cluster:
+        leader = await cluster.settled()
+        index = leader.node.last_index
+        stored_at_send: list[int] = []
+
+        def send_later(messages: list[object]) -> asyncio.Handle:
+            return asyncio.get_running_loop().call_soon(lambda: stored_at_send.append(leader.storage.last_index))
+
+        monkeypatch.setattr(leader.transport, "send", send_later)
+        leader.node.propose(b"command")
+        await until(lambda: bool(stored_at_send))
+        assert stored_at_send[0] == index
+
+
 async def test_leader_measures_the_round_trip_to_the_nearest_majority_without_any_reads() -> None:
     async with Cluster(3, clock=True, election_ticks=50) as cluster:
         leader = await cluster.leader()
