@@ -4,7 +4,6 @@ A fast path must either fall back to the protobuf library, or find the same fiel
 decode the output of the hand-written encoders to the same values.
 """
 
-from contextlib import suppress
 from types import FunctionType, SimpleNamespace
 from typing import Any, TypeVar
 
@@ -31,6 +30,7 @@ MODULES = (
     "kvstore.state.command",
     "kvstore.mvcc.encoding",
     "raft.codec",
+    "raft.packed",
     "raft.varint",
 )
 WORDS = (b"\x80\x00", b"\x81\x80\x00", b"\xff" * 9 + b"\x01", b"\xff" * 8 + b"\x7f")
@@ -53,6 +53,7 @@ def seeds() -> list[bytes]:
         messages.Heartbeat(1, 2, 3, 4, 1, 2, True),
         messages.RequestVoteResponse(1, 2, 3, True, True),
         messages.HeartbeatResponse(1, 2, 3, 4),
+        messages.HeartbeatResponse(1, 2, 0, 0, messages.Vitals(4, 5, 6, True, False, 7)),
         messages.ReadIndex(1, 2, 3, 4),
         messages.ReadIndexResponse(1, 2, 3, 4, 5),
         messages.TimeoutNow(1, 2, 3),
@@ -63,7 +64,7 @@ def seeds() -> list[bytes]:
         *(one.SerializeToString() for one in (kv, RangeRequest(key=b"k"), RangeRequest(key=b"k", serializable=True))),
         command.encode_batch(9, wrapped),
         command.encode_batch(9, [command.encode_request(*raw[0], 7, 1, 1, tag=b"tag")]),
-        *(codec.encode_batch([one]) for one in peers),
+        *(encode([one]) for one in peers for encode in (codec.encode_batch, packed.pack)),
     ]
 
 
@@ -72,7 +73,7 @@ def check(data: bytes) -> bool:
     batches = [command.encode_batch(9, [command.encode_request(op, data, 7, 1, 1)]) for op in (Op.PUT, Op.TXN)]
     accepted = [_check_batch(one) for one in (data, command.encode_batch(9, [data]), *batches)]
     assert accepted[2:] == [is_plain_put(data), is_compare_and_set(data)]
-    return any([*accepted, _check_range(data), _check_key_value(data), _check_frame(data)])
+    return any([*accepted, _check_range(data), _check_key_value(data), _check_frame(data), _check_packed(data)])
 
 
 def _parsed(kind: type[M], data: bytes) -> M | None:
@@ -161,9 +162,17 @@ def _check_key_value(data: bytes) -> bool:
     return True
 
 
+def _check_packed(data: bytes) -> bool:
+    """The protobuf decoder must accept the same messages, and both encodings must keep their fields."""
+    try:
+        decoded = packed.unpack(data, 1, 2)
+    except MalformedMessage:
+        return False
+    assert packed.pack(codec.decode_batch(codec.encode_batch(decoded))) == packed.pack(decoded)
+    return bool(decoded)
+
+
 def _check_frame(data: bytes) -> bool:
-    with suppress(MalformedMessage):
-        packed.unpack(data, 1, 2)
     try:
         decoded = codec.decode_batch(data)
     except MalformedMessage:
