@@ -32,7 +32,7 @@ from urllib.parse import urlsplit
 import grpc
 import grpc.aio
 
-from raft.codec import FRAME_BYTES_MAX, encode_batch, encode_hello, reads_packed, size_of
+from raft.codec import FRAME_BYTES_MAX, MESSAGES_MAX, encode_batch, encode_hello, reads_packed, size_of
 from raft.errors import ConfigError, MalformedMessage, PeerRefused
 from raft.failpoints import fail_async, is_armed
 from raft.messages import Message
@@ -375,7 +375,7 @@ class _Link:
         call = self._call
         if call is not None and not self._queue and call.is_writable and not is_armed("peerBeforeWrite"):
             frame = self._encode(messages)
-            if len(frame) <= min(FRAME_BYTES_WANTED, transport.queue_bytes_max):
+            if len(frame) <= min(FRAME_BYTES_WANTED, transport.queue_bytes_max) and len(messages) <= MESSAGES_MAX:
                 has_left = bool(call.write_nowait(frame))
                 if transport.on_sent is not None:
                     transport.on_sent(self._node_id, messages, len(frame))

@@ -44,7 +44,7 @@ class ClientSending(Session, Generic[S]):
         return True
 
     def send_now(self, stream_id: int, body: bytes) -> bool:
-        """Queue a request, and write what flow control allows. Return whether the kernel has all of it."""
+        """Queue a request, and write what flow control allows. Return True if the kernel is known to have all of it."""
         self._has_sent_request.add(stream_id)
         transport = self._transport
         if transport is None or self.is_closed or not nghttp2.send_data(self.connection, stream_id, body):
@@ -52,7 +52,8 @@ class ClientSending(Session, Generic[S]):
         sent_before = self.sent_bytes
         self.send_all()
         is_written = not self.is_closed and self.sent_bytes - sent_before > len(body)
-        return is_written and not transport.get_write_buffer_size()
+        # A TLS transport does not count the buffer below it, where uvloop before 0.23 holds every small write.
+        return is_written and not transport.get_write_buffer_size() and transport.get_extra_info("ssl_object") is None
 
     def has_sent(self, stream_id: int) -> bool:
         return stream_id in self._has_sent_request
