@@ -54,12 +54,12 @@ class Trait(Flag):
     """The exceptions to how a member treats a call."""
 
     NONE = 0
-    OPERATOR = auto()  # It inspects or repairs a member, so it waits for no turn, and an unfit member serves it.
+    OPERATOR = auto()  # It inspects or repairs a member, so an unfit member serves it.
     LEARNER = auto()  # A learner serves it.
     OWN_STATUS = auto()  # It reports the member's own status, so a learner serves it, even before it has caught up.
     NO_QUORUM = auto()  # It passes neither the log nor a read barrier, so its access rule is the final decision.
     ENDLESS = auto()  # This stream waits for events, so an unfit member closes it.
-    VITAL = auto()  # It keeps a lease or a worker alive, so it never waits for a turn.
+    VITAL = auto()  # It keeps a lease, a worker or a member alive, so it never waits for a turn.
     WAITS = auto()  # It waits for an event, so it holds no place of a working call.
     UNLIMITED = auto()  # It has no rate limit, because it lifts limits or is a health probe.
     UNCOUNTED = auto()  # The watch quota omits this stream: its watches count instead, or it must never be refused.
@@ -224,9 +224,9 @@ _SERVICES: Final = {
         "AddDeadLetter": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/deadletter"], _T.NONE),
     },
     "grpc.health.v1.Health": {
-        "Check": Rpc("anybody", "status", _I.READ, [], _T.OPERATOR | _T.UNLIMITED),
-        "List": Rpc("anybody", "status", _I.READ, [], _T.OPERATOR | _T.UNLIMITED),
-        "Watch": Rpc("anybody", "status", _I.READ, [], _T.OPERATOR | _T.UNLIMITED | _T.UNCOUNTED),
+        "Check": Rpc("anybody", "status", _I.READ, [], _T.VITAL | _T.OPERATOR | _T.UNLIMITED),
+        "List": Rpc("anybody", "status", _I.READ, [], _T.VITAL | _T.OPERATOR | _T.UNLIMITED),
+        "Watch": Rpc("anybody", "status", _I.READ, [], _T.VITAL | _T.OPERATOR | _T.UNLIMITED | _T.UNCOUNTED),
     },
     "grpc.reflection.v1alpha.ServerReflection": {
         "ServerReflectionInfo": Rpc("anybody", "status", _I.READ, [], _T.OPERATOR),
@@ -247,4 +247,4 @@ def with_trait(traits: Trait) -> frozenset[str]:
 
 
 # The methods whose calls take turns while a member is busy (rpc/server/waiting).
-TAKE_TURNS: Final = RPCS.keys() - with_trait(Trait.VITAL | Trait.OPERATOR | Trait.WAITS | Trait.ENDLESS)
+TAKE_TURNS: Final = RPCS.keys() - with_trait(Trait.VITAL | Trait.WAITS | Trait.ENDLESS)

@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.peer_pb2 import FeaturesRequest
 from kvstore.pb.v3lock_pb2 import LockRequest
 from kvstore.rpc import make_channel
 from kvstore.rpc.server.origin import Origin
@@ -26,6 +27,7 @@ CALLS = [
     ("/etcdserverpb.KV/Txn", pb.TxnRequest(success=[SCAN])),
     ("/etcdserverpb.KV/Txn", pb.TxnRequest(success=[SCAN, pb.RequestOp(request_put=PUT)])),
     ("/etcdserverpb.Auth/UserList", pb.AuthUserListRequest()),
+    ("/kvstore.v1.Peers/Features", FeaturesRequest()),  # each of a client's first writes sends one
 ]
 
 
