@@ -1,6 +1,7 @@
 """The result backend. A result is a key with a TTL, and a caller watches it for as long as it waits."""
 
 import math
+import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
@@ -18,7 +19,7 @@ from kvstore.client import Client
 from kvstore.client.errors import ClientError, Overloaded, RequestTooLarge, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.client.types import KeyValue
-from kvstore.contrib.celery import clients, results, urls
+from kvstore.contrib.celery import callers, clients, outcomes, results, urls
 from kvstore.contrib.celery.chords import Chord, Header
 from kvstore.contrib.celery.options import Options
 
@@ -70,6 +71,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             return next(intervals)
 
         run = partial(clients.run, self.url, call, is_result=True)
+        if callers.is_called_by_worker(self):
+            return run()  # this is a read in the main loop, and Celery goes on without it
         result: R = retry_over_time(run, (Unavailable, Overloaded), errback=delay_or_raise, **self._retry_policy)
         return result
 
@@ -110,10 +113,32 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             """Write and return None, or return the conflicting record if the key was written after this revision."""
             return self._call(partial(results.replace, key=key, value=value, ttl=ttl, revision=expected_revision))
 
+        def is_final(stored: KeyValue) -> bool:
+            # A late outcome must not replace that of a later run.
+            final_states = states.READY_STATES if outcomes.is_recording_late() else {states.SUCCESS}
+            return self.decode(stored.value)["status"] in final_states
+
         conflict = try_write(expected_revision=0)  # a missing key has revision 0
-        while conflict is not None and self.decode(conflict.value)["status"] != states.SUCCESS:
+        while conflict is not None and not is_final(conflict):
             conflict = try_write(conflict.mod_revision)
         return result
+
+    # Outcomes that a worker's main process may record
+
+    def mark_as_failure(self, task_id: str, *args: Any, **kwargs: Any) -> Any:
+        return self._record(task_id, partial(super().mark_as_failure, task_id, *args, **kwargs))
+
+    def mark_as_revoked(self, task_id: str, *args: Any, **kwargs: Any) -> Any:
+        return self._record(task_id, partial(super().mark_as_revoked, task_id, *args, **kwargs))
+
+    def mark_as_retry(self, task_id: str, *args: Any, **kwargs: Any) -> Any:
+        return self._record(task_id, partial(super().mark_as_retry, task_id, *args, **kwargs))
+
+    def _record(self, task_id: str, write: Callable[[], R]) -> R | None:
+        if not callers.is_called_by_worker(self):
+            return write()
+        outcomes.recorder_of(os.getpid()).record(outcomes.Outcome(task_id, write))
+        return None
 
     # Waiting
 

@@ -18,7 +18,7 @@ from kombu.message import Message
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
 from kvstore.contrib.celery import queues
-from kvstore.contrib.celery.clients import is_in_task
+from kvstore.contrib.celery.clients import is_in_task, is_under_way
 from kvstore.contrib.celery.connection import AutoDeleteQueue, Connection
 from kvstore.contrib.celery.consumers import Consumer, Consumers
 from kvstore.contrib.celery.exchanges import EXCHANGE_TYPES, Binding, Exchange, unbind_everywhere
@@ -144,7 +144,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         headers: dict[str, Any] | None = None,
         properties: dict[str, Any] | None = None,
     ) -> Outgoing:
-        return Outgoing(body, priority, content_type, content_encoding, headers or {}, properties or {}, is_in_task())
+        return Outgoing(body, priority, content_type, content_encoding, headers or {}, properties or {}, is_under_way())
 
     def basic_publish(self, message: Outgoing, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         """Return when the message is on the disks of a majority. Only a notice may be left to the outbox."""
@@ -161,7 +161,7 @@ class Channel(StdChannel):  # type: ignore[misc]
     def _publish_to(self, exchange: Exchange, message: Outgoing, payload: bytes, routing_key: str) -> None:
         action = f"publish {len(payload)} bytes to the exchange {exchange.name!r}"
         is_notice = message.is_transient and carries_notices(exchange.name)
-        if is_notice and not message.is_under_way:
+        if is_notice and not is_in_task():
             send = partial(exchange.publish, message=message, payload=payload, routing_key=routing_key)
             is_heartbeat = routing_key == "worker.heartbeat"
             self._call(action, lambda client: outbox_of(client).send(partial(send, client), is_heartbeat=is_heartbeat))

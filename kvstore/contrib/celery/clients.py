@@ -12,6 +12,7 @@ from kvstore.client.blocking import LoopThread, loop_thread
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.common import levels
+from kvstore.contrib.celery import callers, outcomes
 
 R = TypeVar("R")
 
@@ -24,8 +25,8 @@ log = Logger(__name__)
 def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, is_result: bool = False) -> R:
     """Run an idempotent call with the URL's client on the process's background loop, and return its result.
 
-    Inside a task, the call is retried through any outage, and while the store is full. If it raised, Celery would
-    acknowledge the task's message although its result or the next task of its chain is missing.
+    Inside a task, the call is retried through any outage, and work under way also while the store is full. If it
+    raised, Celery would acknowledge the task's message although its result or the next task of its chain is missing.
 
     is_result: the call is the result backend's, which also waits while a quota is used up.
     """
@@ -35,18 +36,18 @@ def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, is_result
         try:
             return thread.run(call(client))
         except ClientError as error:
-            if not (is_in_task() and thread.run(_should_wait(client, error, is_result))):
+            if not (is_in_task() and _should_wait(client, error, is_result)):
                 raise
             log.warning("task waits for the cluster", reason=error.message)
         time.sleep(TASK_RETRY_SECONDS)
 
 
-async def _should_wait(client: Client, error: ClientError, is_result: bool) -> bool:
+def _should_wait(client: Client, error: ClientError, is_result: bool) -> bool:
     if is_result and isinstance(error, NoSpace | QuotaExceeded):
         return True
     if isinstance(error, NoSpace):
         # An older cluster keeps no room for the messages of tasks, so all workers of a full queue would wait for ever.
-        return await _may_keep_room_for_tasks(client)
+        return is_under_way() and loop_thread().run(_may_keep_room_for_tasks(client))
     return is_outage(error)
 
 
@@ -59,8 +60,14 @@ async def _may_keep_room_for_tasks(client: Client) -> bool:
 
 
 def is_in_task() -> bool:
+    """Whether the caller runs a task, or records its outcome for the worker's main process."""
     task = get_current_worker_task()
-    return task is not None and not task.request.is_eager
+    return outcomes.is_recording() or (task is not None and not task.request.is_eager)
+
+
+def is_under_way() -> bool:
+    """Whether the caller's message continues a task. What a task's own code sends is new work."""
+    return is_in_task() and callers.is_continuing_task()
 
 
 @cache

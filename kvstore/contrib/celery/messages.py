@@ -32,7 +32,7 @@ class Outgoing:
     content_encoding: str | None
     headers: dict[str, Any]
     properties: dict[str, Any]
-    is_under_way: bool = False  # whether a running task sends it
+    is_under_way: bool = False  # whether Celery sends it to continue a task
 
     @property
     def is_transient(self) -> bool:

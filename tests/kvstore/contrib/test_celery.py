@@ -13,9 +13,11 @@ from threading import Event
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from celery import VERSION, chord, exceptions
+from celery import VERSION, chord, exceptions, group
 from celery.app.task import Context
 from celery.app.trace import build_tracer
+from celery.worker import control
+from celery.worker.request import Request
 from celery.worker.state import revoked
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -322,13 +324,86 @@ def test_chain_goes_on_in_a_full_queue(app, client):
     assert states(client) == {"backlog": "waiting", "total": "waiting"}
 
 
+def run_task(app, body, **request):
+    @app.task(name="job", bind=True, shared=False, lazy=False)
+    def job(self):
+        return body(self)
+
+    build_tracer("job", job, app=app)("job", [], {}, {"id": "job", "delivery_info": {}, **request})
+
+
+@pytest.mark.parametrize("kind", ["callbacks", "errback", "chord", "retry", "replace"])
+def test_task_is_continued_in_a_full_queue(app, client, kind):
+    client.set_prefix_quota("kvstore/tasks/celery", max_bytes=100)
+    app.send_task("backlog")
+    app.backend.set_chord_size("group", 1)
+    total = app.tasks["total"].s
+    body, request, count = {
+        "callbacks": (lambda _: 1, {"callbacks": [total(), total()]}, 2),
+        "errback": (lambda _: 1 / 0, {"errbacks": [total()]}, 1),
+        "chord": (lambda _: 1, {"group": "group", "chord": total()}, 1),
+        "retry": (lambda task: task.retry(), {}, 1),
+        "replace": (lambda task: task.replace(group(total([1]), total([2]))), {}, 2),
+    }[kind]
+    run_task(app, body, **request)
+    assert len(list(client.tasks.find_all())) == 1 + count
+
+
+def test_own_message_of_a_task_is_new_work(app, client, monkeypatch):
+    def fan_out(_task):
+        with pytest.raises(QuotaExceeded):
+            app.tasks["add"].s().apply_async()
+        monkeypatch.setattr(TaskCalls, "submit", AsyncMock(side_effect=[NoSpace("full"), None]))
+        with pytest.raises(NoSpace):
+            app.tasks["add"].delay()
+
+    client.set_prefix_quota("kvstore/tasks/celery", max_bytes=100)
+    app.send_task("backlog")
+    run_task(app, fan_out)
+    assert app.AsyncResult("job").successful()
+
+
+@pytest.mark.parametrize("refusal", [DeadlineExceeded("no response"), NoSpace("full"), QuotaExceeded("full")])
+def test_outcomes_of_the_main_process_are_recorded_later(app, client, monkeypatch, refusal):
+    monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0.01)
+    app.conf.result_backend_transport_options = {"retry_policy": {"max_retries": 0}}
+    body = app.tasks["total"].s()
+    body_result = body.freeze()
+    app.backend.set_chord_size("group", 1)
+    app.send_task("add", task_id="expired", expires=-1)
+    app.send_task("add", task_id="rerun")
+    app.send_task("add", task_id="slow", group_id="group", chord=body)
+    with Receiver(app) as receiver:
+        expired, rerun, slow = [Request(receiver.next(), app=app) for _ in range(3)]
+
+    with monkeypatch.context() as trouble:
+        trouble.setattr(results, "_under_way", Mock(side_effect=refusal))
+        assert expired.revoked()
+        rerun._announce_cancelled()
+        slow.on_timeout(soft=False, timeout=1)
+        with pytest.raises(type(refusal)):  # any other caller gets the error
+            app.backend.mark_as_revoked("other")
+        newer = app.backend.encode({"status": "FAILURE", "result": None})
+        client.put("celery/results/rerun", newer)
+
+    with pytest.raises(exceptions.ChordError, match="TimeLimitExceeded"):
+        body_result.get(WAIT_SECONDS)
+    assert [app.AsyncResult(id_).state for id_ in ("expired", "rerun", "slow")] == ["REVOKED", "FAILURE", "FAILURE"]
+
+
+@pytest.mark.skipif(VERSION < (5, 7), reason="it reads no state there")
+def test_main_process_does_not_repeat_a_read(app, monkeypatch):
+    monkeypatch.setattr(Client, "get", AsyncMock(side_effect=[DeadlineExceeded("no response"), Mock(value=None)]))
+    control.revoke(Mock(app=app), "unread")
+    assert Client.get.call_count == 1
+
+
 def test_task_that_waits_for_room_broadcasts_once(app, client, monkeypatch):
     monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0)
-    monkeypatch.setattr(clients, "is_in_task", lambda: True)
     monkeypatch.setattr(TaskCalls, "submit", AsyncMock(side_effect=[NoSpace("full"), NoSpace("full"), None]))
     everyone = Broadcast("all")
     with Receiver(app, everyone):
-        app.send_task("job", queue=Queue("archive", everyone.exchange))
+        run_task(app, lambda task: task.retry(queue=Queue("archive", everyone.exchange)))
     assert TaskCalls.submit.call_count == 3
     assert [stored.version for stored in client.get("celery/broadcasts/", prefix=True).kvs] == [1]
 
@@ -497,9 +572,9 @@ def test_large_group_needs_one_watch(app, monkeypatch):
         return watch(self, key, **options)
 
     monkeypatch.setattr(Client, "watch", record)
-    group = app.GroupResult("group", [app.AsyncResult(str(number)) for number in range(70)])
+    members = app.GroupResult("group", [app.AsyncResult(str(number)) for number in range(70)])
     with ThreadPoolExecutor() as threads:
-        values = threads.submit(group.get, WAIT_SECONDS)
+        values = threads.submit(members.get, WAIT_SECONDS)
         wait_for(lambda: watched)
         for number in reversed(range(71)):
             app.backend.mark_as_done(str(number), number)
