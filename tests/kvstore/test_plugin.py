@@ -24,7 +24,8 @@ def test_each_store_starts_empty_on_a_new_address() -> None:
 
 
 def test_cluster_fixture_can_kill_and_pause_members() -> None:
-    with Cluster(3) as cluster, SyncClient(str(cluster)) as client:
+    # The paused member may use up half of the dial timeout.
+    with Cluster(3) as cluster, SyncClient(str(cluster), timeout=30, dial_timeout=8) as client:
         first = cluster.leader()
         first.pause()
         second = cluster.leader()
