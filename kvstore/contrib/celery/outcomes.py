@@ -73,7 +73,7 @@ class Recorder:
             _current.set(outcome)
             try:
                 outcome.write()
-            except Exception:  # an errback may raise anything
+            except BaseException:  # an errback may raise anything, even SystemExit
                 log.exception("cannot record the outcome of a task", task=outcome.task_id)
             self._recorded += 1
             outcome.done.set()

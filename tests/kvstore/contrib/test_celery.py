@@ -34,7 +34,7 @@ from kvstore.client.errors import (
 )
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.watch_hub import WatchHub
-from kvstore.contrib.celery import clients, outbox, results
+from kvstore.contrib.celery import clients, outbox, outcomes, results
 from kvstore.contrib.celery.exchanges import Binding
 from kvstore.contrib.celery.worker import Worker
 from kvstore.pb.tasks_pb2 import Task
@@ -652,3 +652,11 @@ def test_chord_survives_repeated_tasks_and_a_crash_before_its_body(app, client, 
     assert client.tasks.queues("celery")[0].waiting == 1
     with Receiver(app) as receiver:
         assert receiver.next().decode()[0] == [[0, 1]]
+
+
+def test_outcomes_are_recorded_after_an_errback_has_exited():
+    recorder = outcomes.Recorder()
+    recorder.record(outcomes.Outcome("first", sys.exit))
+    second = outcomes.Outcome("second", Mock())
+    recorder.record(second)
+    assert second.done.wait(WAIT_SECONDS)
