@@ -1,6 +1,6 @@
-"""Write the numbers of docs/reference/limits.md from the constants that enforce them: `python -m tools.record_limits`.
+"""Write the numbers of both pages of limits from the constants that enforce them: `python -m tools.record_limits`.
 
-The page's words are edited by hand. Each entry of `NUMBERS` quotes a passage, with `{}` in place of each number.
+The pages' words are edited by hand. Each entry of `NUMBERS` quotes a passage, with `{}` in place of each number.
 """
 
 import re
@@ -44,6 +44,7 @@ from kvstore.state.tasks.tables import journals
 from raft.transport.base import SPEED_MAX
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"
+FIELDS_PAGE: Final = Path(__file__).parents[1] / "tests/docs/logged-fields.md"
 NUMBER: Final = r"\d(?:[\d,.]*\d)?(?: [KMG]iB)?"
 DEFAULTS: Final = ServerConfig()
 MINUTE_MS: Final = 60_000
@@ -65,13 +66,14 @@ REQUEST_SIZE: Final = size(DEFAULTS.max_request_bytes)
 SHARE: Final = (entry_cost.SHARE_KEYS, size(entry_cost.SHARE_BYTES))
 ENTRY: Final = (entry_cost.ENTRY_KEYS, size(entry_cost.ENTRY_BYTES))
 
-NUMBERS: Final[dict[str, list[float | str]]] = {
+_LIMITS: Final[dict[str, list[float | str]]] = {
     # Cluster
     "`--quota-backend-bytes` ({})": [size(space_quota.DEFAULT_BYTES)],
     "`--voters-max` ({})": [DEFAULTS.voters_max],
     "| learners | {}; `--max-learners` ({})": [learner_joins.JOINED_LEARNERS_MAX, DEFAULTS.max_learners],
     "`--snapshot-bytes-per-second` ({} per second)": [size(SPEED_MAX)],
     "at a time | {} | A backup whose reader stalls for {} minutes": [backups.BACKUPS_MAX, backups.STALL_SECONDS / 60],
+    "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
     "backup key file | {}": [codec.KEYS_MAX],
     "raised by clients | {}": [alarms.ALARMS_MAX],
     "#wrong-clocks) | {}": [cluster_time.CORRECTIONS_MAX],
@@ -101,6 +103,8 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     ],
     "a {}th of what is left, and always {} bytes": [receipts.RESPONSE_PARTS, receipts.INLINE_BYTES_MAX],
     # Tasks
+    "headers | {} entries with {}": [task_rules.HEADERS_MAX, size(task_rules.HEADER_BYTES_MAX)],
+    "may submit {} in all": [write_requests.FOLLOW_UP_TASKS_MAX],
     "to {} bytes of printable text": [task_rules.NAME_BYTES_MAX],
     "a task name; a cron expression | {} bytes; {} bytes": [task_rules.FUNCTION_BYTES_MAX, cron.CRON_BYTES_MAX],
     "its time zone | {} bytes; {} bytes": [new_tasks.SCHEDULE_NAME_BYTES_MAX, cron.TIME_ZONE_BYTES_MAX],
@@ -123,6 +127,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "a run's journal | {} entries and {}": [journals.RECORDS_MAX, size(journals.RECORD_BYTES_MAX)],
     "a run's journal | {} signals and {}": [journals.SIGNALS_MAX, size(journals.SIGNAL_BYTES_MAX)],
     "one transaction sends | {}": [transactions.TASKS_MAX],
+    "a step's name | {} bytes": [task_rules.FUNCTION_BYTES_MAX],
     "a signal's name | 1 to {} bytes": [task_rules.SIGNAL_NAME_BYTES_MAX],
     "a run's status | {}": [size(task_rules.STATUS_BYTES_MAX)],
     "levels of children | {}": [appends.DEPTH_MAX],
@@ -143,7 +148,8 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "a message id | {} minutes": [client_topics.ID_SECONDS / 60],
     "dead letters | {} days": [options.KEEP_DEAD_LETTER_MS / DAY_MS],
     # History
-    "their own retention age | {}": [history_pruning.PREFIXES_MAX],
+    "their own retention age | {} | Each may have {}": [history_pruning.PREFIXES_MAX, history_pruning.PREFIX_BYTES_MAX],
+    "request id | {} characters": [writes.REQUEST_ID_LENGTH_MAX],
     "of an erasure | {} bytes": [history.ERASE_KEY_BYTES_MAX],
     # Quotas
     "users with a quota | {} each": [quota_commands.QUOTAS_MAX],
@@ -156,36 +162,10 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     ],
     "delayed refusals | {} per client, {} per member": [rate_limits.DELAYED_MAX, rate_limits.ALL_DELAYED_MAX],
     # Authentication
+    "a user or a role | {}": [size(manage.NAME_BYTES_MAX)],
     "a password | {} bytes": [passwords.BYTES_MAX],
     "permissions of one role | {}": [auth_changes.PERMISSIONS_MAX],
     "| all users and roles | {}": [size(auth_changes.TABLE_BYTES_MAX)],
-    # Fields of logged requests
-    "the same; {} characters are stored | `TaskFail": [task_rules.ERROR_LENGTH_MAX],
-    "the first {} bytes are stored": [topic_messages.KEY_BYTES_MAX],
-    "{} characters | `Request.request_id`": [writes.REQUEST_ID_LENGTH_MAX],
-    "{} characters | `TaskBeat.progress`": [task_rules.PROGRESS_LENGTH_MAX],
-    "{} characters of an idempotency key": [idempotency.KEY_LENGTH_MAX],
-    "{} bytes | `GroupPart.group`": [task_rules.NAME_BYTES_MAX],
-    "{} bytes | `TaskSchedule.name`": [new_tasks.SCHEDULE_NAME_BYTES_MAX],
-    "{} bytes | `Subscription.name`": [definitions.SUBSCRIPTION_NAME_BYTES_MAX],
-    "{} bytes | `TaskSchedule.time_zone`": [cron.TIME_ZONE_BYTES_MAX],
-    "a prefix of up to {} bytes": [quota_commands.PREFIX_BYTES_MAX],
-    "{} bytes | `Task.then`": [task_checks.ANY_ID_BYTES_MAX],
-    "{} bytes | `Task.name`": [task_rules.FUNCTION_BYTES_MAX],
-    "{} bytes | `TaskSchedule.cron`": [cron.CRON_BYTES_MAX],
-    "{} bytes | `PrefixAge.prefix`": [history_pruning.PREFIX_BYTES_MAX],
-    "{} bytes | `Subscription.key`": [definitions.KEY_BYTES_MAX],
-    "{} in each, and {} new tasks": [transactions.TASKS_MAX, write_requests.FOLLOW_UP_TASKS_MAX],
-    "{} bytes | `Erasure.key`": [history.ERASE_KEY_BYTES_MAX],
-    "{} | `TaskWorkRequest.queues`": [task_checks.QUEUES_MAX],
-    "{} | `HistoryBudget.prefixes`": [history_pruning.PREFIXES_MAX],
-    "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
-    "{} | `AuthUserAddRequest.name`": [size(manage.NAME_BYTES_MAX)],
-    "{} for all users and roles, and {} permissions": [
-        size(auth_changes.TABLE_BYTES_MAX),
-        auth_changes.PERMISSIONS_MAX,
-    ],
-    "{} bytes; only the hash": [passwords.BYTES_MAX],
     # Tasks in one log entry
     "one entry starts | {}": [queue_commands.STARTS_MAX],
     "removes after a seek | {}": [clearing.STEP_MAX],
@@ -219,6 +199,38 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "wait for up to {} s": [long_reads.MEMORY_WAIT_SECONDS],
     "unread data for {} s": [memory_budget.STALE_SECONDS],
 }
+_FIELDS: Final[dict[str, list[float | str]]] = {
+    "`--max-request-bytes` ({})": [REQUEST_SIZE],
+    "`--max-txn-ops` ({}) on each path, {}": [DEFAULTS.max_txn_ops, checks.ALL_OPS_MAX],
+    "{} entries with {}": [task_rules.HEADERS_MAX, size(task_rules.HEADER_BYTES_MAX)],
+    "the same; {} characters are stored | `TaskFail": [task_rules.ERROR_LENGTH_MAX],
+    "the first {} bytes are stored": [topic_messages.KEY_BYTES_MAX],
+    "{} characters | `Request.request_id`": [writes.REQUEST_ID_LENGTH_MAX],
+    "{} characters | `TaskBeat.progress`": [task_rules.PROGRESS_LENGTH_MAX],
+    "{} characters of an idempotency key": [idempotency.KEY_LENGTH_MAX],
+    "{} bytes | `GroupPart.group`": [task_rules.NAME_BYTES_MAX],
+    "{} bytes | `TaskSchedule.name`": [new_tasks.SCHEDULE_NAME_BYTES_MAX],
+    "{} bytes | `Subscription.name`": [definitions.SUBSCRIPTION_NAME_BYTES_MAX],
+    "{} bytes | `TaskSchedule.time_zone`": [cron.TIME_ZONE_BYTES_MAX],
+    "a prefix of up to {} bytes": [quota_commands.PREFIX_BYTES_MAX],
+    "{} bytes | `Task.then`": [task_checks.ANY_ID_BYTES_MAX],
+    "{} bytes | `Task.name`": [task_rules.FUNCTION_BYTES_MAX],
+    "{} bytes | `TaskSchedule.cron`": [cron.CRON_BYTES_MAX],
+    "{} bytes | `PrefixAge.prefix`": [history_pruning.PREFIX_BYTES_MAX],
+    "{} bytes | `Subscription.key`": [definitions.KEY_BYTES_MAX],
+    "{} in each, and {} new tasks": [transactions.TASKS_MAX, write_requests.FOLLOW_UP_TASKS_MAX],
+    "{} bytes | `Erasure.key`": [history.ERASE_KEY_BYTES_MAX],
+    "{} | `TaskWorkRequest.queues`": [task_checks.QUEUES_MAX],
+    "{} | `HistoryBudget.prefixes`": [history_pruning.PREFIXES_MAX],
+    "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
+    "{} | `AuthUserAddRequest.name`": [size(manage.NAME_BYTES_MAX)],
+    "{} for all users and roles, and {} permissions": [
+        size(auth_changes.TABLE_BYTES_MAX),
+        auth_changes.PERMISSIONS_MAX,
+    ],
+    "{} bytes; only the hash": [passwords.BYTES_MAX],
+}
+NUMBERS: Final = {PAGE: _LIMITS, FIELDS_PAGE: _FIELDS}
 
 
 def with_numbers(text: str, passage: str, values: list[float | str]) -> str:
@@ -227,17 +239,18 @@ def with_numbers(text: str, passage: str, values: list[float | str]) -> str:
     current = passage.format(*[value if isinstance(value, str) else number(value) for value in values])
     text, found = re.subn(pattern, lambda _: current, text)
     if not found:
-        raise LookupError(f"{PAGE.name} has no passage {passage!r}; correct the page, or NUMBERS in {__name__}")
+        raise LookupError(f"the page has no passage {passage!r}; correct the page, or NUMBERS in {__name__}")
     return text
 
 
-def page() -> str:
+def page(path: Path) -> str:
     """Return the page with the current numbers."""
-    text = PAGE.read_text()
-    for passage, values in NUMBERS.items():
+    text = path.read_text()
+    for passage, values in NUMBERS[path].items():
         text = with_numbers(text, passage, values)
     return text
 
 
 if __name__ == "__main__":
-    PAGE.write_text(page())
+    for page_path in NUMBERS:
+        page_path.write_text(page(page_path))

@@ -1,15 +1,17 @@
-"""docs/reference/limits.md has the current numbers, and a limit for every logged field whose size a sender chooses."""
+"""The pages of limits have the current numbers, and a limit for every logged field whose size a sender chooses."""
 
 import re
+from pathlib import Path
 
 import pytest
 
 from kvstore.pb.command_pb2 import MemberChange, Request
-from tools.record_limits import PAGE, page, size, with_numbers
+from tools.record_limits import FIELDS_PAGE, NUMBERS, page, size, with_numbers
 
 
-def test_the_numbers_are_current() -> None:
-    assert PAGE.read_text() == page(), "run `python -m tools.record_limits`"
+@pytest.mark.parametrize("path", NUMBERS, ids=lambda path: path.name)
+def test_the_numbers_are_current(path: Path) -> None:
+    assert path.read_text() == page(path), "run `python -m tools.record_limits`"
 
 
 def test_stale_numbers_are_replaced() -> None:
@@ -32,5 +34,4 @@ def test_every_variable_length_field_in_the_log_has_a_documented_limit() -> None
             inner = field.message_type
             if inner is not None and inner not in messages and not inner.GetOptions().map_entry:
                 messages.append(inner)
-    section = PAGE.read_text().partition("\n## Fields of logged requests\n")[2].partition("\n## ")[0]
-    assert set(re.findall(r"`([A-Z]\w+\.\w+)`", section)) == fields
+    assert set(re.findall(r"`([A-Z]\w+\.\w+)`", FIELDS_PAGE.read_text())) == fields
