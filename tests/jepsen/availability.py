@@ -16,6 +16,7 @@ from tests.jepsen.backends import AUTO, BACKENDS
 from tests.jepsen.guard import ROOT
 from tests.jepsen.report import commit, quantiles
 from tests.jepsen.run import SERVERS
+from tests.support.releases import build_name
 
 RESULTS = RECORDED / "availability.json"
 FOLDER = ROOT / "build" / "jepsen" / "availability"
@@ -43,18 +44,19 @@ def save(gaps: Gaps) -> None:
 
 def table(gaps: Gaps) -> str:
     """Compare the most recently recorded commit of kvstore with etcd."""
-    servers = [*[server for server in gaps if server != "etcd"][-1:], "etcd"]
+    latest = [server for server in gaps if server != "etcd"][-1]
     rows = [
+        f"Measured on {build_name(latest.removeprefix('kvstore '))}.\n",
         row(["fault", "server", "count", "p50", "p90", "p99", "max"]),
         row(["---", "---", *["---:"] * 5]),
     ]
     for fault in FAULTS:
-        for server in servers:
+        for name, server in (("kvstore", latest), ("etcd", "etcd")):
             if found := sorted(gaps.get(server, {}).get(fault, [])):
                 took = quantiles(found)
                 took["p90"] = found[min(len(found) - 1, len(found) * 9 // 10)]
                 numbers = [f"{took['count']}", *(f"{took[which]:.2f}" for which in ("p50", "p90", "p99", "max"))]
-                rows.append(row([f"`{fault}`", server, *numbers]))
+                rows.append(row([f"`{fault}`", name, *numbers]))
     return "\n".join(rows)
 
 

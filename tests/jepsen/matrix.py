@@ -36,6 +36,7 @@ from tests.jepsen.report import TOGETHER, commit, quantiles
 from tests.jepsen.run import possible, too_small
 from tests.jepsen.verdicts import FAIL, RESUMED_SECONDS, UNDECIDED
 from tests.jepsen.workloads import WORKLOADS
+from tests.support.releases import build_name
 
 RESULTS = RECORDED / "matrix.json"
 FOLDER = ROOT / "build" / "jepsen" / "matrix"
@@ -180,7 +181,7 @@ def summary(at: str, cells: list[Cell]) -> list[str]:
     lines = []
     for backend, build in dict.fromkeys((cell.backend, cell.build) for cell in cells):
         its = [cell for cell in cells if (cell.backend, cell.build) == (backend, build)]
-        title = f"Commit {at}, the {build} build, `BACKEND={backend}`."
+        title = f"Measured on {build_name(at)}: the {build} build, `BACKEND={backend}`."
         if (at_once := max(cell.at_once for cell in its)) > 1:
             title += f" Up to {at_once} runs shared the machine, which may have lengthened the write outages."
         lines += [title, "", *workload_table(its), "", *_shortcomings(its)]

@@ -16,11 +16,10 @@ from typing import Any
 
 from tests.jepsen.guard import ROOT
 from tests.jepsen.record import Call, calls, read
+from tests.support.releases import SERVER_CODE
 
 AFTER_SECONDS = 5.0  # an outage counts towards a fault until this long after it ends, or until the next fault
 TOGETHER = "two at once"
-# Results are recorded under the last commit that changed these paths.
-SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclude)*.md")
 
 
 def writes(call: Call) -> bool:

@@ -34,6 +34,11 @@ def test_plan_runs_every_workload_and_every_possible_fault_with_each_size(is_lon
     assert not [name for workload, name in pairs if workload == "ttl" and name.startswith("clock-")]
 
 
+@pytest.fixture(autouse=True)
+def without_git(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(matrix, "build_name", lambda _: "release 1.0.0")
+
+
 def cell(job: Job, took: float = 0.0) -> Cell:
     return Cell(*job, "docker", {"ok": 10}, {}, [], took, "compiled", dict.fromkeys(job.nemesis.split(","), 2))
 
@@ -58,7 +63,7 @@ def test_generated_tables_report_violations_and_outages() -> None:
     good = replace(cell(Job("register", "kill-one", 1, 90.0, 5), 120.0), gaps={"kill-one": [0.1, 1.5]})
     bad = replace(good, workload="set", seed=7, build="plain", gaps={"kill-one": [4.0]}, failed=["set: FAIL"])
     text = document({"abc": [good, bad]})
-    assert "the compiled build, `BACKEND=docker`" in text
+    assert "Measured on release 1.0.0: the compiled build, `BACKEND=docker`" in text
     assert "| `register` | 5 | 1 | 2 | 10 | 0 | 0 |" in text
     assert "| `set` | 5 | 1 | 1 | 10 | 1 | 0 |" in text
     assert "| `workflows` | 5 | 0 | 0 | 0 | 0 | 0 |" in text

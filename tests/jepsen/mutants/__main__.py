@@ -16,7 +16,8 @@ from dataclasses import asdict
 from tests.jepsen.guard import ROOT
 from tests.jepsen.mutants.case import SECONDS_MAX, Found, check, read_cases
 from tests.jepsen.probe import NETNS, missing, probe
-from tests.jepsen.report import SERVER_CODE, commit
+from tests.jepsen.report import commit
+from tests.support.releases import SERVER_CODE, build_name
 
 FOLDER = ROOT / "build" / "jepsen"
 RESULTS = FOLDER / "mutants.json"
@@ -30,7 +31,7 @@ CANNOT = 3
 
 def table(known: dict[str, Found]) -> str:
     rows = [
-        f"Commit {commit()}, three members.\n",
+        f"Measured on {build_name(commit())}, with three members.\n",
         "| mutant | run | detected after | failed verdicts |",
         "| --- | --- | --- | --- |",
     ]

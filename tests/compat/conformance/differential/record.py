@@ -13,6 +13,7 @@ from tests.compat.conformance.differential.coverage import ERRORS, LACKS, Covera
 from tests.compat.conformance.differential.known import BOTH, KNOWN
 from tests.compat.conformance.rare.known import RARE
 from tests.compat.conformance.rpcs import RPCS
+from tests.support.releases import build_name
 
 ROOT = Path(__file__).parents[4]
 RESULTS = Path(__file__).with_name("recorded.json")
@@ -78,6 +79,7 @@ def add(run: dict[str, Any], coverage: Coverage) -> None:
     found = same[0] if same else {**run, **dict.fromkeys(COUNTS, 0), **Coverage().as_json()}
     if not same:
         runs.append(found)
+    found["build"] = build_name(run["commit"])  # stored, so that the page can be checked without git's history
     whole = Coverage()
     whole.add(found)
     whole.add(coverage.as_json())
@@ -97,11 +99,11 @@ def page() -> str:
 
 
 def _totals(runs: list[dict[str, Any]]) -> Iterator[str]:
-    yield "| reference | operations compared | cases | differences | latest commit |\n|---|--:|--:|--:|---|"
-    for reference in BOTH:
-        found = [run for run in runs if run["reference"] == reference]
+    yield "| reference | operations compared | cases | differences | measured on |\n|---|--:|--:|--:|---|"
+    for build, reference in dict.fromkeys((run["build"], run["reference"]) for run in runs):
+        found = [run for run in runs if (run["build"], run["reference"]) == (build, reference)]
         sums = " | ".join(f"{sum(run[key] for run in found):,}" for key in ("operations", "cases", "differences"))
-        yield f"| etcd {reference} | {sums} | {found[-1]['commit'] if found else 'none'} |"
+        yield f"| etcd {reference} | {sums} | {build} |"
     yield f"\n`{RESULTS.relative_to(ROOT)}` lists the individual runs.\n"
     yield from (f"{run['explanation']}\n" for run in runs if "explanation" in run)
 
