@@ -92,19 +92,19 @@ class TokenFile(Credentials):
     @property
     def token(self) -> str:
         if time.monotonic() > self._read_at + TOKEN_FILE_SECONDS:
-            self._read()
+            self.read()
         return self._token
 
     async def log_in(self, channel: Any, timeout: float, hedged: Hedged = operator.call) -> None:
         """Read the file if needed. Raises Unauthenticated if it has never held a token."""
         if self.is_done:
             return
-        problem = self._read()
+        problem = self.read()
         if problem and not self._token:
             raise Unauthenticated(f"the token file {self._path} {problem}")
         self.is_done = True
 
-    def _read(self) -> str:
+    def read(self) -> str:
         """Load the token from the file. Returns "" on success, or else why the file is unusable.
 
         After a failure, the previous token stays in use, because another program may just be replacing the file.

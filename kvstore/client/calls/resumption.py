@@ -136,7 +136,10 @@ class Resumption:
         return Unavailable(f"{problem} within {seconds:.1f} s{reason}")
 
     def pick(self) -> Endpoint:
-        """Choose the endpoint for the next stream, and remember it."""
+        """Choose the endpoint and the token for the next stream."""
+        if isinstance(self._pool.credentials, TokenFile):
+            # The cached token may be why the last stream was closed, and its refusal can outlast a worker's tasks.
+            self._pool.credentials.read()
         self._endpoint = self._pool.pick()
         return self._endpoint
 

@@ -5,6 +5,7 @@ import ssl
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import jwt
 import pytest
@@ -17,6 +18,8 @@ from kvstore.auth.oidc import OidcTokens, Verified
 from kvstore.auth.settings import JwtOptions, OidcOptions
 from kvstore.auth.table import Identity
 from kvstore.client.calls.credentials import TokenFile
+from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.resumption import Resumption
 from kvstore.client.errors import Unauthenticated
 from kvstore.errors import TOKEN_EXPIRED, KvError
 from kvstore.kvctl.settings import resolve
@@ -243,6 +246,18 @@ async def test_token_file_keeps_its_last_token_while_it_is_being_replaced(tmp_pa
         assert file.refused(TOKEN_EXPIRED)
         await file.log_in(None, 1)
         assert file.token == expected
+
+
+async def test_stream_reconnects_with_the_token_that_is_in_the_file_now(tmp_path: Path) -> None:
+    """A member takes 2 s to refuse the token of a withdrawn key, and by then a worker has lost its tasks."""
+    path = tmp_path / "token"
+    path.write_text("withdrawn")
+    file = TokenFile(path)
+    resumption = Resumption(EndpointPool("127.0.0.1:1", MagicMock(), file))
+    assert file.token == "withdrawn"
+    path.write_text("new")
+    resumption.pick()
+    assert file.token == "new"
 
 
 def test_kvctl_uses_the_identity_of_the_highest_layer(tmp_path: Path) -> None:
