@@ -196,14 +196,18 @@ class Scan:
 
 @final
 class ScanBack:
-    """Rows of [low, high) in reverse order, some at a time. Rows of `latest` come as they are stored."""
+    """Rows of [low, high) in reverse order, some at a time. Rows of `latest` come as they are stored.
 
-    __slots__ = ("_end", "_engine", "_high", "_iterator", "_low", "done")
+    rocksdict cannot give an iterator a lower bound, so a move back from the range's first row would cross all
+    tombstones before the range. The scan therefore looks that row up, and never moves beyond it.
+    """
+
+    __slots__ = ("_end", "_engine", "_first_row", "_high", "_iterator", "done")
 
     def __init__(self, engine: Database, iterator: RdictIter, low: bytes, high: bytes) -> None:
         self._engine = engine
         self._iterator = iterator
-        self._low = low
+        self._first_row = Scan(engine, iterator, low, high).first() or high
         self._high = high  # keeps these bytes alive, since RocksDB's iterator does not copy its bounds
         self._end = high  # the rows from here on have been returned
         self.done = low >= high
@@ -211,7 +215,8 @@ class ScanBack:
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         """Return the next rows, at most `count` and about 256 KiB. An empty result means that the scan is done."""
         rows: list[tuple[bytes, bytes]] = []
-        if self.done:
+        if self.done or self._end == self._first_row:
+            self.done = True
             return rows
 
         began_ns = MONOTONIC()
@@ -221,11 +226,15 @@ class ScanBack:
             iterator.prev()
 
         size = 0
+        key: bytes | None = None
         while len(rows) < count and size < CHUNK_BYTES:
+            if key == self._first_row:
+                self.done = True
+                break
             if rows:
                 iterator.prev()
             key = iterator.key()
-            if key is None or key < self._low:
+            if key is None:  # the iterator has met corrupt data
                 self.done = True
                 self._engine.raise_if_failed(iterator)
                 break
@@ -235,7 +244,7 @@ class ScanBack:
 
         lost_seconds = _lost_seconds(began_ns, len(rows), size)
         if lost_seconds > 0:
-            self._engine.note_slow_scan(iterator.key() or self._low, self._end, len(rows) + 1, lost_seconds)
+            self._engine.note_slow_scan(key or self._first_row, self._end, len(rows) + 1, lost_seconds)
         if rows:
             self._end, _ = rows[-1]
         return rows

@@ -162,12 +162,14 @@ class Engine:
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
         """Scan the current rows of [low, high) in reverse order."""
         options = ReadOptions()
-        options.set_iterate_lower_bound(low)
         options.set_iterate_upper_bound(high)
         return ScanBack(self, self._db.iter(options), low, high)
 
     def unchecked_rows(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate twice as fast as `scan`, bypassing the cache. A failed read ends the iteration without an error."""
+        """Iterate twice as fast as `scan`, bypassing the cache. A failed read ends the iteration without an error.
+
+        The caller must keep `high` alive, since the iterator does not copy its bound.
+        """
         options = ReadOptions()
         options.set_iterate_upper_bound(high)
         options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it

@@ -12,7 +12,7 @@ BUFFER_BYTES: Final = 32 << 20  # the size of a memtable
 BUFFERS_MAX: Final = 3  # one being written, two being flushed
 _FILES_MERGED: Final = 8  # number of level-0 files that triggers a compaction
 _LOG_BYTES_MAX: Final = 4 << 20  # the size of each of the files LOG and LOG.old.*, in which RocksDB describes its work
-# Maximum write rate in bytes per second. RocksDB's limiter starts at 1/20 of this, and can double its rate in 7 s.
+# Maximum write rate in bytes per second. RocksDB's limiter idles at 1/20 of this, and can double its rate in 7 s.
 _WRITE_RATE_MAX: Final = 3200 << 20
 # Compactions relocate the live values from this fraction of the blob files, starting with the oldest.
 _BLOBS_CHECKED: Final = 0.25

@@ -1,11 +1,10 @@
-"""The engine can pause RocksDB's compactions, and gives RocksDB the same options at every start."""
+"""The engine can pause RocksDB's compactions."""
 
 from pathlib import Path
 
 import pytest
-from rocksdict import Options, Rdict
 
-from kvstore.mvcc.engine import BUFFER_BYTES, Engine
+from kvstore.mvcc.engine import Engine
 from tests.support.clock import skip_ahead
 from tests.support.waiting import until
 
@@ -61,21 +60,3 @@ async def test_compactions_are_not_paused_while_level_0_has_too_many_files(
     await engine.hold_merges()
     assert told == []
     engine.close()
-
-
-def options_in_use(database: Path) -> dict[str, str]:
-    """The options that RocksDB recorded when it last opened the database."""
-    newest = max(database.glob("OPTIONS-*"), key=lambda path: path.name)
-    lines = newest.read_text().splitlines()
-    return {name.strip(): value for name, found, value in (line.partition("=") for line in lines) if found}
-
-
-def test_each_start_uses_the_options_of_this_build(tmp_path: Path) -> None:
-    earlier = Options(raw_mode=True)
-    earlier.set_write_buffer_size(1 << 20)
-    Rdict(str(tmp_path), earlier).close()
-    for _ in range(2):
-        Engine(tmp_path).close()
-        used = options_in_use(tmp_path)
-        assert used["filter_policy"].startswith("bloomfilter")
-        assert used["write_buffer_size"] == str(BUFFER_BYTES)

@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from rocksdict import ReadOptions
 
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.errors import KvError
@@ -214,6 +215,51 @@ def engine_with_tombstones(path: Path, count: int) -> Engine:
     batch.put(b"q9", b"")
     engine.write(batch)
     return engine
+
+
+class FailingAtTombstones(Counting):
+    """Wraps a database, whose iterators then fail if one move crosses more than 20 tombstones."""
+
+    def iter(self, *given: Any) -> Any:
+        options = given[0] if given else ReadOptions()
+        options.set_max_skippable_internal_keys(20)
+        return self._real.iter(options)
+
+
+@pytest.mark.parametrize("direction", ["scan", "scan_back"])
+@pytest.mark.parametrize("rows", [[], [b"r"], [b"r1", b"r2", b"r3"]], ids=len)
+def test_scan_crosses_no_tombstones_outside_its_range(tmp_path: Path, direction: str, rows: list[bytes]) -> None:
+    engine = Engine(tmp_path)
+    batch = engine.batch()
+    for number in range(100):
+        batch.delete(b"q%d" % number)
+        batch.delete(b"s%d" % number)
+    for row in rows:
+        batch.put(row, b"")
+    engine.write(batch)
+    engine._db = FailingAtTombstones(engine._db, [])
+    for count in (1, 10):
+        scan = getattr(engine, direction)(b"r", b"s")
+        keys = []
+        while not scan.done:
+            step = scan.keys(count)
+            assert scan.done == (len(step) < count)
+            keys += step
+        assert keys == sorted(rows, reverse=direction == "scan_back")
+    engine.close()
+
+
+async def test_descending_range_crosses_no_deleted_keys_before_it(tmp_path: Path) -> None:
+    watched = Watched(tmp_path)
+    await watched.put(*[(b"a%d" % number, b"") for number in range(100)], (b"b1", b""), (b"b2", b""), (b"c", b""))
+    await watched.apply(pb.DeleteRangeRequest(key=b"a", range_end=b"b"))
+    watched.store.engine._db = FailingAtTombstones(watched.store.engine._db, [])
+    with watched.store.view() as view:
+        result = await range_(view, pb.RangeRequest(key=b"b", range_end=b"c", limit=10, sort_order="DESCEND"))
+        assert result.count == 2
+        await watched.put((b"b0", b""))  # from now on, the view reads through its own iterator
+        assert len(view.scan_back(*schema.latest_rows(b"b", b"c")).keys(10)) == 2
+    watched.close()
 
 
 async def test_many_tombstones_are_removed_before_any_scan_meets_them(tmp_path: Path) -> None:
