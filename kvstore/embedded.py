@@ -119,6 +119,7 @@ class Member:
             "listen-peer-urls": f"http://{HOST}:0",
             "initial-advertise-peer-urls": PEER_URL,
             "initial-cluster": f"{name}={PEER_URL}",
+            "single-clock": "true",
         }
         no_environment: dict[str, str] = {}
         return resolve(self._settings, no_environment, defaults)

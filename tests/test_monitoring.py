@@ -159,6 +159,7 @@ SCENARIOS = {
     "audit events are dropped": Scenario("AuditEventsDropped", {"audit_events_dropped.*m1": lambda second: second}),
     "a clock is wrong": Scenario("ClockSkew", {"clock_skew.*m1": -5}),
     "the cluster time is wrong": Scenario("TimeAhead", {"time_ahead": 86_400}),
+    "the cluster time is behind": Scenario("TimeBehind", {"time_ahead": -28_800}),
     "file descriptors run out": Scenario("FilesRunOut", {"open_fds": 900, "max_fds": 1000}),
     "a certificate expires": Scenario("CertificateExpires", {"valid_until.*crt": 1e6}),
 }

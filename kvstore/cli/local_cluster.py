@@ -62,6 +62,7 @@ class LocalMember:
             f"--listen-peer-urls={self.peer_url}",
             f"--initial-advertise-peer-urls={self.peer_url}",
             f"--initial-cluster={initial_cluster}",
+            "--single-clock=true",
         ]
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(

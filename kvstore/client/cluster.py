@@ -77,7 +77,7 @@ class ClusterCalls:
         return types.ClusterTime.of(await self._calls.read(lambda e: e.peers.Time, peer_pb2.TimeRequest(), timeout))
 
     async def correct_time(self, *, timeout: float | None = None) -> float:
-        """Reset a cluster time that has run ahead of the voters' clocks. Returns the correction in seconds."""
+        """Set the cluster time to the voters' clocks. Returns the seconds that it was ahead, negative if behind."""
         request = peer_pb2.CorrectTimeRequest()
         return (await self._calls.mutate(lambda e: e.peers.CorrectTime, request, timeout)).corrected / 1e9
 

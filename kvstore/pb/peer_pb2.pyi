@@ -161,20 +161,58 @@ class ClockResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WALL_FIELD_NUMBER: _builtins.int
+    LOG_TIME_FIELD_NUMBER: _builtins.int
     wall: _builtins.int
     """Unix time in nanoseconds."""
+    log_time: _builtins.int
+    """The time that this member would write into an entry now. Members up to 0.4 send none."""
     def __init__(
         self,
         *,
         wall: _builtins.int = ...,
+        log_time: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["wall", b"wall"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_time", b"log_time", "wall", b"wall"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClockResponse: _TypeAlias = ClockResponse  # noqa: Y015
+
+@_typing.final
+class AdvanceTimeRequest(_message.Message):
+    """The request of Leader.AdvanceTime."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdvanceTimeRequest: _TypeAlias = AdvanceTimeRequest  # noqa: Y015
+
+@_typing.final
+class AdvanceTimeResponse(_message.Message):
+    """The response of Leader.AdvanceTime."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdvanceTimeResponse: _TypeAlias = AdvanceTimeResponse  # noqa: Y015
 
 @_typing.final
 class TimeRequest(_message.Message):
@@ -289,7 +327,7 @@ class CorrectTimeResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     CORRECTED_FIELD_NUMBER: _builtins.int
     corrected: _builtins.int
-    """Nanoseconds by which the cluster time was set back. 0: it needed no correction."""
+    """Nanoseconds by which the cluster time was set back; negative if it was set forward. 0: it needed no correction."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(

@@ -93,6 +93,11 @@ class LeaderStub:
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.ClockRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.ClockResponse.FromString,
                 _registered_method=True)
+        self.AdvanceTime = channel.unary_unary(
+                '/kvstore.v1.Leader/AdvanceTime',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.AdvanceTimeRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.AdvanceTimeResponse.FromString,
+                _registered_method=True)
         self.Erased = channel.unary_unary(
                 '/kvstore.v1.Leader/Erased',
                 request_serializer=kvstore_dot_v1_dot_history__pb2.ErasuresRequest.SerializeToString,
@@ -224,6 +229,14 @@ class LeaderServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AdvanceTime(self, request, context):
+        """Makes the leader's log time jump forward to the time on which a majority of the voters' clocks agree.
+        """
+        import grpc
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Erased(self, request, context):
         """Returns the member's progress with erasures.
         """
@@ -305,6 +318,11 @@ def add_LeaderServicer_to_server(servicer, server):
                     servicer.Clock,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.ClockRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.ClockResponse.SerializeToString,
+            ),
+            'AdvanceTime': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdvanceTime,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.AdvanceTimeRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.AdvanceTimeResponse.SerializeToString,
             ),
             'Erased': grpc.unary_unary_rpc_method_handler(
                     servicer.Erased,
@@ -721,6 +739,34 @@ class Leader:
             _registered_method=True)
 
     @staticmethod
+    def AdvanceTime(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        import grpc
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Leader/AdvanceTime',
+            kvstore_dot_v1_dot_peer__pb2.AdvanceTimeRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.AdvanceTimeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def Erased(request,
             target,
             options=(),
@@ -884,10 +930,11 @@ class PeersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CorrectTime(self, request, context):
-        """Sets the cluster time back if it is more than 1 s ahead of the *agreed time*, which is the time on which a majority
-        of the voters' clocks agree. The cluster time then equals the agreed time.
+        """Sets the cluster time to the *agreed time* if they differ by more than 1 s. That is the time on which a majority
+        of the voters' clocks agree.
         Permission: the root role.
-        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
+        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees, or if the time is behind and the leader
+        runs release 0.4 or older.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

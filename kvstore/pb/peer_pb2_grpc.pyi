@@ -79,6 +79,8 @@ class LeaderStub:
     """Tells a member that its state is corrupt. The member stops serving, and copies the state of another member."""
     Clock: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ClockRequest, _peer_pb2.ClockResponse]
     """Returns the member's wall-clock time."""
+    AdvanceTime: _grpc.UnaryUnaryMultiCallable[_peer_pb2.AdvanceTimeRequest, _peer_pb2.AdvanceTimeResponse]
+    """Makes the leader's log time jump forward to the time on which a majority of the voters' clocks agree."""
     Erased: _grpc.UnaryUnaryMultiCallable[_history_pb2.ErasuresRequest, _history_pb2.ErasureProgress]
     """Returns the member's progress with erasures."""
 
@@ -127,6 +129,8 @@ class LeaderAsyncStub(LeaderStub):
     """Tells a member that its state is corrupt. The member stops serving, and copies the state of another member."""
     Clock: _aio.UnaryUnaryMultiCallable[_peer_pb2.ClockRequest, _peer_pb2.ClockResponse]  # type: ignore[assignment]
     """Returns the member's wall-clock time."""
+    AdvanceTime: _aio.UnaryUnaryMultiCallable[_peer_pb2.AdvanceTimeRequest, _peer_pb2.AdvanceTimeResponse]  # type: ignore[assignment]
+    """Makes the leader's log time jump forward to the time on which a majority of the voters' clocks agree."""
     Erased: _aio.UnaryUnaryMultiCallable[_history_pb2.ErasuresRequest, _history_pb2.ErasureProgress]  # type: ignore[assignment]
     """Returns the member's progress with erasures."""
 
@@ -258,6 +262,14 @@ class LeaderServicer(metaclass=_abc_1.ABCMeta):
         """Returns the member's wall-clock time."""
 
     @_abc_1.abstractmethod
+    def AdvanceTime(
+        self,
+        request: _peer_pb2.AdvanceTimeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.AdvanceTimeResponse, _abc.Awaitable[_peer_pb2.AdvanceTimeResponse]]:
+        """Makes the leader's log time jump forward to the time on which a majority of the voters' clocks agree."""
+
+    @_abc_1.abstractmethod
     def Erased(
         self,
         request: _history_pb2.ErasuresRequest,
@@ -303,10 +315,11 @@ class PeersStub:
     Permission: any user.
     """
     CorrectTime: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]
-    """Sets the cluster time back if it is more than 1 s ahead of the *agreed time*, which is the time on which a majority
-    of the voters' clocks agree. The cluster time then equals the agreed time.
+    """Sets the cluster time to the *agreed time* if they differ by more than 1 s. That is the time on which a majority
+    of the voters' clocks agree.
     Permission: the root role.
-    Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
+    Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees, or if the time is behind and the leader
+    runs release 0.4 or older.
     """
     Access: _grpc.UnaryUnaryMultiCallable[_peer_pb2.AccessRequest, _peer_pb2.AccessResponse]
     """Returns the cluster's access settings, and the keys that the caller may read.
@@ -369,10 +382,11 @@ class PeersAsyncStub(PeersStub):
     Permission: any user.
     """
     CorrectTime: _aio.UnaryUnaryMultiCallable[_peer_pb2.CorrectTimeRequest, _peer_pb2.CorrectTimeResponse]  # type: ignore[assignment]
-    """Sets the cluster time back if it is more than 1 s ahead of the *agreed time*, which is the time on which a majority
-    of the voters' clocks agree. The cluster time then equals the agreed time.
+    """Sets the cluster time to the *agreed time* if they differ by more than 1 s. That is the time on which a majority
+    of the voters' clocks agree.
     Permission: the root role.
-    Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
+    Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees, or if the time is behind and the leader
+    runs release 0.4 or older.
     """
     Access: _aio.UnaryUnaryMultiCallable[_peer_pb2.AccessRequest, _peer_pb2.AccessResponse]  # type: ignore[assignment]
     """Returns the cluster's access settings, and the keys that the caller may read.
@@ -474,10 +488,11 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.CorrectTimeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.CorrectTimeResponse, _abc.Awaitable[_peer_pb2.CorrectTimeResponse]]:
-        """Sets the cluster time back if it is more than 1 s ahead of the *agreed time*, which is the time on which a majority
-        of the voters' clocks agree. The cluster time then equals the agreed time.
+        """Sets the cluster time to the *agreed time* if they differ by more than 1 s. That is the time on which a majority
+        of the voters' clocks agree.
         Permission: the root role.
-        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
+        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees, or if the time is behind and the leader
+        runs release 0.4 or older.
         """
 
     @_abc_1.abstractmethod

@@ -171,7 +171,9 @@ class KvServer:
         self.versions = ClusterVersions(self, calls, self.peers)
         self.published = asyncio.Event()  # set once this member's name and URLs are committed and applied
         self.features = FeatureGate(self, calls, self.peers, self.published)
-        self.clocks = Clocks(self, calls, self.peers, self.features, self._clock)
+        self.clocks = Clocks(
+            self, calls, self.peers, self.features, self._clock, has_single_clock=self.config.single_clock
+        )
 
     def _make_maintenance(self, member: OpenMember) -> None:
         calls = self.leader_calls

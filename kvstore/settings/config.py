@@ -86,6 +86,7 @@ class ServerConfig:
     autopilot: bool = True
     voters_max: int = 7
     hold_feature_level: bool = False
+    single_clock: bool = False
     leader_priority: int = 0
     replace_after: float = 300.0  # seconds that a voter must be unreachable before it is replaced; 0: never
 
@@ -226,6 +227,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         autopilot=values.boolean("autopilot"),
         voters_max=values.integer("voters-max", low=1, high=100),
         hold_feature_level=values.boolean("hold-feature-level"),
+        single_clock=values.boolean("single-clock"),
         leader_priority=values.integer("leader-priority", low=0, high=1000),
         replace_after=values.seconds("replace-after"),
         # --- Raft

@@ -254,6 +254,13 @@ _CLUSTERING: Final = [
         "member has this setting, requests that need a higher level are refused. A new cluster still starts at the "
         "newest level.",
     ),
+    Setting(
+        "single-clock",
+        "bool",
+        "false",
+        "All members run on this machine, so the cluster time jumps forward with its clock, as after a laptop has "
+        "slept. `kvstore local` and embedded members set this. On several machines, one wrong clock would expire keys.",
+    ),
 ]
 
 _SECURITY: Final = [

@@ -300,6 +300,15 @@ groups:
           action: "Check the clocks with `kvctl time`, then run `kvctl time --correct`."
           runbook: docs/operations/troubleshooting.md#wrong-clocks
 
+      - alert: KvstoreTimeBehind
+        expr: -min by (namespace, job) (kvstore_cluster_time_ahead_seconds{job=~"kvstore.*"}) > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster time of {{ $labels.job }} is {{ $value | humanizeDuration }} behind its members' clocks, so tasks and schedules start late"
+          action: "Check the clocks with `kvctl time`, then run `kvctl time --correct`."
+          runbook: docs/operations/troubleshooting.md#wrong-clocks
+
       - alert: KvstoreFilesRunOut
         expr: process_open_fds{job=~"kvstore.*"} / process_max_fds > 0.8
         for: 10m

@@ -69,7 +69,7 @@ def clock_metrics(server: KvServer) -> Iterable[Metric]:
     )
     yield gauge(
         "kvstore_cluster_time_ahead_seconds",
-        "Seconds by which cluster time is ahead of the time confirmed by a majority of voters.",
+        "Seconds by which cluster time is ahead of the time confirmed by a majority of voters; negative if behind.",
         (clocks.cluster_time() - clocks.agreed_time()) / 1e9,
     )
 

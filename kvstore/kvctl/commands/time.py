@@ -16,18 +16,19 @@ async def time(
     session: SimpleOrJson,
     correct: Annotated[
         bool,
-        typer.Option(
-            "--correct", help="If the cluster time has run ahead, reset it to the members' clocks. Requires root."
-        ),
+        typer.Option("--correct", help="Set the cluster time back or forward to the members' clocks. Requires root."),
     ] = False,
 ) -> None:
-    """Show the cluster time and each member's clock skew, or correct a cluster time that has run ahead.
+    """Show the cluster time and each member's clock skew, or correct a cluster time that is ahead or behind.
 
     Differences are relative to the time that a majority of the voters' clocks confirms. Positive means ahead.
 
-    After --correct, tasks that already have a start time start early by the amount of the correction. A cron schedule
-    skips the runs that it has already made early. In the history, changes that were dated in the future get the time of
-    the correction.
+    If the time is set back, tasks that already have a start time start early by the amount of the correction. A cron
+    schedule skips the runs that it has already made early. In the history, changes that were dated in the future get
+    the time of the correction.
+
+    If the time is set forward, the skipped time counts as passed: keys and idempotency keys expire, delayed tasks
+    start, and running attempts time out.
 
     Examples:
 
@@ -49,7 +50,8 @@ async def time(
         return
 
     if seconds_set_back:
-        write(f"set the cluster's time back by {seconds_set_back:.3f}s")
+        direction = "back" if seconds_set_back > 0 else "forward"
+        write(f"set the cluster's time {direction} by {abs(seconds_set_back):.3f}s")
     elif correct:
         write("the cluster's time is not ahead")
     write(f"cluster time: {iso_time(cluster.time_ns)}, {_difference(cluster.ahead)}")

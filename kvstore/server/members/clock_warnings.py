@@ -14,7 +14,7 @@ from kvstore.server.requests.entry_clock import SKEW_MAX_NS
 log = structlog.get_logger(__name__)
 
 NS_PER_SECOND: Final = 1_000_000_000
-AHEAD_MAX_NS: Final = 60 * NS_PER_SECOND
+DIFFERENCE_MAX_NS: Final = 60 * NS_PER_SECOND
 
 
 @final
@@ -22,7 +22,7 @@ class ClockWarnings:
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
         self._warned_of_skew: set[int] = set()  # members whose skew has been logged
-        self._has_warned_ahead = False
+        self._has_warned_of_time = False
 
     def check_members(self, skews: dict[int, int]) -> None:
         """skews: how far each member's clock is ahead of the time on which the voters agree."""
@@ -40,13 +40,13 @@ class ClockWarnings:
                 log.info("a member's clock agrees again", member=self._peers.name_of(member))
 
     def check_cluster_time(self, ahead: int) -> None:
-        """ahead: how far the cluster time is ahead of the time on which the voters agree."""
-        if ahead > AHEAD_MAX_NS and not self._has_warned_ahead:
+        """ahead: how far the cluster time is ahead of the time on which the voters agree; negative if behind."""
+        if abs(ahead) > DIFFERENCE_MAX_NS and not self._has_warned_of_time:
             log.warning(
-                "the cluster's time is ahead of the clocks",
+                "the cluster's time is ahead of the clocks" if ahead > 0 else "the cluster's time is behind the clocks",
                 ahead_seconds=ahead // NS_PER_SECOND,
                 what_to_do="kvctl time --correct",
             )
-            self._has_warned_ahead = True
-        elif ahead <= SKEW_MAX_NS:
-            self._has_warned_ahead = False
+            self._has_warned_of_time = True
+        elif abs(ahead) <= SKEW_MAX_NS:
+            self._has_warned_of_time = False

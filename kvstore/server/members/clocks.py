@@ -7,6 +7,9 @@
 Normally all three are equal. Suppose that all clocks showed 13:00 at 12:00, and are then set right. The agreed time is
 12:00 again, but the other two stay an hour ahead. `kvctl time --correct` then sets the cluster time back to 12:00.
 
+Monotonic clocks stand still while a machine sleeps, so afterwards the log time is behind. `kvctl time --correct` then
+makes it jump forward, as it does after an outage. With --single-clock, it is never behind this machine's wall clock.
+
 The clocks of any majority give *bounds* for the time, such as 12:00 to 12:05. They *agree* only if the bounds are at
 most SKEW_MAX_NS apart.
 
@@ -25,7 +28,7 @@ from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.server.members.clock_warnings import ClockWarnings
 from kvstore.server.members.features import FeatureGate
-from kvstore.server.members.leader_calls import LeaderCalls
+from kvstore.server.members.leader_calls import ADVANCE_TIME, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.members.wall_clocks import WallClocks
 from kvstore.server.replica import Replica
@@ -48,6 +51,10 @@ NO_AGREEMENT: Final = KvError(
     Code.FAILED_PRECONDITION,
     "kvstore: no majority of the voters agrees on the time; set their clocks and start the voters that are down",
 )
+LEADER_TOO_OLD: Final = KvError(
+    Code.FAILED_PRECONDITION,
+    "kvstore: the leader's release cannot set the time forward; `kvctl move-leader` has the same effect",
+)
 
 
 @final
@@ -58,13 +65,24 @@ class Clocks:
     """
 
     def __init__(
-        self, replica: Replica, calls: LeaderCalls, peers: Peers, features: FeatureGate, monotonic: Nanoseconds
+        self,
+        replica: Replica,
+        calls: LeaderCalls,
+        peers: Peers,
+        features: FeatureGate,
+        monotonic: Nanoseconds,
+        *,
+        has_single_clock: bool = False,
     ) -> None:
         self._replica = replica
+        self._calls = calls
         self._peers = peers
         self._features = features
         self._entry_clock = EntryClock(monotonic)  # runs on from the time of the last entry, and gives the log time
-        self._wall_clocks = WallClocks(replica, calls, monotonic)
+        self._has_single_clock = has_single_clock
+        # Peers on this machine sleep when it does, so the readings of their clocks age by its wall clock.
+        readings_age_by = replica.wall_clock if has_single_clock else monotonic
+        self._wall_clocks = WallClocks(replica, calls, self._entry_clock, readings_age_by)
         self._warnings = ClockWarnings(peers)
         # Passed as `shift`, this converts the readings and bounds of the wall clocks to log time.
         self._correction = 0  # how far operators have set the time back: the log time minus the cluster time
@@ -72,6 +90,7 @@ class Clocks:
         self._knows_time = False  # whether this member has learnt the time since it started
         self._prepared_term = 0  # the last term in which this member became ready to create entries as the leader
         self._waiting_since: float | None = None  # when this leader began to wait for an agreement on the time
+        calls.methods[ADVANCE_TIME] = self._serve_advance_time
         self.refresh()
 
     def refresh(self) -> None:
@@ -87,12 +106,14 @@ class Clocks:
 
     def stamp(self) -> int:
         """Return the log time of an entry that is made now."""
+        if self._has_single_clock:
+            self._entry_clock.advance_to(self._replica.wall_clock() + self._correction)
         return self._entry_clock.stamp(self._replica.store.last_entry_time)
 
     def log_time(self) -> int:
         """Estimate the current log time. Works on any member, even one that has not caught up."""
-        if self._knows_time and self._replica.leads:
-            return self.stamp()  # the leader's entry clock defines the log time
+        if self._knows_time:
+            return self.stamp()  # the leader's entry clock defines the log time, and the others follow it
         bounds = self._wall_clocks.bounds(shift=self._correction)
         if bounds is None:
             return self.stamp()  # there is nothing to check the entry clock against
@@ -101,8 +122,7 @@ class Clocks:
     def expiry_time(self) -> int:
         """Estimate the log time at which TTLs are checked.
 
-        Unlike `log_time`, this estimate follows a jump of the wall clocks only gradually, as the times of log entries
-        do. A member that has just started uses the wall clocks, since it does not know how long the cluster was down.
+        A member that has just started uses the wall clocks, since it does not know how long the cluster was down.
         """
         if self._knows_time:
             return self.stamp()
@@ -225,14 +245,39 @@ class Clocks:
         self.refresh()
 
     async def correct(self, user: str, auth_revision: int) -> int:
-        """Set the cluster time back to the agreed time, and return the correction in nanoseconds. Raises KvError."""
+        """Set the cluster time to the agreed time, and return how far it was ahead. Raises KvError."""
         await self._replica.linearizable()
+        ahead = await self._measure_ahead()
+        if abs(ahead) <= SKEW_MAX_NS:
+            return 0
+        if ahead > 0:
+            return await self._set_back(user, auth_revision)
+        await self._set_forward()
+        log.info("set the cluster's time forward", seconds=-ahead // NS_PER_SECOND, user=user)
+        return ahead
+
+    async def _measure_ahead(self) -> int:
+        """Return how far the cluster time is ahead of the agreed time. Raises KvError if the clocks do not agree."""
         await self.measure()
         if not self.is_agreed:
             raise NO_AGREEMENT.fresh()
-        if self.cluster_time() - self.agreed_time() <= SKEW_MAX_NS:
-            return 0
+        return self.cluster_time() - self.agreed_time()
 
+    async def _set_forward(self) -> None:
+        """Have the leader advance the log time. A smaller offset would not do, since timers hold log times."""
+        try:
+            await self._calls.call(ADVANCE_TIME, b"", self._replica.config.request_timeout)
+        except KvError as error:
+            if error.code == Code.UNIMPLEMENTED:
+                raise LEADER_TOO_OLD.fresh() from None
+            raise
+
+    async def _serve_advance_time(self, _request: bytes) -> bytes:
+        if await self._measure_ahead() < 0:
+            self._entry_clock.advance_to(self.agreed_time() + self._correction)
+        return b""
+
+    async def _set_back(self, user: str, auth_revision: int) -> int:
         await self._features.require_level("time correction", schema.LEVEL_ISOLATION, user)
         correction_before = self._correction
         command = TimeCommand(correct_to=self.agreed_time())

@@ -51,6 +51,7 @@ SERVICE: Final = "kvstore.v1.Leader"
 CHANGE_MEMBERS: Final = "ChangeMembers"
 KEEP_ALIVE_LEASES: Final = "KeepAliveLeases"
 TIME_TO_LIVE: Final = "TimeToLive"
+ADVANCE_TIME: Final = "AdvanceTime"
 MEMBERS: Final = "Members"
 HASH_KV: Final = "HashKV"
 HASH_TASKS: Final = "HashTasks"
@@ -80,7 +81,7 @@ ANSWERED_BY_ALL: Final = (
     REPAIR,
     CATCH_UP,
 )
-METHODS: Final = (CHANGE_MEMBERS, KEEP_ALIVE_LEASES, TIME_TO_LIVE, *ANSWERED_BY_ALL)
+METHODS: Final = (CHANGE_MEMBERS, KEEP_ALIVE_LEASES, TIME_TO_LIVE, ADVANCE_TIME, *ANSWERED_BY_ALL)
 FOR_JOINING_MEMBERS: Final = (MEMBERS, JOIN)  # the RPCs that are accepted without a cluster id and member id
 FORMAT: Final = 1  # the version of this service's protocol
 

@@ -2,6 +2,9 @@
 
 A reading is extrapolated with this member's monotonic clock: a peer that reported 12:00:00 three seconds ago shows
 12:00:03 now. Every member keeps such readings, so a new leader already has them. Times are in nanoseconds.
+
+The leader's response also advances this member's entry clock, as an entry does. So followers learn of a jump of the log
+time even while nobody writes.
 """
 
 from typing import Final, NamedTuple, final
@@ -10,7 +13,7 @@ from kvstore.pb.peer_pb2 import ClockResponse
 from kvstore.server.background import Background
 from kvstore.server.members.leader_calls import CLOCK, LeaderCalls, query
 from kvstore.server.replica import Replica
-from kvstore.server.requests.entry_clock import Bounds, Nanoseconds
+from kvstore.server.requests.entry_clock import Bounds, EntryClock, Nanoseconds
 
 RESPONSE_SECONDS: Final = 1.0
 READING_LIFETIME_NS: Final = 10_000_000_000
@@ -32,10 +35,11 @@ class _ClockReading(NamedTuple):
 
 @final
 class WallClocks:
-    def __init__(self, replica: Replica, calls: LeaderCalls, monotonic: Nanoseconds) -> None:
+    def __init__(self, replica: Replica, calls: LeaderCalls, entry_clock: EntryClock, monotonic: Nanoseconds) -> None:
         self.voters: list[int] = []  # the ids of the members whose clocks count; the caller keeps them up to date
         self._replica = replica
         self._calls = calls
+        self._entry_clock = entry_clock
         self._monotonic = monotonic
         self._readings: dict[int, _ClockReading] = {}  # by member
         self._in_flight: set[int] = set()  # members to which a request is in flight
@@ -82,6 +86,8 @@ class WallClocks:
             self._in_flight.discard(member)
         if isinstance(response, ClockResponse):
             self._readings[member] = _ClockReading(response.wall, sent_at, self._monotonic())
+            if member == self._replica.leader_id:
+                self._entry_clock.advance_to(response.log_time)
 
     def drop_old_readings(self) -> None:
         oldest = self._monotonic() - READING_LIFETIME_NS
@@ -91,4 +97,5 @@ class WallClocks:
         await self._queries.stop()
 
     async def _serve_clock(self, _request: bytes) -> bytes:
-        return ClockResponse(wall=self._replica.wall_clock()).SerializeToString()
+        log_time = self._entry_clock.stamp(self._replica.store.last_entry_time)
+        return ClockResponse(wall=self._replica.wall_clock(), log_time=log_time).SerializeToString()

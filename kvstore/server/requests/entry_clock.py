@@ -6,7 +6,7 @@ can change it. It drifts towards the time that a majority of the voters confirms
 10 % faster or slower than real time.
 
 A new leader may also make the time jump forward, because the cluster may have been down for a night. Jumps end as soon
-as a majority has agreed on the time in that leader's term.
+as a majority has agreed on the time in that leader's term. After that, only an operator or --single-clock causes one.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Tests real members with wrong wall clocks, and the correction of a cluster time that has run ahead."""
+"""Tests real members with wrong wall clocks, and the correction of a cluster time that is ahead or behind."""
 
 import asyncio
 import subprocess
@@ -18,7 +18,7 @@ from kvstore.mvcc.history.time_corrections import date_of, read_offset
 from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
 from kvstore.server.members import wall_clocks
-from kvstore.server.members.leader_calls import CLOCK
+from kvstore.server.members.leader_calls import ADVANCE_TIME, CLOCK
 from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
 from kvstore.state.tasks.rows import TaskRows
@@ -161,6 +161,85 @@ async def test_cluster_time_that_has_run_ahead_can_be_corrected(tmp_path: Path) 
             assert from_now(schedules[0].next_ms) == 1
         await restart(live, dict.fromkeys(live.members, 2 * HOUR))
         assert await hours_ahead(member) == 2
+
+
+async def wake_after_a_night(live: Live) -> LiveMember:
+    """Set all wall clocks forward by eight hours, and return a follower."""
+    await published(live)
+    for member in live.running:
+        member.server.clocks._entry_clock._agreed_term = sys.maxsize  # or an election would correct the time
+        member.skew_ns += 8 * HOUR
+    await until(lambda: all(member.server.agreed_time() > time.time_ns() + 7 * HOUR for member in live.running))
+    return await live.follower()
+
+
+async def test_cluster_reports_that_its_time_is_behind_until_it_is_corrected(tmp_path: Path) -> None:
+    with capture_logs() as logged:
+        async with Live(tmp_path, 3) as live:
+            follower = await wake_after_a_night(live)
+            async with Client(follower.url, timeout=30) as client:
+                await client.put("expires", "value", ttl=3600)
+                await client.put("stays", "value", ttl=9 * 3600)
+                await client.tasks.submit([Task(id="dated", start_time_ms=(time.time_ns() + 7 * HOUR) // 10**6)])
+                assert round((await client.cluster_time()).ahead / 3600) == -8
+                await until(lambda: any("is behind the clocks" in line["event"] for line in logged), "it is logged")
+                [delayed], _ = await client.tasks.find(prefix="dated")
+
+                assert round(await client.correct_time() / 3600) == -8
+
+                async def is_due() -> bool:
+                    [task], _ = await client.tasks.find(prefix="dated")
+                    return task.state != delayed.state
+
+                await until(is_due)
+                await client.put("key", "value")  # the client's idempotency keys still have the old time
+                assert not (await client.get("expires")).kvs
+                assert (await client.get("stays")).kvs
+            assert await hours_ahead(follower) == 8
+
+
+async def test_idle_followers_learn_that_the_time_was_set_forward(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        follower = await wake_after_a_night(live)
+        async with Client(follower.url, timeout=30) as client:
+            await client.correct_time()
+        await until(lambda: all(member.server.log_time() > time.time_ns() + 7 * HOUR for member in live.running))
+
+
+async def test_correction_says_what_to_do_if_the_leader_cannot_set_the_time_forward(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        follower = await wake_after_a_night(live)
+        for member in live.running:
+            del member.server.leader_calls.methods[ADVANCE_TIME]  # as in release 0.4
+        async with Client(follower.url, timeout=30) as client:
+            with pytest.raises(ClientError, match="move-leader"):
+                await client.correct_time()
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_time_follows_a_single_clock_forward_at_once(tmp_path: Path, size: int) -> None:
+    async with Live(tmp_path, size, single_clock=True) as live:
+        await published(live)
+        for member in live.running:
+            member.skew_ns = 8 * HOUR
+        for member in live.running:
+            clocks = member.server.clocks
+            times = (clocks.stamp(), clocks.expiry_time(), clocks.agreed_time())
+            assert [round((at - time.time_ns()) / HOUR) for at in times] == [8, 8, 8]
+        assert await hours_ahead(member) == 8
+
+
+async def test_time_follows_a_single_clock_after_it_was_set_back(tmp_path: Path) -> None:
+    async with Live(tmp_path, 1, single_clock=True) as live:
+        member = live.members["m1"]
+        member.skew_ns = DAY
+        assert await hours_ahead(member) == 24
+        member.skew_ns = 0
+        async with Client(member.url, timeout=30) as client:
+            assert round(await client.correct_time() / 3600) == 24
+        assert await hours_ahead(member) == 0
+        member.skew_ns = 8 * HOUR
+        assert await hours_ahead(member) == 8
 
 
 async def test_schedules_that_an_earlier_version_has_left_stuck_fire_again(tmp_path: Path) -> None:
