@@ -274,12 +274,18 @@ async def test_many_tombstones_are_removed_before_any_scan_meets_them(tmp_path: 
 
 
 @pytest.mark.parametrize("direction", ["scan", "scan_back"])
-async def test_few_tombstones_are_removed_if_scans_keep_crossing_them(tmp_path: Path, direction: str) -> None:
+@pytest.mark.parametrize("rows", [[b"q9"], [b"q", b"q9"]], ids=["before the rows", "between the rows"])
+async def test_few_tombstones_are_removed_if_scans_keep_crossing_them(
+    tmp_path: Path, direction: str, rows: list[bytes]
+) -> None:
     engine = engine_with_tombstones(tmp_path, 10_000)
+    batch = engine.batch()
+    batch.put(rows[0], b"")
+    engine.write(batch)
     assert engine.tombstones.has_run(b"q", b"r", 1)
 
     def is_clean() -> bool:
-        assert getattr(engine, direction)(b"q", b"r").keys(2) == [b"q9"]
+        assert sorted(getattr(engine, direction)(b"q", b"r").keys(2)) == rows
         return not engine.tombstones.has_run(b"q", b"r", 1)
 
     await until(is_clean)
