@@ -26,6 +26,7 @@ from kvstore.settings.config import ServerConfig, resolve
 
 HOST: Final = "127.0.0.1"
 PEER_URL: Final = "http://127.0.0.1:2380"  # never dialed, but the member id is derived from this URL
+UNUSED_PEER_LISTENER: Final = f"http://{HOST}:0"  # any free port, which no other member knows
 PORT_TRIES: Final = 5
 
 
@@ -116,13 +117,15 @@ class Member:
             "data-dir": str(data_dir),
             "listen-client-urls": f"http://{self.address}",
             "advertise-client-urls": f"http://{self.address}",
-            "listen-peer-urls": f"http://{HOST}:0",
+            "listen-peer-urls": UNUSED_PEER_LISTENER,
             "initial-advertise-peer-urls": PEER_URL,
             "initial-cluster": f"{name}={PEER_URL}",
-            "single-clock": "true",
         }
         no_environment: dict[str, str] = {}
-        return resolve(self._settings, no_environment, defaults)
+        config = resolve(self._settings, no_environment, defaults)
+        if config.listen_peer_urls != (UNUSED_PEER_LISTENER,):
+            return config  # its peers may run on other machines, which have other clocks
+        return resolve(self._settings, no_environment, defaults | {"single-clock": "true"})
 
     def _run(self) -> None:
         temporary = tempfile.mkdtemp(prefix="kvstore-") if self._data_dir is None else ""

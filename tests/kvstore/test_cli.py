@@ -5,6 +5,7 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import typer
@@ -16,6 +17,7 @@ from kvstore.cli.local import _print_next
 from kvstore.cli.local_cluster import LocalCluster
 from kvstore.cli.main import as_ours, known_flags
 from kvstore.kvctl.main import build
+from kvstore.settings.config import resolve
 from kvstore.version import VERSION, is_compiled
 
 ROOT = Path(__file__).parents[2]
@@ -74,6 +76,16 @@ def test_local_cluster_prints_how_many_members_serve_clients(size: int, text: st
     console = Console(file=io.StringIO())
     _print_next(LocalCluster(size, tmp_path, 2379), console)
     assert text in console.file.getvalue()  # type: ignore[attr-defined]
+
+
+def test_local_members_follow_the_clock_of_their_machine(tmp_path: Path) -> None:
+    with patch("subprocess.Popen") as popen:
+        LocalCluster(3, tmp_path, 2379).start()
+    assert popen.call_count == 3
+    for call in popen.call_args_list:
+        [command] = call.args
+        flags = dict(word.removeprefix("--").split("=", 1) for word in command if word.startswith("--"))
+        assert resolve(flags, {}).single_clock
 
 
 @pytest.mark.slow

@@ -48,6 +48,23 @@ def test_invalid_setting_raises_on_start(tmp_path: Path, monkeypatch: pytest.Mon
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize(
+    ("settings", "has_single_clock"),
+    [
+        ({}, True),
+        ({"single_clock": "false"}, False),
+        ({"listen_peer_urls": "http://127.0.0.1:2380"}, False),
+        ({"listen_peer_urls": "http://127.0.0.1:2380", "single_clock": "true"}, True),
+    ],
+)
+def test_member_follows_its_clock_unless_it_can_have_peers(
+    tmp_path: Path, settings: dict[str, str], has_single_clock: bool
+) -> None:
+    member = Member(None, 0, **settings)
+    member.address = "127.0.0.1:2379"
+    assert member._config(tmp_path).single_clock == has_single_clock
+
+
 def test_chosen_port_stays_reserved_while_the_member_starts() -> None:
     with socket.socket() as other, pytest.raises(OSError, match="already in use"):
         other.bind((embedded.HOST, embedded._free_port()))
