@@ -10,19 +10,21 @@ import os
 import platform
 import signal
 import sys
+import time
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from bench import plots, report
-from bench.builds import BUILDS, OWN_BUILD, update_compiled
+from bench.builds import BUILDS, CHECKOUT, OWN_BUILD, update_compiled
 from bench.clusters import etcd_release
 from bench.measure import QUICK
 from bench.progress import Progress
 from bench.publish import FULL, UnpublishableError, check_commits, publish
 from bench.report import Result
-from bench.rows import ROWS, Row, chosen
-from bench.runner import Runner, finished, is_disturbed, wanted
+from bench.rows import ROWS, STAGES, Row, Stage, chosen
+from bench.runner import Runner, finished, wanted
 
 PEERS = sorted({peer for row in ROWS for peer in row.peers})
 MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
@@ -30,11 +32,12 @@ MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.pytho
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="bench", description="Compare kvstore with etcd and other systems.")
-    parser.add_argument("--row", default="", metavar="NAMES", help="comma-separated row names or name prefixes")
+    parser.add_argument("--row", default="", metavar="NAMES", help="comma-separated names or prefixes, or `readme`")
     parser.add_argument("--build", choices=[*BUILDS, "both"], default=OWN_BUILD, help="the build to measure")
-    parser.add_argument("--quick", action="store_true", help="run one short round as a smoke test")
-    parser.add_argument("--rounds", type=int, help="by default 3, or 1 for the rows that take minutes")
-    parser.add_argument("--seconds", type=float, help=f"length of each window; default {FULL.seconds:g}")
+    parser.add_argument("--quick", action="store_true", help="run one turn as a smoke test")
+    parser.add_argument("--rounds", type=int, help=f"rounds with new servers; {Stage.rounds} for most rows")
+    parser.add_argument("--turns", type=int, help=f"turns of each system in a round; {Stage.turns} for most rows")
+    parser.add_argument("--seconds", type=float, help=f"the length of a turn; {Stage.seconds:g} for most rows")
     parser.add_argument("--no-history", action="store_true", help="in the objects rows, keep no history, like etcd")
     parser.add_argument("--only", choices=["kvstore", *PEERS], help="measure this system only")
     parser.add_argument(
@@ -44,10 +47,21 @@ def arguments() -> argparse.Namespace:
         "bench/results, docs/reference/benchmarks.md and README.md",
     )
     parser.add_argument("--show", type=Path, metavar="FILE", help="report on a results file without measuring")
+    parser.add_argument(
+        "--compare",
+        type=Path,
+        metavar="FILE",
+        help="exit with 1 unless all intervals overlap those of that run",
+    )
     parser.add_argument("--list", action="store_true", help="list the rows")
     options = parser.parse_args()
-    if options.publish and (options.quick or options.only or options.seconds or options.no_history):
-        parser.error("--publish cannot be combined with --quick, --only, --seconds or --no-history")
+    if options.publish and options.show:
+        parser.error("--publish cannot be combined with --show")
+    if options.publish and (options.quick or options.only or options.turns or options.seconds or options.no_history):
+        parser.error("--publish cannot be combined with --quick, --only, --turns, --seconds or --no-history")
+    for path in (options.show, options.compare):
+        if path and not path.is_file():
+            parser.error(f"{path} is not a file")
     options.builds = list(BUILDS) if options.publish or options.build == "both" else [options.build]
     return options
 
@@ -64,20 +78,34 @@ def main() -> int:
         return 0
     try:
         results, is_complete = (report.read(options.show), True) if options.show else _run(options, rows)
+        rows = [row for row in rows if any(one["measure"] == row.measure for one in results)]
         conclude(results, rows)
         if options.publish and is_complete and not options.row:
             publish(results)
     except UnpublishableError as error:
         print(f"cannot publish: {error}", file=sys.stderr)
         return 2
-    return 130 if not is_complete else 1 if report.refused(results) else 0
+    if not is_complete:
+        return 130
+    if options.compare:
+        table, all_overlap = report.overlaps(report.read(options.compare), results, rows)
+        print(f"\n{table}")
+        if not all_overlap:
+            return 1
+    return 1 if report.refused(results) else 0
+
+
+def _stages(options: argparse.Namespace) -> dict[str, Stage]:
+    changes: dict[str, Any] = {"rounds": 1, "turns": 1, "seconds": QUICK.seconds} if options.quick else {}
+    changes |= {name: value for name in ("rounds", "turns", "seconds") if (value := getattr(options, name))}
+    return {name: replace(stage, **changes) for name, stage in STAGES.items()}
 
 
 def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bool]:
     """Run the measurements. Returns the results, and False if the run was interrupted."""
     commit = report.commit()
     release = "" if options.only == "kvstore" else etcd_release()
-    path = report.RESULTS / f"{commit}{'-publish' if options.publish else ''}.jsonl"
+    path = report.RESULTS / f"{commit}-{'publish' if options.publish else time.strftime('%Y%m%d-%H%M%S')}.jsonl"
     only = options.builds if options.only == "kvstore" else [options.only]
     needed = {(system, name) for system, name in wanted(rows, options.builds) if not options.only or system in only}
     results: list[Result] = []
@@ -91,22 +119,22 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
     if "compiled" in options.builds:
         update_compiled()
     print(f"{commit} on {MACHINE}{release and ', etcd '}{release}; results go to {path}", flush=True)
-    effort = QUICK if options.quick else FULL
-    effort = replace(effort, seconds=options.seconds or effort.seconds, history=not options.no_history)
+    effort = replace(QUICK if options.quick else FULL, history=not options.no_history)
+    version = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["version"]
     done = {(one["measure"], one["round"]) for one in results}
     progress = Progress()
 
-    def keep(result: Result) -> None:
+    def keep(turns: list[Result]) -> None:
         # The commit is read again, since each new member runs the code that is in the checkout at that moment.
-        results.append({"commit": report.commit(), "machine": MACHINE, "release": release, **result})
-        report.append(results[-1:], path.stem)
+        about = {"commit": report.commit(), "version": version, "machine": MACHINE, "release": release}
+        results.extend(about | turn for turn in turns)
+        report.append(results[-len(turns) :], path.stem)
 
     async def measure() -> None:
         task = asyncio.current_task()
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-        rounds = options.rounds or (1 if options.quick else None)
-        await Runner(effort, keep, progress).run(needed, rounds, done)
+        await Runner(effort, keep, progress).run(needed, _stages(options), done)
 
     try:
         event_loop()(measure())
@@ -129,18 +157,15 @@ def event_loop() -> Any:
 
 def conclude(results: list[Result], rows: list[Row]) -> None:
     """Print the table and the refusals, and draw the plots."""
-    shown = [row for row in rows if any(one["measure"] == row.measure for one in results)]
-    if not shown:
+    if not rows:
         return
-    print(f"\n{report.table(results, shown)}\n")
-    lines = [report.line(results, row, build) for row in shown for build in report.builds(results)]
-    if (effort := results[-1]["effort"]) != vars(FULL):
-        print(f"Not of the published size ({', '.join(f'{name} {value:g}' for name, value in effort.items())}).")
-    if disturbed := sorted({one["measure"] for one in results if is_disturbed(one)}):
-        print(f"The hypervisor took over a tenth of the CPU time in rounds of: {', '.join(disturbed)}.")
+    print(f"\n{report.table(results, rows)}\n")
+    lines = [report.line(results, row, build) for row in rows for build in report.builds(results)]
+    if (keys := results[-1].get("effort", vars(FULL))["keys"]) != FULL.keys:
+        print(f"The stores had only {keys / FULL.keys:.0%} of the keys that the rows name.")
     for text in report.refused(results):
         print(f"refused: {text}", file=sys.stderr)
-    for path in [*plots.ratios(lines), *plots.latencies(results, shown)]:
+    for path in [*plots.ratios(lines), *plots.latencies(results, rows)]:
         print(f"plot: {path}")
 
 

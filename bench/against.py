@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -24,20 +25,20 @@ CALLS: Final = {
     "task-20": ("task", 20),
     "workflow-1": ("workflow", 1),
 }
-CALLER: Final = ROOT / "bench/tasks/in_turns.py"
+CALLER: Final = "bench.tasks.in_turns"
 
 
-async def measured(scene: Scene, name: str) -> Numbers:
-    numbers = await MEASURES[name].run(scene)
+async def measured(turn: Turn, name: str) -> Numbers:
+    numbers = await turn()
     units = {row.metric: row.unit for row in ROWS if row.measure == name}
     return {f"{name}: {metric}, {unit}": numbers[metric] for metric, unit in units.items()}
 
 
 async def prepared(running: AsyncExitStack, scene: Scene, name: str) -> Turn:
     if name in MEASURES:
-        return partial(measured, scene, name)
+        return partial(measured, await running.enter_async_context(MEASURES[name].prepare(scene)), name)
     call, at_once = CALLS[name]
-    system = System(OURS, scene.leader_url, tuned_for=at_once, code=scene.members.code or ROOT, source=CALLER)
+    system = System(OURS, scene.leader_url, tuned_for=at_once, code=scene.members.code or ROOT, module=CALLER)
     await running.enter_async_context(system.program("worker"))
     caller = await running.enter_async_context(system.program(call))
 
@@ -65,12 +66,19 @@ async def run_stage(stage: Stage, names: Sequence[str], options: argparse.Namesp
                 await compare(turns, options.turns)
 
 
+def selected(name: str) -> list[str]:
+    """Return the measurement of this name, or all of a family such as `topics-group`."""
+    if name in MEASURES or name in CALLS:
+        return [name]
+    return [measure for measure in MEASURES if measure.startswith(f"{name}-")]
+
+
 async def run(options: argparse.Namespace) -> None:
     stages: dict[str, list[str]] = {}
-    for name in options.row.split(","):
-        stages.setdefault("tasks" if name in CALLS else MEASURES[name].stage, []).append(name)
+    for name in chain.from_iterable(map(selected, options.row.split(","))):
+        stages.setdefault("calls" if name in CALLS else MEASURES[name].stage, []).append(name)
     for stage, names in stages.items():
-        await run_stage(STAGES[stage], names, options)
+        await run_stage(STAGES.get(stage, Stage()), names, options)
 
 
 def main() -> None:
@@ -86,7 +94,7 @@ def main() -> None:
     options = parser.parse_args()
     if options.other != ETCD and not Path(options.other, "kvstore").is_dir():
         parser.error(f"{options.other} is not a checkout of kvstore")
-    if unknown := set(options.row.split(",")) - {*MEASURES, *CALLS}:
+    if unknown := [name for name in options.row.split(",") if not selected(name)]:
         parser.error(f"there is no measurement {min(unknown)}; there are: {', '.join([*MEASURES, *CALLS])}")
     if options.build != "plain":
         update_compiled()

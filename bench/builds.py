@@ -1,7 +1,6 @@
 """The two builds of kvstore. A process runs the build in its working directory, from which `python -m` imports."""
 
 import filecmp
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -19,8 +18,6 @@ def update_compiled() -> None:
         return
     if not is_current(BUILDS["compiled"], CHECKOUT):
         subprocess.run(["make", "build"], cwd=CHECKOUT, check=True)
-    # The clients of the task, topic and workflow rows run there too.
-    shutil.copytree(CHECKOUT / "bench", BUILDS["compiled"] / "bench", dirs_exist_ok=True)
 
 
 def is_current(copy: Path, checkout: Path) -> bool:

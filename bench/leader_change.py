@@ -6,7 +6,6 @@ succeeds as soon as writes are possible again, and the longest time between two 
 
 import asyncio
 import random
-import statistics
 import time
 from collections import Counter
 from typing import Any, Final
@@ -101,9 +100,6 @@ async def _until_answered(writer: Writer, began: float) -> None:
 
 
 async def killed(scene: Scene) -> Numbers:
-    """Measure the row `failover`: the median write outage over several kills of the leader."""
-    gaps = []
-    for _ in range(scene.effort.kills):
-        scene.leader, seen = await change(scene.members, scene.leader, "kill -9", scene.keys)
-        gaps.append(seen["gap_ms"])
-    return {"gap_ms": statistics.median(gaps), "gap_max_ms": max(gaps), "kills": len(gaps)}
+    """Measure the row `failover`: the write outage after a kill of the leader."""
+    scene.leader, seen = await change(scene.members, scene.leader, "kill -9", scene.keys)
+    return {"gap_ms": seen["gap_ms"]}

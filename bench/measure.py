@@ -37,13 +37,12 @@ class Effort:
     keys: int = 1_000_000  # in the rows with a million keys
     seed: int = 20_000  # keys that exist before the small rows begin
     watchers: int = 1000
-    kills: int = 3  # in a round of the failover row
     h2load: int = 100_000  # requests
     updates: int = 10  # per object in the large store
     history: bool = True  # whether kvstore keeps that store's compacted history, as it does by default
 
 
-QUICK: Final = Effort(seconds=1.0, keys=20_000, seed=5000, watchers=100, kills=1, h2load=5000, updates=2)
+QUICK: Final = Effort(seconds=1.0, keys=20_000, seed=5000, watchers=100, h2load=5000, updates=2)
 
 
 @dataclass

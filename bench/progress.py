@@ -1,5 +1,6 @@
 """Prints a line for each result. On a terminal, a status line also shows the running measurement."""
 
+import statistics
 import sys
 import time
 from typing import Any, Final, TextIO
@@ -16,12 +17,6 @@ NUMBERS: Final = [  # field, format
     ("restart_s", "first read after {:.2f} s"),
     ("gap_ms", "gap {:.0f} ms"),
     ("syncs_per_put", "{:.2f} syncs per put"),
-    ("submit_1", "submit {:,.0f}/s"),
-    ("complete_20", "done {:,.0f}/s"),
-    ("start_p50_20", "begun after {:.1f} ms"),
-    ("fan_1000", "fan-out to 1,000 {:,.0f}/s"),
-    ("runs_1", "1 at a time {:,.1f}/s"),
-    ("runs_50", "50 at a time {:,.1f}/s"),
     ("slowest_ms", "slowest {:.0f} ms"),
     ("generator_share", "generator {:.0%} of a core"),
 ]
@@ -49,6 +44,16 @@ class Progress:
 
     def finished(self, result: dict[str, Any]) -> None:
         self._print(f"  {result['system']:9} {result['measure']:16} {describe(result)}")
+
+    def summarize(self, results: list[dict[str, Any]]) -> None:
+        """Print a line for each system, with the medians of its turns."""
+        for system in dict.fromkeys(result["system"] for result in results):
+            turns = [result for result in results if result["system"] == system]
+            summary = {name: value for turn in turns for name, value in turn.items()}
+            for name, _ in NUMBERS:
+                if name in summary:
+                    summary[name] = statistics.median(turn[name] for turn in turns if name in turn)
+            self.finished(summary)
 
     def end(self) -> None:
         if self._live:

@@ -1,20 +1,19 @@
 """Publishes a run: it replaces the last run in bench/results, and in the tables of the manual and the README."""
 
-from dataclasses import asdict
 from typing import Final
 
 from bench import report
 from bench.builds import BUILDS, CHECKOUT
 from bench.measure import Effort
 from bench.report import Line, Result
-from bench.rows import HEADLINES, PUBLISHED, ROUNDS, Row
+from bench.rows import HEADLINES, MEASURES, PUBLISHED, STAGES, Row
 from tools.pages import filled
 
 FOLDER: Final = CHECKOUT / "bench/results"
 RUN: Final = FOLDER / "published.jsonl"
 README: Final = CHECKOUT / "README.md"
 PAGE: Final = CHECKOUT / "docs/reference/benchmarks.md"
-FULL: Final = Effort(seconds=5.0, seed=5000)
+FULL: Final = Effort(seed=5000)  # each stage has its own length of a turn
 HEAD: Final = ["", "compared with", *[f"{build} build" for build in BUILDS]]
 
 
@@ -31,19 +30,17 @@ def check_commits(commits: set[str]) -> None:
 
 def publish(results: list[Result]) -> None:
     check_commits({one["commit"] for one in results})
-    if any(one["effort"] != asdict(FULL) for one in results):
-        raise UnpublishableError("some results were measured with other windows or sizes than the published ones")
-    if lacking := [row.name for row in PUBLISHED if _rounds(results, row) < ROUNDS]:
-        raise UnpublishableError(f"fewer than {ROUNDS} valid rounds of {', '.join(lacking)}; the same command resumes")
-    report.write(RUN, results)
+    if lacking := [row.name for row in PUBLISHED if not _is_complete(results, row)]:
+        raise UnpublishableError(f"valid turns are missing in {', '.join(lacking)}; the same command resumes")
+    report.write(RUN, [{name: one[name] for name in one if name not in ("effort", "histogram")} for one in results])
     PAGE.write_text(filled(PAGE, "bench", table(results)))
     README.write_text(filled(README, "bench", headline(results)))
 
 
 def table(results: list[Result]) -> str:
     """Return the table of the manual's page, with its caption."""
-    cells = [[*_cells(results, row), f"{_spread(results, row):.0%}", f"`{row.name}`"] for row in PUBLISHED]
-    return f"{report.markdown([*HEAD, 'spread', 'row'], cells)}\n\n{_caption(results)}"
+    cells = [[*_cells(results, row), f"`{row.name}`"] for row in PUBLISHED]
+    return f"{report.markdown([*HEAD, 'row'], cells)}\n\n{_caption(results)}"
 
 
 def headline(results: list[Result]) -> str:
@@ -51,12 +48,10 @@ def headline(results: list[Result]) -> str:
     return f"{report.markdown(HEAD, [_cells(results, row) for row in HEADLINES])}\n\n{_caption(results)}"
 
 
-def _rounds(results: list[Result], row: Row) -> int:
-    return min(report.side(results, system, row).rounds for system in (*row.peers, *BUILDS))
-
-
-def _spread(results: list[Result], row: Row) -> float:
-    return max(report.best_peer(results, row).spread, *[report.side(results, build, row).spread for build in BUILDS])
+def _is_complete(results: list[Result], row: Row) -> bool:
+    stage = STAGES[MEASURES[row.measure].stage]
+    sides = [report.side(results, system, row) for system in (*row.peers, *BUILDS)]
+    return all(len(side.turns) >= stage.rounds * stage.turns for side in sides)
 
 
 def _cells(results: list[Result], row: Row) -> list[str]:
@@ -65,9 +60,15 @@ def _cells(results: list[Result], row: Row) -> list[str]:
 
 
 def _cell(line: Line) -> str:
-    ratio = report.number(line.ratio, "**{:.2f}\N{MULTIPLICATION SIGN}**")
-    return f"{ratio} ({report.value(line.ours, line.row.unit)})"
+    ratio = line.ratio
+    assert ratio is not None
+    median = f"{ratio.median:.2f}\N{MULTIPLICATION SIGN}"
+    verdict = f"**level**, {median}" if ratio.is_level else f"**{median}**"
+    return f"{verdict} ({ratio.bounds}), {report.value(line.ours, line.row.unit)}"
 
 
 def _caption(results: list[Result]) -> str:
-    return "Measured by `make bench WHAT=publish` at {commit} with etcd {release}, on {machine}.".format_map(results[0])
+    return (
+        "Release {version} beside etcd {release}, measured by `make bench WHAT=publish` on {machine}.\n"
+        "A ratio is the median over alternating turns, with its 95 % interval. It is level if that interval includes 1."
+    ).format_map(results[0])

@@ -5,12 +5,13 @@ import math
 import statistics
 import subprocess
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from bench.builds import BUILDS, CHECKOUT, OWN_BUILD
 from bench.rows import Row
+from bench.turns import Ratio
 
 RESULTS: Final = CHECKOUT / "build/bench"
 FAILURES: Final = {"refused": "refused", "not_served": "not served", "not_installed": "not installed"}
@@ -50,15 +51,14 @@ def read(path: Path) -> list[Result]:
 
 @dataclass(frozen=True)
 class Side:
-    """The figures of one system for a row; medians of all rounds."""
+    """The figures of one system for a row; medians of all turns."""
 
     system: str = ""
     value: float | None = None
-    spread: float = 0.0  # of the value: (largest - smallest) / median
     p99_ms: float | None = None
     cpu_us: float | None = None
     batch: float | None = None
-    rounds: int = 0
+    turns: dict[tuple[int, int], float] = field(default_factory=dict)  # the values, by round and turn
     said: str = ""  # an external tool's own verdict: PASS or FAIL
     failure: str = ""  # why there is no value
 
@@ -73,11 +73,11 @@ class Line:
     ours: Side
 
     @property
-    def ratio(self) -> float | None:
+    def ratio(self) -> Ratio | None:
         """How many times better kvstore is: above 1, it has the higher rate, or the lower cost."""
-        if not self.ours.value or not self.other.value:
-            return None
-        return self.ours.value / self.other.value if self.row.is_rate else self.other.value / self.ours.value
+        above, below = (self.ours.turns, self.other.turns) if self.row.is_rate else (self.other.turns, self.ours.turns)
+        ratios = [above[turn] / below[turn] if below[turn] else math.inf for turn in above.keys() & below.keys()]
+        return Ratio.of(ratios) if ratios else None
 
 
 def side(results: list[Result], system: str, row: Row) -> Side:
@@ -86,17 +86,16 @@ def side(results: list[Result], system: str, row: Row) -> Side:
     failures = [label for one in found for kind, label in FAILURES.items() if kind in one]
     if failures:
         return Side(system, failure=failures[0])
-    values = [one[row.metric] for one in found if row.metric in one]
+    values = {(one["round"], one.get("turn", 0)): one[row.metric] for one in found if row.metric in one}
     if not values:
         return Side(system)
     return Side(
         system,
-        value=statistics.median(values),
-        spread=spread(values),
+        value=statistics.median(values.values()),
         p99_ms=_median(found, "p99_ms"),
         cpu_us=_median(found, "cpu_us"),
         batch=_median(found, "batch"),
-        rounds=len(values),
+        turns=values,
         said=("PASS" if found[-1]["passed"] else "FAIL") if "passed" in found[-1] else "",
     )
 
@@ -104,12 +103,6 @@ def side(results: list[Result], system: str, row: Row) -> Side:
 def _median(results: list[Result], name: str) -> float | None:
     values = [one[name] for one in results if name in one]
     return statistics.median(values) if values else None
-
-
-def spread(values: list[float]) -> float:
-    """(Largest - smallest) / median."""
-    middle = statistics.median(values)
-    return (max(values) - min(values)) / middle if middle else 0.0
 
 
 def best_peer(results: list[Result], row: Row) -> Side:
@@ -141,15 +134,27 @@ def _cells(results: list[Result], row: Row) -> dict[str, str]:
     sides = [other, *[one.ours for one in lines]]
     cells = {"row": row.name, "what": row.what, "peer": peer_value(other, row.unit)}
     cells |= {one.build: value(one.ours, row.unit) for one in lines}
-    cells |= {f"{one.build} ratio": number(one.ratio, "{:.2f}") for one in lines}
+    cells |= {f"{one.build} ratio": str(one.ratio or "") for one in lines}
     return cells | {
         "verdict": " / ".join(one.said for one in sides if one.said),
         "p99, ms": _joined([one.p99_ms for one in sides], "{:.1f}"),
         "CPU, us/op": _joined([one.cpu_us for one in sides], "{:.0f}"),
         "puts per entry": _joined([one.ours.batch for one in lines], "{:.1f}"),
-        "spread": _joined([one.spread if one.rounds > 1 else None for one in sides], "{:.0%}"),
-        "rounds": number(min([one.rounds for one in sides if one.rounds], default=None), "{}"),
+        "turns": number(min([len(one.turns) for one in sides if one.turns], default=None), "{}"),
     }
+
+
+def overlaps(earlier: list[Result], results: list[Result], rows: list[Row]) -> tuple[str, bool]:
+    """Return a table of the ratios of two runs, and whether each interval of `results` overlaps an earlier one."""
+    cells = []
+    for row in rows:
+        for build in builds(results):
+            before = line(earlier, row, build).ratio
+            now = line(results, row, build).ratio
+            verdict = "yes" if before and now and before.overlaps(now) else "no"
+            cells.append([row.name, build, str(before or "-"), str(now or "-"), verdict])
+    head = ["row", "build", "earlier run", "this run", "intervals overlap"]
+    return markdown(head, cells), {verdict for *_, verdict in cells} == {"yes"}
 
 
 def markdown(head: list[str], rows: list[list[str]]) -> str:

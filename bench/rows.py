@@ -5,7 +5,8 @@ one measurement, such as puts/s and CPU for a put.
 """
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -15,22 +16,25 @@ from bench.measure import Effort, Numbers, Scene
 from bench.messages import Keys
 from bench.tasks import race as tasks
 from bench.topics import race as topics
-from bench.topics.load import FANS, PARTS
+from bench.topics.load import FANS, GROUP
+from bench.turns import Turn
 from bench.workflows import race as workflows
 
 MIB: Final = 1 << 20
 OPEN_LOOP_RATE: Final = 2000.0  # puts/s, well below what etcd can do on two cores
 PACED_RATE: Final = 300  # calls/s in the rows with a delay: several are in flight, and the CPU is mostly idle
 QUIET_RATE: Final = 100  # puts/s, so that each put finds the members asleep
-ROUNDS: Final = 3
 Run = Callable[[Scene], Awaitable[Numbers]]
+Prepared = AbstractAsyncContextManager[Turn]  # keeps a system's clients and workers running between its turns
 
 
 @dataclass(frozen=True)
 class Stage:
-    """How the cluster is prepared, and how often."""
+    """How the cluster is prepared, and for how long it is measured."""
 
-    rounds: int = ROUNDS
+    rounds: int = 3  # each with new servers
+    turns: int = 8  # of each system in a round
+    seconds: float = 0.3  # of a turn
     size: int = 3
     tls: bool = False
     has_user: bool = False  # authentication is on, and the Go client logs in as a user who is not root
@@ -48,29 +52,55 @@ NETWORKS: Final[dict[str, tuple[str, tuple[float, ...]]]] = {  # the description
 DELAYED: Final = {name: delays for name, (_, delays) in NETWORKS.items() if delays}
 PACED: Final = [(call, where) for call in ("put", "get") for where in ("leader", "follower")]
 
+LONG: Final = Stage(turns=6, seconds=1.0)  # for loads with so many calls that a short turn would be mostly its start
+ONCE: Final = Stage(turns=1, seconds=5.0)  # for measurements that need new servers each time, or a long window
+
+# Each of these workloads has a stage of its own, since it leaves tasks or subscriptions behind.
+TASKS: Final[dict[str, tuple[tasks.Part, Stage]]] = {
+    **{
+        f"tasks-{name}-{count}": (partial(part, at_once=count), stage)
+        for name, part, stage in [
+            ("submit", tasks.submitting, Stage()),
+            ("complete", tasks.completing, Stage(seconds=0.5)),
+            ("start", tasks.starting, replace(ONCE, seconds=15.0)),  # a p99 needs hundreds of tasks
+        ]
+        for count in tasks.CONCURRENCIES
+    },
+    "tasks-prefetch": (partial(tasks.completing, at_once=1, ahead=tasks.AHEAD), Stage(seconds=0.5)),
+}
+TOPICS: Final = {
+    "topics-publish": topics.Part("published", "ordered"),
+    "topics-ordered-wait": topics.Part("latency", "ordered"),
+    "topics-shared-publish": topics.Part("published", "group"),
+    "topics-shared-wait": topics.Part("latency", "group"),
+    "topics-group-10": topics.Part("delivered", "group", GROUP),
+    "topics-group-wait": topics.Part("latency", "group", GROUP),
+    **{f"topics-fan-{count}": topics.Part("delivered", "fan", count) for count in FANS},
+}
+WORKFLOWS: Final = {f"workflows-{at_once}": at_once for at_once in workflows.AT_ONCE}
+
 STAGES: Final = {  # in this order; a stage that takes long and has no published row has one round
-    "memory": Stage(),
+    "memory": replace(ONCE, rounds=6),  # the fewest that give an interval
     "small": Stage(seeded=True),
-    "go-kubernetes": Stage(),
+    "go-kubernetes": LONG,
     "user": Stage(tls=True, has_user=True, seeded=True),
-    "user-kubernetes": Stage(tls=True, has_user=True),
-    **{name: Stage(seeded=True, delays_ms=delays) for name, (_, delays) in NETWORKS.items()},
-    **{f"{name}-kubernetes": Stage(delays_ms=delays) for name, delays in DELAYED.items()},
-    **{f"{name}-values": Stage(delays_ms=delays) for name, delays in DELAYED.items()},
-    "failover": Stage(),
-    "tasks": Stage(),
-    "tasks-start": Stage(),
-    "topics": Stage(),
-    "workflows": Stage(),
-    "go-reads": Stage(),
-    "go-delete": Stage(rounds=1),
+    "user-kubernetes": replace(LONG, tls=True, has_user=True),
+    **{name: Stage(seconds=0.5, seeded=True, delays_ms=delays) for name, (_, delays) in NETWORKS.items()},
+    **{f"{name}-kubernetes": replace(LONG, delays_ms=delays) for name, delays in DELAYED.items()},
+    **{f"{name}-values": replace(LONG, delays_ms=delays) for name, delays in DELAYED.items()},
+    "failover": Stage(turns=3),
+    **{name: stage for name, (_, stage) in TASKS.items()},
+    **dict.fromkeys(TOPICS, LONG),
+    **{name: Stage() if at_once == 1 else LONG for name, at_once in WORKFLOWS.items()},
+    "go-reads": ONCE,
+    "go-delete": replace(ONCE, rounds=1),
     "tls": Stage(tls=True, seeded=True),
-    "values": Stage(),
-    "million": Stage(rounds=1, first="put-1m"),
-    "outside": Stage(rounds=1),
-    "counter": Stage(),
-    "expiry": Stage(rounds=1),
-    "objects": Stage(rounds=1, size=1),
+    "values": LONG,
+    "million": replace(ONCE, rounds=1, first="put-1m"),
+    "outside": replace(ONCE, rounds=1),
+    "counter": LONG,
+    "expiry": replace(ONCE, rounds=1),
+    "objects": replace(ONCE, rounds=1, size=1),
 }
 
 
@@ -80,8 +110,18 @@ class Measure:
 
     name: str
     stage: str
-    run: Run  # on a cluster of kvstore or etcd
-    run_peer: Callable[[str, Effort], Awaitable[Numbers]] | None = None  # on a new server of any other system
+    prepare: Callable[[Scene], Prepared]  # on a cluster of kvstore or etcd
+    prepare_peer: Callable[[str, Effort], Prepared] | None = None  # on a new server of any other system
+
+    async def run(self, scene: Scene) -> Numbers:
+        """Measure a single turn."""
+        async with self.prepare(scene) as turn:
+            return await turn()
+
+
+def simple(name: str, stage: str, run: Run) -> Measure:
+    """Return a measurement that keeps no program running between its turns."""
+    return Measure(name, stage, lambda scene: nullcontext(partial(run, scene)))
 
 
 @dataclass(frozen=True)
@@ -133,24 +173,24 @@ def go(workload: str, clients: int, share: float = 0.0, *, follower: bool = Fals
 
 def _go_measures(prefix: str, stage: str) -> list[Measure]:
     return [
-        Measure(f"{prefix}-put-1", stage, go("put", 1)),
-        Measure(f"{prefix}-put-paced", stage, go("put", 1, Rate=QUIET_RATE)),
-        Measure(f"{prefix}-put-50", stage, go("put", 50)),
-        Measure(f"{prefix}-get-50", stage, go("get", 50, 0.01)),
-        Measure(f"{prefix}-kubernetes", f"{prefix}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
+        simple(f"{prefix}-put-1", stage, go("put", 1)),
+        simple(f"{prefix}-put-paced", stage, go("put", 1, Rate=QUIET_RATE)),
+        simple(f"{prefix}-put-50", stage, go("put", 50)),
+        simple(f"{prefix}-get-50", stage, go("get", 50, 0.01)),
+        simple(f"{prefix}-kubernetes", f"{prefix}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
     ]
 
 
 def _network_measures(name: str) -> list[Measure]:
     found = [
-        Measure(f"{name}-{where}-{call}", name, go(call, 50, 0.001, follower=where == "follower", Rate=PACED_RATE))
+        simple(f"{name}-{where}-{call}", name, go(call, 50, 0.001, follower=where == "follower", Rate=PACED_RATE))
         for call, where in PACED
     ]
     if name in DELAYED:  # without a delay, these are the rows go-put-50, go-kubernetes and value-1m
         found += [
-            Measure(f"{name}-put-50", name, go("put", 50)),
-            Measure(f"{name}-kubernetes", f"{name}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
-            Measure(f"{name}-value-1m", f"{name}-values", go("put", 10, Bytes=MIB)),
+            simple(f"{name}-put-50", name, go("put", 50)),
+            simple(f"{name}-kubernetes", f"{name}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
+            simple(f"{name}-value-1m", f"{name}-values", go("put", 10, Bytes=MIB)),
         ]
     return found
 
@@ -158,55 +198,54 @@ def _network_measures(name: str) -> list[Measure]:
 _MEASURES: Final = [
     *_go_measures("go", "small"),
     *_go_measures("user", "user"),
-    Measure("go-big-reads", "go-reads", go("big-reads", 1, 0.02)),
-    Measure("go-big-delete", "go-delete", go("big-delete", 1, 0.3)),
+    simple("go-big-reads", "go-reads", go("big-reads", 1, 0.02)),
+    simple("go-big-delete", "go-delete", go("big-delete", 1, 0.3)),
     *[one for name in NETWORKS for one in _network_measures(name)],
-    Measure("objects", "objects", go_client.large_store),
-    Measure("rss-idle", "memory", measure.idle),
-    Measure("cpu-idle", "memory", measure.idle_cpu),
-    Measure("fsync", "memory", fsyncs.count),
-    Measure("filled", "memory", partial(go_client.filled_store, share=0.2)),
-    Measure("put-1", "small", closed(PUT, 1)),
-    Measure("put-50", "small", closed(PUT, 50)),
-    Measure("put-1000", "small", closed(PUT, 100, 10)),
-    Measure("put-latency", "small", partial(measure.paced, rate=OPEN_LOOP_RATE)),
-    Measure("get-lin-50", "small", closed(GET, 50)),
-    Measure("get-lin-1000", "small", closed(GET, 100, 10)),
-    Measure("get-ser-50", "small", closed(SERIALIZABLE, 50)),
-    Measure("get-ser-1000", "small", closed(SERIALIZABLE, 100, 10)),
-    Measure("mix-50", "small", closed(Keys.mix, 50)),
-    Measure("txn-50", "small", closed(one(Keys.txn), 50)),
-    Measure("range-1000", "small", closed(one(partial(Keys.range, count=1000)), 10)),
-    Measure("follower-put-50", "small", closed(PUT, 50, follower=True)),
-    Measure("follower-get-50", "small", closed(GET, 50, follower=True)),
-    Measure("watch-fanout", "small", streams.fan_out),
-    Measure("watch-full", "small", streams.full_rate),
-    Measure("lease-keepalive", "small", streams.keep_alives),
-    Measure("tls-put-50", "tls", closed(PUT, 50)),
-    Measure("tls-get-50", "tls", closed(GET, 50)),
-    Measure("value-64k", "values", closed(one(partial(Keys.put, value_bytes=MIB // 16)), 10, large=True)),
-    Measure("value-1m", "values", closed(one(partial(Keys.put, value_bytes=MIB)), 10, large=True)),
-    Measure("put-1m", "million", measure.counted),
-    Measure("size-1m", "million", measure.sizes),
-    Measure("count-1m", "million", measure.total),
-    Measure("watch-catchup", "million", streams.catch_up),
-    Measure("restart-1m", "million", measure.restart),
-    Measure("increment-50", "counter", counters.contended),
-    Measure("expiry", "expiry", counters.expiry),
-    Measure("failover", "failover", leader_change.killed),
-    Measure("h2load-put", "outside", partial(external.h2load, put=True)),
-    Measure("h2load-get", "outside", partial(external.h2load, put=False)),
-    Measure("check-perf-s", "outside", partial(external.check_perf, load="s")),
-    Measure("check-perf-m", "outside", partial(external.check_perf, load="m")),
-    Measure("check-perf-l", "outside", partial(external.check_perf, load="l")),
-    Measure("check-perf-xl", "outside", partial(external.check_perf, load="xl")),
+    simple("objects", "objects", go_client.large_store),
+    simple("rss-idle", "memory", measure.idle),
+    simple("cpu-idle", "memory", measure.idle_cpu),
+    simple("fsync", "memory", fsyncs.count),
+    simple("filled", "memory", partial(go_client.filled_store, share=0.2)),
+    simple("put-1", "small", closed(PUT, 1)),
+    simple("put-50", "small", closed(PUT, 50)),
+    simple("put-1000", "small", closed(PUT, 100, 10)),
+    simple("put-latency", "small", partial(measure.paced, rate=OPEN_LOOP_RATE)),
+    simple("get-lin-50", "small", closed(GET, 50)),
+    simple("get-lin-1000", "small", closed(GET, 100, 10)),
+    simple("get-ser-50", "small", closed(SERIALIZABLE, 50)),
+    simple("get-ser-1000", "small", closed(SERIALIZABLE, 100, 10)),
+    simple("mix-50", "small", closed(Keys.mix, 50)),
+    simple("txn-50", "small", closed(one(Keys.txn), 50)),
+    simple("range-1000", "small", closed(one(partial(Keys.range, count=1000)), 10)),
+    simple("follower-put-50", "small", closed(PUT, 50, follower=True)),
+    simple("follower-get-50", "small", closed(GET, 50, follower=True)),
+    simple("watch-fanout", "small", streams.fan_out),
+    simple("watch-full", "small", streams.full_rate),
+    simple("lease-keepalive", "small", streams.keep_alives),
+    simple("tls-put-50", "tls", closed(PUT, 50)),
+    simple("tls-get-50", "tls", closed(GET, 50)),
+    simple("value-64k", "values", closed(one(partial(Keys.put, value_bytes=MIB // 16)), 10, large=True)),
+    simple("value-1m", "values", closed(one(partial(Keys.put, value_bytes=MIB)), 10, large=True)),
+    simple("put-1m", "million", measure.counted),
+    simple("size-1m", "million", measure.sizes),
+    simple("count-1m", "million", measure.total),
+    simple("watch-catchup", "million", streams.catch_up),
+    simple("restart-1m", "million", measure.restart),
+    simple("increment-50", "counter", counters.contended),
+    simple("expiry", "expiry", counters.expiry),
+    simple("failover", "failover", leader_change.killed),
+    simple("h2load-put", "outside", partial(external.h2load, put=True)),
+    simple("h2load-get", "outside", partial(external.h2load, put=False)),
+    simple("check-perf-s", "outside", partial(external.check_perf, load="s")),
+    simple("check-perf-m", "outside", partial(external.check_perf, load="m")),
+    simple("check-perf-l", "outside", partial(external.check_perf, load="l")),
+    simple("check-perf-xl", "outside", partial(external.check_perf, load="xl")),
+    *[Measure(name, name, partial(tasks.ours, part), partial(tasks.peer, part)) for name, (part, _) in TASKS.items()],
+    *[Measure(name, name, partial(topics.ours, part), partial(topics.peer, part)) for name, part in TOPICS.items()],
     *[
-        Measure(name, name, partial(tasks.ours, part), partial(tasks.peer, part))
-        for name, part in [("tasks", tasks.rates), ("tasks-start", tasks.latencies)]
+        Measure(name, name, partial(workflows.ours, at_once), partial(workflows.peer, at_once))
+        for name, at_once in WORKFLOWS.items()
     ],
-    Measure("tasks-prefetch", "tasks", partial(tasks.ours, tasks.prefetching), partial(tasks.peer, tasks.prefetching)),
-    *[Measure(f"topics-{part}", "topics", partial(topics.ours, part), partial(topics.peer, part)) for part in PARTS],
-    Measure("workflows", "workflows", workflows.ours, workflows.peer),
 ]
 MEASURES: Final = {one.name: one for one in _MEASURES}
 
@@ -244,16 +283,16 @@ def _task_rows(peer: str) -> list[Row]:
     for count in tasks.CONCURRENCIES:
         start = f"from submit to start, concurrency {count}"
         found += [
-            row(f"{prefix}-submit-{count}", f"tasks submitted, {count} at a time", "tasks", f"submit_{count}"),
-            row(f"{prefix}-complete-{count}", f"tasks run, {count} at a time", "tasks", f"complete_{count}"),
-            row(f"{prefix}-start-{count}", f"median {start}", "tasks-start", f"start_p50_{count}", "ms"),
-            row(f"{prefix}-start-p99-{count}", f"p99 {start}", "tasks-start", f"start_p99_{count}", "ms"),
+            row(f"{prefix}-submit-{count}", f"tasks submitted, {count} at a time", f"tasks-submit-{count}"),
+            row(f"{prefix}-complete-{count}", f"tasks run, {count} at a time", f"tasks-complete-{count}"),
+            row(f"{prefix}-start-{count}", f"median {start}", f"tasks-start-{count}", "p50_ms", "ms"),
+            row(f"{prefix}-start-p99-{count}", f"p99 {start}", f"tasks-start-{count}", "p99_ms", "ms"),
         ]
     return found
 
 
 def _delivery_rows(prefix: str, consumer: str, part: str, peer: str = "nats") -> list[Row]:
-    row = partial(Row, measure=f"topics-{part}", unit="ms", peers=(peer,))
+    row = partial(Row, measure=f"topics-{part}-wait", unit="ms", peers=(peer,))
     return [
         row(f"{prefix}-wait", f"median delivery to {consumer}", metric="p50_ms"),
         row(f"{prefix}-wait-p99", f"p99 of delivery to {consumer}", metric="p99_ms"),
@@ -265,13 +304,13 @@ def _topic_rows(prefix: str, peer: str) -> list[Row]:
     return [
         row(f"{prefix}-publish", "messages published", "topics-publish"),
         *_delivery_rows(prefix, "an ordered subscription", "ordered", peer),
-        *[row(f"{prefix}-fan-{count}", f"fan-out to {count:,}", "topics-fan", f"fan_{count}") for count in FANS],
+        *[row(f"{prefix}-fan-{count}", f"fan-out to {count:,}", f"topics-fan-{count}") for count in FANS],
     ]
 
 
 def _workflow_row(at_once: int) -> Row:
     what = f"workflows of {workflows.ROW_STEPS} steps, {at_once} at a time"
-    return Row(f"workflows-{at_once}", what, "workflows", f"runs_{at_once}", peers=workflows.FASTEST_PEERS)
+    return Row(f"workflows-{at_once}", what, f"workflows-{at_once}", peers=workflows.FASTEST_PEERS)
 
 
 ROWS: Final = [
@@ -321,9 +360,11 @@ ROWS: Final = [
     *_task_rows("rq"),
     *_topic_rows("topics", "nats"),
     *_topic_rows("topics-etcd", "etcd"),
-    Row("topics-shared-publish", "messages published to a consumer group of 1", "topics-shared", peers=("nats",)),
+    Row(
+        "topics-shared-publish", "messages published to a consumer group of 1", "topics-shared-publish", peers=("nats",)
+    ),
     *_delivery_rows("topics-shared", "a consumer group of 1", "shared"),
-    Row("topics-group-10", "messages through a consumer group of 10", "topics-group", peers=("nats",)),
+    Row("topics-group-10", "messages through a consumer group of 10", "topics-group-10", peers=("nats",)),
     *_delivery_rows("topics-group", "a consumer group of 10", "group"),
     *[_workflow_row(at_once) for at_once in workflows.AT_ONCE],
     Row("objects-update", "150,000 pods on one member: updates", "objects"),
@@ -364,6 +405,8 @@ def chosen(text: str) -> list[Row]:
     """Return the rows that a comma-separated list of names or prefixes selects. Raises ValueError for unknown ones."""
     if not text:
         return PUBLISHED
+    if text == "readme":
+        return HEADLINES
     names: set[str] = set()
     for part in text.split(","):
         wanted = part.strip()

@@ -1,18 +1,16 @@
-"""Runs the measurements stage by stage, and stores each result at once, so that Ctrl-C loses no result.
+"""Runs the measurements stage by stage, with all systems running and taking turns.
 
-The other system and the builds of kvstore take turns, so that a slow minute of the machine affects all of them.
+The results of a measurement are stored after each of its rounds, so that Ctrl-C loses little.
 """
 
 import asyncio
-import os
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
-
-import psutil
 
 from bench.builds import BUILDS
 from bench.channel import CallFailedError
@@ -21,12 +19,12 @@ from bench.external import NotInstalledError
 from bench.measure import Effort, Numbers, RefusedError, Scene, seed
 from bench.progress import Progress
 from bench.report import FAILURES, Result
-from bench.rows import MEASURES, STAGES, Row, Stage
+from bench.rows import MEASURES, Prepared, Row, Stage
+from bench.turns import Turn, alternate
 from tests.compat.clients.programs import Missing
 
 CLUSTERS: Final = ("etcd", *BUILDS)
 ERRORS: Final = (NotServedError, NotInstalledError, Missing, RefusedError, CallFailedError, OSError, RuntimeError)
-STEAL_MAX: Final = 0.1  # the share of the CPU time that the hypervisor may take during a measurement
 
 Wanted = set[tuple[str, str]]  # system, measurement
 
@@ -36,26 +34,15 @@ def wanted(rows: list[Row], builds: Sequence[str]) -> Wanted:
     return {(system, row.measure) for row in rows for system in (*row.peers, *builds)}
 
 
-def schedule(rounds: int | None) -> list[tuple[str, int]]:
+def schedule(stages: Mapping[str, Stage]) -> list[tuple[str, int]]:
     """Return each stage with each of its rounds. All first rounds come first, so a row's rounds are minutes apart."""
-    turns = [(name, number) for name, stage in STAGES.items() for number in range(rounds or stage.rounds)]
-    return sorted(turns, key=lambda turn: turn[1])
-
-
-def is_disturbed(result: Result) -> bool:
-    return bool(result.get("steal", 0) > STEAL_MAX)
-
-
-def stolen_seconds() -> float:
-    """The CPU time that the hypervisor has taken from this machine since its start, per core."""
-    return float(getattr(psutil.cpu_times(), "steal", 0.0)) / (os.cpu_count() or 1)
+    rounds = [(name, number) for name, stage in stages.items() for number in range(stage.rounds)]
+    return sorted(rounds, key=lambda pair: pair[1])
 
 
 def finished(results: list[Result], needed: Wanted) -> list[Result]:
-    """Return the results that a resumed run keeps. If one system lacks a figure in a round, or the hypervisor has
-    disturbed its measurement, all systems repeat that round.
-    """
-    valid = [one for one in results if not FAILURES.keys() & one and not is_disturbed(one)]
+    """Return the results that a resumed run keeps: those of the rounds in which every system has its figures."""
+    valid = [one for one in results if not FAILURES.keys() & one]
     good = {(one["system"], one["measure"], one["round"]) for one in valid}
     return [
         one
@@ -82,81 +69,92 @@ async def staged(
 
 
 class Runner:
-    """`run()` gives each result to `keep`."""
+    """`run()` gives `keep` the results of each round of a measurement: one for each turn, or a system's failure."""
 
-    def __init__(self, effort: Effort, keep: Callable[[Result], None], progress: Progress) -> None:
+    def __init__(self, effort: Effort, keep: Callable[[list[Result]], None], progress: Progress) -> None:
         self._effort = effort
         self._keep = keep
         self._progress = progress
-        self._round = 0
-        self._code = BUILDS["plain"]
 
-    async def run(self, needed: Wanted, rounds: int | None, done: Collection[tuple[str, int]] = ()) -> None:
+    async def run(self, needed: Wanted, stages: Mapping[str, Stage], done: Collection[tuple[str, int]] = ()) -> None:
         """Skip the measurements and rounds in `done`."""
-        systems = {system for system, _ in needed}
-        # In the topic rows, kvstore's client also drives etcd, which gets the fastest client of the run.
-        self._code = BUILDS["compiled" if "compiled" in systems else "plain"]
-        for stage, number in schedule(rounds):
-            self._round = number
-            names = [name for name, one in MEASURES.items() if one.stage == stage and (name, number) not in done]
-            todo = {system: [name for name in names if (system, name) in needed] for system in systems}
-            if any(todo.values()):
+        for stage, number in schedule(stages):
+            todo = {pair for pair in needed if MEASURES[pair[1]].stage == stage and (pair[1], number) not in done}
+            if todo:
                 self._progress.stage(stage, number + 1)
-                await self._stage(stage, todo)
+                await self._round(stages[stage], number, todo)
 
-    async def _stage(self, stage: str, todo: dict[str, list[str]]) -> None:
-        for system in sorted(todo.keys() - CLUSTERS):  # first, because NATS sets the load of the topic rows
-            for name in todo[system]:
-                await self._measure(system, name)
-        # The order alternates, because a cluster may still be busy at the start of the next one's turn.
-        systems = [system for system in (CLUSTERS[::-1] if self._round % 2 else CLUSTERS) if todo.get(system)]
-        # Small clusters cost next to nothing while they wait, so these run side by side and take turns row by row.
-        for group in [systems] if STAGES[stage].seeded else [[system] for system in systems]:
-            await self._take_turns(stage, {system: todo[system] for system in group})
-
-    async def _take_turns(self, stage: str, todo: dict[str, list[str]]) -> None:
+    async def _round(self, stage: Stage, number: int, todo: Wanted) -> None:
+        effort = replace(self._effort, seconds=stage.seconds, warm_up=stage.seconds / 5)
+        # The order also reverses from round to round, since some stages have only one turn.
+        systems = sorted({system for system, _ in todo}, reverse=bool(number % 2))
         async with AsyncExitStack() as running:
-            async with asyncio.TaskGroup() as starting:
-                scenes = {one: starting.create_task(self._start(running, stage, one, todo[one])) for one in todo}
+            scenes = await _clusters(running, stage, systems, effort)
             for name in MEASURES:
-                for system, started in scenes.items():
-                    if (scene := started.result()) and (name in todo[system] or name == STAGES[stage].first):
-                        await self._measure(system, name, scene)
+                if sides := [system for system in systems if (system, name) in todo or name == stage.first]:
+                    figures = await self._measure(name, {side: scenes.get(side) for side in sides}, effort, stage.turns)
+                    about = {"measure": name, "round": number, "time": time.time(), "effort": asdict(effort)}
+                    results = [
+                        {**about, "system": side, "turn": turn, **numbers}
+                        for side in sides
+                        for turn, numbers in enumerate(figures[side])
+                    ]
+                    self._keep(results)
+                    self._progress.summarize(results)
 
-    async def _start(self, running: AsyncExitStack, name: str, system: str, todo: list[str]) -> Scene | None:
-        """Start a system's cluster. If that fails, record the failure for each of its measurements."""
+    async def _measure(
+        self, name: str, scenes: Mapping[str, Scene | Exception | None], effort: Effort, turns: int
+    ) -> dict[str, list[Numbers]]:
+        """Return the figures of each system's turns. A system that fails drops out, and has only its failure."""
+        failures: dict[str, list[Numbers]] = {}
+
+        async def guarded(system: str, turn: Turn) -> Numbers:
+            self._progress.begin(system, name)
+            try:
+                return {} if system in failures else await turn()
+            except ERRORS as error:
+                failures[system] = [_failure(error)]
+                return {}
+
+        async with AsyncExitStack() as running:
+            sides: dict[str, Turn] = {}
+            for system, scene in scenes.items():
+                try:
+                    turn = await running.enter_async_context(_prepared(name, system, scene, effort))
+                    sides[system] = partial(guarded, system, turn)
+                except ERRORS as error:
+                    failures[system] = [_failure(error)]
+            figures = await alternate(sides, turns)
+        return figures | failures
+
+
+async def _clusters(
+    running: AsyncExitStack, stage: Stage, systems: list[str], effort: Effort
+) -> dict[str, Scene | Exception]:
+    """Start the clusters of etcd and of the builds. Return each system's cluster, or why it did not start."""
+    # In the topic rows, kvstore's client also drives etcd, which gets the fastest client of the run.
+    fastest = BUILDS["compiled" if "compiled" in systems else "plain"]
+
+    async def start(system: str) -> Scene | Exception:
         kind = "kvstore" if system in BUILDS else system
         try:
-            scene = await running.enter_async_context(
-                staged(STAGES[name], kind, BUILDS.get(system, self._code), self._effort)
-            )
+            return await running.enter_async_context(staged(stage, kind, BUILDS.get(system, fastest), effort))
         except ERRORS as error:
-            for one in todo:
-                self._add(system, one, _failure(error))
-            return None
-        return scene
+            return error
 
-    async def _measure(self, system: str, name: str, scene: Scene | None = None) -> None:
-        self._progress.begin(system, name)
-        began = time.monotonic()
-        stolen = stolen_seconds()
-        try:
-            if scene is not None:
-                numbers = await MEASURES[name].run(scene)
-            else:
-                run_peer = MEASURES[name].run_peer
-                assert run_peer is not None, f"{name} cannot measure {system}"
-                numbers = await run_peer(system, self._effort)
-        except ERRORS as error:
-            numbers = _failure(error)
-        steal = (stolen_seconds() - stolen) / (time.monotonic() - began)
-        self._add(system, name, {**numbers, "steal": round(steal, 3)})
+    async with asyncio.TaskGroup() as group:
+        starts = {system: group.create_task(start(system)) for system in systems if system in CLUSTERS}
+    return {system: task.result() for system, task in starts.items()}
 
-    def _add(self, system: str, name: str, numbers: Numbers) -> None:
-        about = {"measure": name, "system": system, "round": self._round, "time": time.time()}
-        result = {**about, "effort": asdict(self._effort), **numbers}
-        self._keep(result)
-        self._progress.finished(result)
+
+def _prepared(name: str, system: str, scene: Scene | Exception | None, effort: Effort) -> Prepared:
+    if isinstance(scene, Exception):
+        raise scene
+    measure = MEASURES[name]
+    if scene is not None:
+        return measure.prepare(scene)
+    assert measure.prepare_peer is not None, f"{name} cannot measure {system}"
+    return measure.prepare_peer(system, effort)
 
 
 def _failure(error: Exception) -> Numbers:

@@ -1,9 +1,11 @@
-"""Compares clusters in many short, alternating turns, to resolve a few percent on a machine of varying speed."""
+"""Compares systems in many short, alternating turns, to resolve a few percent on a machine of varying speed."""
 
 import statistics
-from collections.abc import Awaitable, Callable
-from math import sqrt
-from typing import Final
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from math import comb
+from typing import Final, Self
 
 Numbers = dict[str, float]
 Turn = Callable[[], Awaitable[Numbers]]
@@ -11,29 +13,62 @@ TURNS: Final = 200
 TURN: Final = {"seconds": 0.2, "warm_up": 0.05}  # fields of an Effort
 
 
+@dataclass(frozen=True)
+class Ratio:
+    """The median of the ratios of paired turns, and its 95 % interval. Fewer than six pairs give no interval."""
+
+    median: float
+    interval: tuple[float, float] | None
+
+    @classmethod
+    def of(cls, ratios: Sequence[float]) -> Self:
+        """Take the interval from the sign test, which assumes no particular distribution of the noise."""
+        ordered = sorted(ratios)
+        count = len(ordered)
+        tails = accumulate(comb(count, below) / 2**count for below in range(count))
+        rank = sum(tail <= 0.025 for tail in tails)
+        return cls(statistics.median(ordered), (ordered[rank - 1], ordered[-rank]) if rank else None)
+
+    @property
+    def is_level(self) -> bool:
+        return self.interval is not None and self.interval[0] <= 1 <= self.interval[1]
+
+    @property
+    def bounds(self) -> str:
+        return "{:.2f} to {:.2f}".format(*self.interval) if self.interval else "too few turns"
+
+    def overlaps(self, other: Self) -> bool:
+        if self.interval is None or other.interval is None:
+            return False
+        return self.interval[0] <= other.interval[1] and other.interval[0] <= self.interval[1]
+
+    def __str__(self) -> str:
+        return f"{self.median:.2f} ({self.bounds}){', level' if self.is_level else ''}"
+
+
 def warm_up_turns(turns: int) -> int:
     """Return the number of additional turns that do not count, while the stores still compact their initial data."""
-    return turns // 8
+    return round(turns / 8)
 
 
-def median_with_interval(ratios: list[float]) -> str:
-    ordered = sorted(ratios)
-    outside = max(int(len(ratios) / 2 - sqrt(len(ratios))), 0)  # the sign test, which assumes nothing about the noise
-    return f"{statistics.median(ordered):.2f} | {ordered[outside]:.2f} to {ordered[-1 - outside]:.2f}"
+async def alternate(sides: Mapping[str, Turn], turns: int) -> dict[str, list[Numbers]]:
+    """Return the figures of each side's turns. The order reverses each time, so that a drift favours no side."""
+    figures: dict[str, list[Numbers]] = {name: [] for name in sides}
+    names = list(sides)
+    for turn in range(-warm_up_turns(turns), turns):
+        for name in reversed(names) if turn % 2 else names:
+            numbers = await sides[name]()
+            if turn >= 0:
+                figures[name].append(numbers)
+    return figures
 
 
 async def compare(sides: dict[str, Turn], turns: int) -> None:
     """Print a table for each side but the first. A ratio is the median, over all turns, of that side by the first."""
-    found: dict[str, list[Numbers]] = {name: [] for name in sides}
-    for turn in range(-warm_up_turns(turns), turns):
-        for name in sides if turn % 2 else reversed(sides):
-            numbers = await sides[name]()
-            if turn >= 0:
-                found[name].append(numbers)
-    (baseline, first), *others = found.items()
+    (baseline, first), *others = (await alternate(sides, turns)).items()
     for title, second in others:
         print(f"\n| medians of {turns} | {baseline} | {title} | ratio | 95 % interval |\n|---|--:|--:|--:|--:|")
         for name in first[0]:
             medians = " | ".join(f"{statistics.median([one[name] for one in side]):,.1f}" for side in (first, second))
-            ratios = [b[name] / a[name] for a, b in zip(first, second, strict=True)]
-            print(f"| {name} | {medians} | {median_with_interval(ratios)} |", flush=True)
+            ratio = Ratio.of([b[name] / a[name] for a, b in zip(first, second, strict=True)])
+            print(f"| {name} | {medians} | {ratio.median:.2f} | {ratio.bounds} |", flush=True)

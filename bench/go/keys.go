@@ -36,9 +36,17 @@ func keyOf(prefix string, number int) string {
 	return fmt.Sprintf("%s%08d", prefix, number)
 }
 
+// keptPrefix returns the prefix of the keys that a workload creates in its first turn, and uses again in the others.
+func (task Task) keptPrefix() string {
+	return fmt.Sprintf("/go/%s-%d/", task.Workload, task.Keys)
+}
+
 // fill creates keys under a new prefix, and returns that.
 func fill(client *etcd.Client, count, size int) string {
-	prefix := newPrefix()
+	return fillPrefix(client, newPrefix(), count, size)
+}
+
+func fillPrefix(client *etcd.Client, prefix string, count, size int) string {
 	forEach((count+putsPerTxn-1)/putsPerTxn, 8, func(batch int) {
 		var operations []etcd.Op
 		for number := batch * putsPerTxn; number < min(count, (batch+1)*putsPerTxn); number++ {
@@ -79,7 +87,10 @@ func puts(task Task) Figures {
 
 func gets(task Task) Figures {
 	clients := task.connect(task.Members[0], task.Clients)
-	prefix := fill(clients[0], task.Keys, smallBytes)
+	prefix := task.keptPrefix()
+	if get(clients[0], keyOf(prefix, 0)).Count == 0 {
+		fillPrefix(clients[0], prefix, task.Keys, smallBytes)
+	}
 	figures, _ := measure(task, task.Clients, func(caller int) {
 		number := rand.IntN(task.Keys)
 		found := get(clients[caller], keyOf(prefix, number)).Kvs

@@ -25,9 +25,17 @@ type objects struct {
 	written   atomic.Int64
 }
 
+// createObjects creates the objects, unless an earlier turn has done so.
 func createObjects(client *etcd.Client, task Task, value func(number int) string) *objects {
-	all := &objects{prefix: newPrefix(), revisions: make([]atomic.Int64, task.Keys), value: value}
-	forEach(task.Keys, task.Clients, func(number int) { all.update(client, number) })
+	all := &objects{prefix: task.keptPrefix(), revisions: make([]atomic.Int64, task.Keys), value: value}
+	existing := get(client, all.prefix, etcd.WithPrefix(), etcd.WithKeysOnly()).Kvs
+	for number, object := range existing {
+		all.revisions[number].Store(object.ModRevision)
+	}
+	if len(existing) == 0 {
+		forEach(task.Keys, task.Clients, func(number int) { all.update(client, number) })
+	}
+	all.written.Store(0)
 	return all
 }
 
@@ -84,7 +92,7 @@ func kubernetes(task Task) Figures {
 	for _, client := range clients {
 		watched = append(watched, all.watch(client, created+1))
 	}
-	first, listed := 0, created
+	first, listed := rand.IntN(task.Keys)/pageKeys*pageKeys, created // a turn is too short for all pages
 	defer inBackground(func() {
 		if first == 0 {
 			listed = revision(clients[0])
@@ -100,7 +108,7 @@ func kubernetes(task Task) Figures {
 		all.update(clients[caller%len(clients)], rand.IntN(task.Keys))
 	}, task.wait)
 	last, stopped := revision(clients[0]), time.Now()
-	require(last-created == all.written.Load()-int64(task.Keys), "the revision does not match the number of updates")
+	require(last-created == all.written.Load(), "the revision does not match the number of updates")
 	for _, seen := range watched {
 		for ; seen.Load() < last; sleep(0.001) {
 			require(time.Since(stopped) < callTimeout, "a watch stopped at revision %d of %d", seen.Load(), last)
@@ -126,7 +134,7 @@ func largeStore(task Task) Figures {
 		call(func(ctx context.Context) (*etcd.CompactResponse, error) { return client.Compact(ctx, revision(client)) })
 	}
 	figures := meter(times)
-	require(all.written.Load() == int64(task.Keys+len(times)), "an update found a wrong revision")
+	require(all.written.Load() == int64(len(times)), "an update found a wrong revision")
 	began, listed := time.Now(), revision(client)
 	for first := 0; first < task.Keys; first += pageKeys {
 		all.page(client, first, listed)

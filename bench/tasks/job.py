@@ -1,8 +1,9 @@
 """The task that all systems run. It records when it was submitted and when it started, and has no dependencies."""
 
+import itertools
+import json
 import os
 import struct
-import sys
 import time
 from collections.abc import Iterator
 
@@ -16,22 +17,23 @@ def note(sent: float) -> None:
 
 
 class Producer:
-    """Times a program that submits tasks. Its arguments are the seconds, the concurrency, and the pause in seconds."""
+    """Times one batch of submissions, which ends after its seconds or its number of tasks."""
 
-    def __init__(self) -> None:
-        self._seconds = float(sys.argv[1])
-        self.at_once = int(sys.argv[2])
-        self.pause = float(sys.argv[3])
+    def __init__(self, command: str) -> None:
+        _, self._seconds, self._count_max, self.at_once, self.pause = json.loads(command)
+        self._numbers = itertools.count()
         self._counts: list[int] = []
         self._began = time.perf_counter()
 
     def submit_times(self) -> Iterator[float]:
-        """Yield the current time for each task that one client submits, until the seconds are over."""
+        """Yield the current time for each task that one client submits, until the batch ends."""
         count = 0
-        while time.perf_counter() - self._began < self._seconds:
+        while next(self._numbers) < self._count_max:
             yield time.time()
             count += 1
+            if time.perf_counter() - self._began >= self._seconds:
+                break
         self._counts.append(count)
 
     def report(self) -> None:
-        print(sum(self._counts), time.perf_counter() - self._began)
+        print(json.dumps([sum(self._counts), time.perf_counter() - self._began]), flush=True)

@@ -1,6 +1,7 @@
 """Celery, for `bench.tasks`: the app, and a program that submits tasks."""
 
 import os
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -18,17 +19,18 @@ def note(sent: float) -> None:
 
 def main() -> None:
     app.connection().ensure_connection()
-    producer = job.Producer()
 
-    def submit(_client: int) -> None:
+    def submit(producer: job.Producer) -> None:
         for now in producer.submit_times():
             note.delay(now)
             if producer.pause:
                 time.sleep(producer.pause)
 
-    with ThreadPoolExecutor(producer.at_once) as threads:
-        list(threads.map(submit, range(producer.at_once)))
-        producer.report()
+    for command in sys.stdin:
+        producer = job.Producer(command)
+        with ThreadPoolExecutor(producer.at_once) as threads:
+            list(threads.map(submit, [producer] * producer.at_once))
+            producer.report()
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 
 from bench.tasks import job
 from kvstore.tasks import App
@@ -24,9 +25,10 @@ async def submit(producer: job.Producer) -> None:
 async def main() -> None:
     async with app:
         await app.client.status()  # connect before the timing starts
-        producer = job.Producer()
-        await asyncio.gather(*[submit(producer) for _ in range(producer.at_once)])
-        producer.report()
+        while command := await asyncio.to_thread(sys.stdin.readline):
+            producer = job.Producer(command)
+            await asyncio.gather(*[submit(producer) for _ in range(producer.at_once)])
+            producer.report()
 
 
 if __name__ == "__main__":

@@ -7,42 +7,43 @@ its documentation shows. Celery and RQ are installed into the user's cache.
 
 import asyncio
 import contextlib
-import os
+import math
 import shutil
-import signal
-import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Final
 
-from bench.external import NotInstalledError, python_with, run
+from bench.external import NotInstalledError, python_with
 from bench.measure import Effort, Numbers, RefusedError, Scene
+from bench.programs import Program, on_build, running
 from bench.tasks.job import STAMPS
+from bench.turns import Turn
 from tests.support.ports import free_ports
 
 HERE: Final = Path(__file__).parent
 OURS: Final = "kvstore"
 PAUSE: Final = 0.05  # seconds between the tasks that measure the time to start
 CONCURRENCIES: Final = (1, 20)
-BACKLOG_MIN: Final = 100  # with fewer tasks left, a worker may have been idle; killed workers hold some
+BACKLOG_MIN: Final = 100  # tasks in a turn, so that each slot of a worker runs several
 AHEAD: Final = 3  # tasks that a worker prefetches, as Celery's worker does by default
 START_SECONDS: Final = 30.0
 SECONDS_MAX: Final = 300.0
 
-Part = Callable[["System", Effort], Awaitable[Numbers]]
+Part = Callable[["System", Effort], contextlib.AbstractAsyncContextManager[Turn]]
 
 
-async def ours(part: Part, scene: Scene) -> Numbers:
-    return await _race(part, OURS, scene.leader_url, scene.effort, sys.executable, scene.members.code)
+def ours(part: Part, scene: Scene) -> contextlib.AbstractAsyncContextManager[Turn]:
+    return _prepared(part, OURS, scene.leader_url, scene.effort, on_build(scene.members.code))
 
 
-async def peer(part: Part, name: str, effort: Effort) -> Numbers:
-    """Measure Celery or RQ on a new Redis server."""
-    python = await python_with(HERE / "requirements.txt")
-    async with _redis() as target:
-        return await _race(part, name, target, effort, python, HERE)
+@contextlib.asynccontextmanager
+async def peer(part: Part, name: str, effort: Effort) -> AsyncIterator[Turn]:
+    """Prepare Celery or RQ on a new Redis server."""
+    python = on_build(HERE, await python_with(HERE / "requirements.txt"))
+    async with _redis() as target, _prepared(part, name, target, effort, python) as turn:
+        yield turn
 
 
 @contextlib.asynccontextmanager
@@ -78,51 +79,75 @@ async def _reach(port: int) -> None:
     raise RefusedError(f"Redis does not answer {START_SECONDS:.0f} s after its start")
 
 
-async def _race(part: Part, name: str, target: str, effort: Effort, python: str, cwd: Path | None) -> Numbers:
+@contextlib.asynccontextmanager
+async def _prepared(part: Part, name: str, target: str, effort: Effort, python: list[str]) -> AsyncIterator[Turn]:
+    module = "bench.tasks.on_kvstore" if name == OURS else f"on_{name}"
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        return await part(System(name, target, Path(folder) / "stamps", python, cwd), effort)
+        environment = {"BENCH_TARGET": target, "BENCH_STAMPS": f"{folder}/stamps"}
+        async with (
+            running(f"the client of {name}", [*python, module], environment) as client,
+            part(System(name, client, python, environment), effort) as turn,
+        ):
+            yield turn
 
 
-async def rates(system: "System", effort: Effort) -> Numbers:
-    """Measure the submit rates, and then the completion rates on the backlog that has built up."""
-    submitted = {
-        "submit_1": await system.submit(effort.seconds, 1),
-        "submit_20": await system.submit(1.5 * effort.seconds, 20),  # longer, so that the backlog usually suffices
-    }
-    return submitted | {f"complete_{count}": await system.complete(effort, count) for count in CONCURRENCIES}
+@contextlib.asynccontextmanager
+async def submitting(system: "System", effort: Effort, *, at_once: int) -> AsyncIterator[Turn]:
+    """Measure the tasks submitted per second, while no worker runs."""
+
+    async def turn() -> Numbers:
+        count, seconds = await system.submit(at_once, seconds=effort.seconds)
+        return {"rate": count / seconds}
+
+    await system.submit(1, count=1)  # waits until the client has started
+    yield turn
 
 
-async def prefetching(system: "System", effort: Effort) -> Numbers:
-    return {"rate": await system.complete(effort, 1, AHEAD)}
+@contextlib.asynccontextmanager
+async def completing(system: "System", effort: Effort, *, at_once: int, ahead: int = 0) -> AsyncIterator[Turn]:
+    """Measure the tasks that a worker starts per second, from a backlog that was submitted while it was paused."""
+    rate = 0.0
+
+    async def turn() -> Numbers:
+        nonlocal rate
+        count = max(BACKLOG_MIN, round(rate * (effort.warm_up + effort.seconds)))
+        worker.pause()
+        await system.submit(max(CONCURRENCIES), count=count)
+        worker.resume()
+        starts = sorted(began for _, began in await system.started(count))
+        timed = starts[at_once * (1 + ahead) :]  # the first tasks find their slots free, so they wait for no completion
+        rate = (len(timed) - 1) / (timed[-1] - timed[0])
+        return {"rate": rate}
+
+    async with system.working(at_once, ahead) as worker:
+        yield turn
 
 
-async def latencies(system: "System", effort: Effort) -> Numbers:
-    """Measure the time from submit to start. The queue must be empty."""
-    found = {}
-    for count in CONCURRENCIES:
-        async with system.working(count):
-            await system.paced(effort.warm_up)
-            waits = await system.paced(3 * effort.seconds)  # one window has too few tasks for a p99
-            await asyncio.sleep(effort.warm_up)  # the last task completes, so the next worker does not repeat it
-        found[f"start_p50_{count}"] = 1000 * waits[len(waits) // 2]
-        found[f"start_p99_{count}"] = 1000 * waits[len(waits) * 99 // 100]
-    return found
+@contextlib.asynccontextmanager
+async def starting(system: "System", effort: Effort, *, at_once: int) -> AsyncIterator[Turn]:
+    """Measure the time from submit to start."""
+
+    async def turn() -> Numbers:
+        count, _ = await system.submit(1, seconds=effort.seconds, pause=PAUSE)
+        waits = sorted(began - sent for sent, began in await system.started(count))
+        return {"p50_ms": 1000 * waits[len(waits) // 2], "p99_ms": 1000 * waits[len(waits) * 99 // 100]}
+
+    async with system.working(at_once):
+        yield turn
 
 
 class System:
-    def __init__(self, name: str, target: str, stamps: Path, python: str, cwd: Path | None) -> None:
-        """`target` is the URL of the system's store. The tasks record their start times in the file `stamps`."""
+    def __init__(self, name: str, client: Program, python: list[str], environment: dict[str, str]) -> None:
+        """`python` is the command that runs a module of this system."""
         self.name = name
-        self._stamps = stamps
-        self._environment = {"BENCH_TARGET": target, "BENCH_STAMPS": str(stamps)}
-        self._cwd = cwd
+        self._client = client
         self._python = python
-        self._backlog = 0
+        self._environment = environment
+        self._stamps = Path(environment["BENCH_STAMPS"])
 
     def _worker(self, workers: int, ahead: int) -> list[str]:
         if self.name == OURS:
             return [
-                "-m",
                 "kvstore",
                 "worker",
                 "bench.tasks.on_kvstore:app",
@@ -132,69 +157,32 @@ class System:
             ]
         if self.name == "celery":
             flags = ["--loglevel=error", "--without-gossip", "--without-mingle", f"--concurrency={workers}"]
-            return ["-m", "celery", "-A", "on_celery", "worker", f"--prefetch-multiplier={1 + ahead}", *flags]
-        return ["-m", "rq.cli", "worker-pool", "-n", str(workers), "-u", self._environment["BENCH_TARGET"], "-q"]
+            return ["celery", "-A", "on_celery", "worker", f"--prefetch-multiplier={1 + ahead}", *flags]
+        return ["rq.cli", "worker-pool", "-n", str(workers), "-u", self._environment["BENCH_TARGET"], "-q"]
 
-    async def submit(self, seconds: float, at_once: int, pause: float = 0.0) -> float:
-        """Submit tasks for `seconds`, and return the rate per second."""
-        program = ["-m", "bench.tasks.on_kvstore"] if self.name == OURS else [str(HERE / f"on_{self.name}.py")]
-        command = [self._python, *program, str(seconds), str(at_once), str(pause)]
-        code, output = await run(*command, seconds=SECONDS_MAX, cwd=self._cwd, environment=self._environment)
-        if code:
-            raise RefusedError(f"{self.name} cannot submit tasks: {output[-2000:]}")
-        count, took = output.split()[-2:]
-        self._backlog += int(count)
-        return int(count) / float(took)
+    async def submit(
+        self, at_once: int, *, seconds: float = math.inf, count: float = math.inf, pause: float = 0.0
+    ) -> tuple[int, float]:
+        """Submit tasks up to either limit, and return their number and the seconds that they took."""
+        submitted, took = await self._client.call("submit", seconds, count, at_once, pause)
+        return submitted, took
 
     @contextlib.asynccontextmanager
-    async def working(self, workers: int, ahead: int = 0) -> AsyncIterator[None]:
-        process = await asyncio.create_subprocess_exec(
-            *(self._python, *self._worker(workers, ahead)),
-            env={**os.environ, **self._environment},
-            cwd=self._cwd,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.DEVNULL,
-            start_new_session=True,
-        )
-        try:
-            yield
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
+    async def working(self, workers: int, ahead: int = 0) -> AsyncIterator[Program]:
+        """Start a worker, and wait until it runs tasks."""
+        command = [*self._python, *self._worker(workers, ahead)]
+        async with running(f"the worker of {self.name}", command, self._environment) as worker:
+            await self.submit(workers, count=BACKLOG_MIN)
+            await self.started(BACKLOG_MIN)
+            yield worker
 
-    async def complete(self, effort: Effort, workers: int, ahead: int = 0) -> float:
-        """Return the tasks that a worker starts per second. A window counts only if the backlog outlasts it."""
-        for windows in (2, 4, 8):
-            if self._backlog < BACKLOG_MIN:
-                await self.submit(windows * effort.seconds, max(CONCURRENCIES))
-            async with self.working(workers, ahead):
-                await self._until_started(1)
-                await asyncio.sleep(effort.warm_up)
-                first = time.time()
-                await asyncio.sleep(effort.seconds)
-                last = time.time()
-            stamps = self._take_stamps()
-            if self._backlog >= BACKLOG_MIN:
-                return sum(first <= began < last for _, began in stamps) / (last - first)
-        raise RefusedError(f"{self.name}: the backlog does not last for a window")
-
-    async def paced(self, seconds: float) -> list[float]:
-        """Submit tasks with pauses to a running worker, and return the sorted seconds from submit to start."""
-        await self.submit(seconds, 1, PAUSE)
-        await self._until_started(self._backlog)
-        return sorted([began - sent for sent, began in self._take_stamps()])
-
-    async def _until_started(self, count: int) -> None:
+    async def started(self, count: int) -> list[tuple[float, float]]:
+        """Wait until this many further tasks have started, and return the submit time and the start time of each."""
         deadline = time.monotonic() + SECONDS_MAX
         while not self._stamps.exists() or self._stamps.stat().st_size < count * STAMPS.size:
             if time.monotonic() > deadline:
                 raise RefusedError(f"{self.name}: tasks are missing after {SECONDS_MAX:.0f} s")
             await asyncio.sleep(0.02)
-
-    def _take_stamps(self) -> list[tuple[float, float]]:
-        """Return the submit time and the start time of each task that has started since the last call."""
         found = list(STAMPS.iter_unpack(self._stamps.read_bytes()))
-        self._backlog -= len(found)
         self._stamps.unlink()
         return found

@@ -1,9 +1,7 @@
 """The topic workload for all systems, which measures publish rates and delivery latency. It needs only Python.
 
-    PART SECONDS    one of PARTS, and the length of each of its windows
-    RATE            latencies are measured at half of this rate; with 0, at half of the system's own
-
-Prints a line of JSON. Each part has a topic of its own.
+The program reads commands from its standard input, and prints the result of each. Both are lines of JSON. A command is
+the name of a public method of `Race`, followed by its arguments.
 """
 
 import asyncio
@@ -14,10 +12,11 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-PARTS = ("publish", "group", "ordered", "shared", "fan")
+TOPIC = "bench"
 CLIENTS = 100
 EACH = 10  # concurrent publishes of a client
 FAN_DELIVERIES = 40_000  # at most, for each second of a window, since consumers fall far behind in a wide fan-out
+PACED_RATE = 1000  # messages/s; near a system's limit, the latency would only show how long its queue has grown
 UNTIMED = b"-"
 FANS = (1, 100, 1000)
 GROUP = 10
@@ -56,79 +55,79 @@ class Tally:
             self.waits.append(time.perf_counter() - float(value))
 
     async def reach(self, count: int) -> None:
+        """Wait for this many further deliveries."""
         while self._count < count:  # noqa: ASYNC110  # cheaper than a look with each message
             await asyncio.sleep(0.005)
+        self._count -= count
 
 
 class Race:
     def __init__(self, system: System) -> None:
         self._system = system
-        self._part = sys.argv[1]
-        self._seconds = float(sys.argv[2])
-        self._rate = float(sys.argv[3])
+        self._tally = Tally()
+        self._copies = 1  # deliveries of each message
 
     async def run(self) -> None:
         await self._system.connect(CLIENTS)
-        if self._part == "fan":
-            print(json.dumps({f"fan_{readers}": await self._fan(readers) for readers in FANS}))
-        else:
-            print(json.dumps(await self._subscribed(self._part)))
+        await self._system.make(TOPIC)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            name, *arguments = json.loads(line)
+            print(json.dumps(await getattr(self, name)(*arguments)), flush=True)
 
-    async def _subscribed(self, part: str) -> dict[str, float]:
-        """Measure the rate of a topic with one subscription, and then, except in "publish", its delivery latency."""
+    async def subscribe(self, kind: str, consumers: int) -> None:
+        """Start the consumers of a "group", of an "ordered" subscription, or of a "fan", who all get every message."""
         system = self._system
-        tally = Tally()
-        await system.make(part)
-        if part in ("group", "shared"):
-            await system.share(GROUP if part == "group" else 1, part, tally.note)
+        if kind == "group":
+            await system.share(consumers, TOPIC, self._tally.note)
+        elif kind == "ordered" and system.is_durable:
+            await system.follow(1, TOPIC, self._tally.note)
         else:
-            await (system.follow if system.is_durable else system.listen)(1, part, tally.note)
-        began = time.perf_counter()
-        count = await self._publish(part)
-        published = time.perf_counter()
-        await tally.reach(count)
-        rate = count / ((time.perf_counter() if part == "group" else published) - began)
-        if part == "publish":
-            return {"rate": rate}
-        offered = (self._rate or rate) / 2
-        await tally.reach(count + await self._publish_paced(part, offered))
-        waits = sorted(tally.waits)
-        p50 = waits[len(waits) // 2]
-        p99 = waits[len(waits) * 99 // 100]
-        return {"rate": rate, "offered": offered, "p50_ms": 1000 * p50, "p99_ms": 1000 * p99}
+            self._copies = consumers
+            for number in range(consumers):
+                await system.listen(number % CLIENTS, TOPIC, self._tally.note)
 
-    async def _fan(self, readers: int) -> float:
-        """Return the messages delivered per second, from the first publish on."""
-        topic = f"fan{readers}"
-        tally = Tally()
-        await self._system.make(topic)
-        for reader in range(readers):
-            await self._system.listen(reader % CLIENTS, topic, tally.note)
+    async def published(self, seconds: float) -> dict[str, float]:
+        """Measure the messages published per second."""
         began = time.perf_counter()
-        deliveries = readers * await self._publish(topic, FAN_DELIVERIES * self._seconds / readers)
-        await tally.reach(deliveries)
-        return deliveries / (time.perf_counter() - began)
+        count = await self._publish(seconds)
+        rate = count / (time.perf_counter() - began)
+        await self._tally.reach(count * self._copies)
+        return {"rate": rate}
 
-    async def _publish(self, topic: str, count_max: float = math.inf) -> int:
+    async def delivered(self, seconds: float) -> dict[str, float]:
+        """Measure the deliveries per second, from the first publish to the last delivery."""
+        began = time.perf_counter()
+        deliveries = self._copies * await self._publish(seconds, FAN_DELIVERIES * seconds / self._copies)
+        await self._tally.reach(deliveries)
+        return {"rate": deliveries / (time.perf_counter() - began)}
+
+    async def latency(self, seconds: float, rate: float = PACED_RATE) -> dict[str, float]:
+        """Measure the time from when a message is due until a consumer has it."""
+        self._tally.waits.clear()
+        await self._tally.reach(self._copies * await self._publish_paced(seconds, rate))
+        waits = sorted(self._tally.waits)
+        return {"p50_ms": 1000 * waits[len(waits) // 2], "p99_ms": 1000 * waits[len(waits) * 99 // 100]}
+
+    async def _publish(self, seconds: float, count_max: float = math.inf) -> int:
         """Publish for a window as fast as the system accepts messages, and return their number."""
-        count, end = 0, time.perf_counter() + self._seconds
+        count, end = 0, time.perf_counter() + seconds
 
         async def repeat(client: int) -> None:
             nonlocal count
             while count < count_max and time.perf_counter() < end:
                 count += 1
-                await self._system.publish(client, topic, UNTIMED)
+                await self._system.publish(client, TOPIC, UNTIMED)
 
         await asyncio.gather(*[repeat(number % CLIENTS) for number in range(CLIENTS * EACH)])
         return count
 
-    async def _publish_paced(self, topic: str, rate: float) -> int:
+    async def _publish_paced(self, seconds: float, rate: float) -> int:
         """Publish timed messages for a window at a fixed rate, and return their number."""
-        count, began = math.ceil(rate * self._seconds), time.perf_counter()
+        count, began = math.ceil(rate * seconds), time.perf_counter()
         async with asyncio.TaskGroup() as group:
             for number in range(count):
                 due = began + number / rate  # latency counts from here, even if this process is late
                 if due > time.perf_counter():
                     await asyncio.sleep(due - time.perf_counter())
-                group.create_task(self._system.publish(number % CLIENTS, topic, repr(due).encode()))
+                group.create_task(self._system.publish(number % CLIENTS, TOPIC, repr(due).encode()))
         return count

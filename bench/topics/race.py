@@ -6,55 +6,57 @@ uses its own Python client. The NATS server is built from its Go module, into th
 
 import asyncio
 import contextlib
-import json
 import shutil
-import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench.external import CACHE, NotInstalledError, install, python_with, run
-from bench.measure import Effort, Numbers, RefusedError, Scene
+from bench.external import CACHE, NotInstalledError, install, python_with
+from bench.measure import Effort, RefusedError, Scene
+from bench.programs import on_build, running
+from bench.turns import Turn
 from tests.support.ports import free_ports
 
 HERE: Final = Path(__file__).parent
 MODULE: Final = "github.com/nats-io/nats-server/v2@v2.15.3"
 SERVERS: Final = 3
 START_SECONDS: Final = 60.0
-SECONDS_MAX: Final = 600.0
-
-_rates: dict[str, float] = {}  # NATS's rates in this round, by part; latencies are comparable only at equal load
 
 
-async def ours(part: str, scene: Scene) -> Numbers:
-    program = [sys.executable, "-m", "bench.topics.on_kvstore"]
-    return await _race(part, program, scene.members.system, scene.leader_url, scene.effort, scene.members.code)
+@dataclass(frozen=True)
+class Part:
+    """A workload: the method of `load.Race` that measures a turn, and the arguments of `Race.subscribe`."""
+
+    method: str
+    kind: str
+    consumers: int = 1
 
 
-async def peer(part: str, name: str, effort: Effort) -> Numbers:
+def ours(part: Part, scene: Scene) -> contextlib.AbstractAsyncContextManager[Turn]:
+    command = [*on_build(scene.members.code), "bench.topics.on_kvstore"]
+    return _prepared(part, command, scene.members.system, scene.leader_url, scene.effort)
+
+
+@contextlib.asynccontextmanager
+async def peer(part: Part, name: str, effort: Effort) -> AsyncIterator[Turn]:
     if shutil.which("nats-server", path=str(CACHE)) is None:
         if shutil.which("go") is None:
             raise NotInstalledError("Go is not installed (Debian: apt install golang)")
         await install("go", "install", MODULE)
-    python = await python_with(HERE / "requirements.txt")
-    async with _servers() as target:
-        _rates.pop(part, None)
-        found = await _race(part, [python, str(HERE / "on_nats.py")], name, target, effort, HERE)
-    _rates[part] = found.get("rate", 0.0)
-    return found
+    command = [await python_with(HERE / "requirements.txt"), str(HERE / "on_nats.py")]
+    async with _servers() as target, _prepared(part, command, name, target, effort) as turn:
+        yield turn
 
 
-async def _race(part: str, program: list[str], system: str, target: str, effort: Effort, cwd: Path | None) -> Numbers:
-    command = [*program, part, str(effort.seconds), str(_rates.get(part, 0.0))]
-    code, output = await run(
-        *command, seconds=SECONDS_MAX, cwd=cwd, environment={"BENCH_TARGET": target, "BENCH_SYSTEM": system}
-    )
-    if code:
-        raise RefusedError(f"messages cannot be published or read: {output[-2000:]}")
-    found: Numbers = json.loads(next(line for line in output.splitlines() if line.startswith("{")))
-    return found
+@contextlib.asynccontextmanager
+async def _prepared(part: Part, command: list[str], system: str, target: str, effort: Effort) -> AsyncIterator[Turn]:
+    async with running(f"the client of {system}", command, {"BENCH_TARGET": target, "BENCH_SYSTEM": system}) as client:
+        await client.call("subscribe", part.kind, part.consumers)
+        yield partial(client.call, part.method, effort.seconds)
 
 
 @contextlib.asynccontextmanager

@@ -4,14 +4,16 @@ import asyncio
 import contextlib
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Final
 
 from bench.builds import ROOT
 from bench.measure import Effort, Numbers, Scene
+from bench.programs import Program
+from bench.turns import Turn
 from bench.workflows.program import AT_ONCE_MAX, STALLED
-from bench.workflows.systems import OURS, Program, System, serving
+from bench.workflows.systems import OURS, System, serving
 
 IN_PROCESS: Final = "dbos-in-process"
 SYSTEMS: Final = (OURS, IN_PROCESS, "dbos", "absurd", "temporal")
@@ -26,40 +28,61 @@ REST_SECONDS: Final = 1.0  # for a new worker to ask for work
 Rates = dict[tuple[int, int], float]  # by the number of runs at once, and of steps
 
 
-async def ours(scene: Scene) -> Numbers:
+def ours(at_once: int, scene: Scene) -> contextlib.AbstractAsyncContextManager[Turn]:
     system = System(OURS, scene.leader_url, code=scene.members.code or ROOT)
-    return _as_numbers(await _rates_on(system, OURS, scene.effort.seconds, [ROW_STEPS]))
+    return _prepared(system, OURS, at_once, scene.effort.seconds)
 
 
-async def peer(name: str, effort: Effort) -> Numbers:
-    return _as_numbers(await rates(name, effort.seconds, [ROW_STEPS]))
+@contextlib.asynccontextmanager
+async def peer(at_once: int, name: str, effort: Effort) -> AsyncIterator[Turn]:
+    async with (
+        serving(name.partition("-")[0]) as system,
+        _prepared(system, name, at_once, effort.seconds) as turn,
+    ):
+        yield turn
 
 
-def _as_numbers(found: Rates) -> Numbers:
-    return {f"runs_{at_once}": found[at_once, ROW_STEPS] for at_once in AT_ONCE}
-
-
-async def rates(name: str, seconds: float, step_counts: Sequence[int] = STEPS) -> Rates:
+async def rates(name: str, seconds: float) -> Rates:
     """Measure one system on a new server."""
-    async with serving(name.partition("-")[0]) as served:
-        return await _rates_on(served, name, seconds, step_counts)
-
-
-async def _rates_on(served: System, name: str, seconds: float, step_counts: Sequence[int]) -> Rates:
     found: Rates = {}
-    for at_once in AT_ONCE:
-        system = replace(served, tuned_for=at_once)
-        async with contextlib.AsyncExitStack() as stack:
-            if name == IN_PROCESS:  # two processes, like a worker and a caller
-                roles = ["in_process"] * min(at_once, 2)
-            else:
-                await stack.enter_async_context(system.program("worker"))
-                roles = ["caller"]
-            callers = [await stack.enter_async_context(system.program(role)) for role in roles]
-            await _rate(callers, 1, at_once, WARM_UP_SECONDS)
-            for steps in step_counts:
-                found[at_once, steps] = await _rate(callers, steps, at_once, seconds)
+    async with serving(name.partition("-")[0]) as system:
+        for at_once in AT_ONCE:
+            async with _programs(system, name, at_once) as (_, callers):
+                await _rate(callers, 1, at_once, WARM_UP_SECONDS)
+                for steps in STEPS:
+                    found[at_once, steps] = await _rate(callers, steps, at_once, seconds)
     return found
+
+
+@contextlib.asynccontextmanager
+async def _programs(served: System, name: str, at_once: int) -> AsyncIterator[tuple[list[Program], list[Program]]]:
+    """Yield the system's workers and its callers."""
+    system = replace(served, tuned_for=at_once)
+    async with contextlib.AsyncExitStack() as stack:
+        start = stack.enter_async_context
+        if name == IN_PROCESS:  # two processes, like a worker and a caller
+            yield [], [await start(system.program("in_process")) for _ in range(min(at_once, 2))]
+        else:
+            yield [await start(system.program("worker"))], [await start(system.program("caller"))]
+
+
+@contextlib.asynccontextmanager
+async def _prepared(system: System, name: str, at_once: int, seconds: float) -> AsyncIterator[Turn]:
+    async with _programs(system, name, at_once) as (workers, callers):
+        # A peer's idle worker polls, which would take CPU time from the turns of the other systems.
+        polling = [] if name == OURS else workers
+
+        async def turn() -> Numbers:
+            for worker in polling:
+                worker.resume()
+            rate = await _rate(callers, ROW_STEPS, at_once, seconds)
+            for worker in polling:
+                worker.pause()
+            return {"rate": rate}
+
+        for worker in polling:
+            worker.pause()
+        yield turn
 
 
 async def _rate(callers: list[Program], steps: int, at_once: int, seconds: float) -> float:

@@ -10,8 +10,9 @@ from typing import Final
 from bench.clusters import cluster, cpu_seconds, resident_bytes
 from bench.keeping import puts
 from bench.measure import MIB, REST_SECONDS, Effort, RefusedError, Scene, seed
+from bench.programs import Program
 from bench.turns import Numbers, compare, warm_up_turns
-from bench.workflows.systems import OURS, Program, System, serving
+from bench.workflows.systems import OURS, System, serving
 
 AT_ONCE: Final = 200  # the worker's concurrency while the runs go to sleep
 PARTS: Final = 4  # memory is measured after each part of the runs

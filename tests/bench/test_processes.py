@@ -41,10 +41,13 @@ async def test_each_measurement_runs_against_a_real_member() -> None:
         assert (await measure.sizes(scene))["disk_mb"] > 0
 
 
-@pytest.mark.parametrize("name", ["tasks", "topics-group", "workflows"])
+@pytest.mark.parametrize("name", ["tasks-complete-20", "topics-group-wait", "workflows-1"])
 async def test_published_workload_runs_against_a_real_member(name: str) -> None:
     async with cluster("kvstore", size=1) as (members, leader):
-        numbers = await MEASURES[name].run(Scene(members, leader, replace(EFFORT, warm_up=0.1)))
+        scene = Scene(members, leader, replace(EFFORT, warm_up=0.1))
+        async with MEASURES[name].prepare(scene) as turn:
+            await turn()
+            numbers = await turn()
     assert {row.metric for row in PUBLISHED if row.measure == name} <= numbers.keys()
 
 

@@ -14,7 +14,7 @@ from bench.builds import BUILDS
 from bench.clusters import Members, NotServedError
 from bench.measure import Effort, RefusedError, Scene, closed, counted
 from bench.progress import Progress
-from bench.rows import PUT, chosen
+from bench.rows import PUT, Stage, chosen
 from tests.bench.fakes import FakeMember, FakeMembers, serving
 
 SHORT = Effort(seconds=0.05, warm_up=0.02, keys=50, seed=10)
@@ -70,10 +70,13 @@ def broken(each: int) -> FakeMember:
     return member
 
 
-async def played(rounds: int = 1, rows: str = "put-50", builds: str = "plain", **options: Any) -> list[dict[str, Any]]:
+async def played(
+    rounds: int = 1, rows: str = "put-50", builds: str = "plain", turns: int = 1, **options: Any
+) -> list[dict[str, Any]]:
     kept: list[dict[str, Any]] = []
     needed = runner.wanted(chosen(rows), builds.split())
-    await runner.Runner(SHORT, kept.append, Progress(io.StringIO())).run(needed, rounds, **options)
+    stages = {"small": Stage(rounds, turns, SHORT.seconds, seeded=True)}
+    await runner.Runner(SHORT, kept.extend, Progress(io.StringIO())).run(needed, stages, **options)
     return kept
 
 
@@ -91,9 +94,6 @@ async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
 ) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
     *earlier, _interrupted = await played(3)
-    for one, steal in zip(earlier, [0.0, 0.1, 0.0, 0.0, 0.0], strict=True):
-        one["steal"] = steal
-    assert runner.finished([earlier[0], {**earlier[1], "steal": 0.2}], runner.wanted(chosen("put-50"), ["plain"])) == []
     earlier[2]["not_installed"] = "no Go"
     kept = runner.finished(earlier, runner.wanted(chosen("put-50"), ["plain"]))
     assert kept == earlier[:2]
@@ -103,8 +103,8 @@ async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
 @pytest.mark.slow
 async def test_refused_round_is_recorded_and_the_run_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each=30)})
-    results = await played(2)
-    assert sorted((one["system"], "refused" in one) for one in results) == [("etcd", False)] * 2 + [("plain", True)] * 2
+    results = await played(2, turns=2)
+    assert sorted((one["system"], "refused" in one) for one in results) == [("etcd", False)] * 4 + [("plain", True)] * 2
     assert report.line(results, chosen("put-50")[0], "plain").ours.failure == "refused"
 
 

@@ -1,4 +1,4 @@
-"""Tests medians, spreads, ratios, tables and publishing."""
+"""Tests medians, ratios, tables and publishing."""
 
 from pathlib import Path
 from typing import Any
@@ -7,8 +7,9 @@ import pytest
 
 from bench import __main__ as bench_main
 from bench import builds, pictures, plots, publish, report
-from bench.rows import PUBLISHED, ROUNDS, Row, chosen
+from bench.rows import MEASURES, PUBLISHED, STAGES, Row, chosen
 from bench.runner import wanted
+from bench.turns import Ratio
 
 PUT = Row("put-50", "put, 50 clients", "put-50")
 RSS = Row("rss-1m", "RSS", "size-1m", "rss_mb", "MiB")
@@ -26,24 +27,26 @@ def line(found: list[dict[str, Any]], row: Row = PUT) -> report.Line:
     return report.line(found, row, "plain")
 
 
-def test_rounds_are_summarized_by_median_and_spread() -> None:
-    side = report.side(rates("plain", 90, 100, 130), "plain", PUT)
-    assert (side.value, side.spread, side.rounds) == (100, 0.4, 3)
-    assert report.spread([5.0]) == 0
+def test_ratio_is_the_median_of_paired_turns() -> None:
+    paired = line(rates("etcd", 10, 100, 200) + rates("plain", 20, 100, 400)[::-1])
+    assert (paired.other.value, paired.ours.value) == (100, 100)
+    assert paired.ratio == Ratio(2, None)
 
 
 def test_ratio_is_above_1_for_a_higher_rate_and_for_a_lower_cost() -> None:
-    assert line(rates("etcd", 100) + rates("plain", 200)).ratio == 2
+    assert line(rates("etcd", 100) + rates("plain", 200)).ratio == Ratio(2, None)
     found = results("etcd", "size-1m", {"rss_mb": 100.0}) + results("plain", "size-1m", {"rss_mb": 25.0})
-    assert line(found, RSS).ratio == 4
+    assert line(found, RSS).ratio == Ratio(4, None)
 
 
 def test_each_row_is_compared_with_its_fastest_peer_once_all_peers_have_figures() -> None:
-    found = results("plain", "workflows", {"runs_1": 10, "runs_50": 100})
-    found += results("absurd", "workflows", {"runs_1": 5, "runs_50": 50})
+    def workflows(system: str, alone: float, together: float) -> list[dict[str, Any]]:
+        return results(system, "workflows-1", {"rate": alone}) + results(system, "workflows-50", {"rate": together})
+
+    found = workflows("plain", 10, 100) + workflows("absurd", 5, 50)
     assert [line(found, row).ratio for row in chosen("workflows")] == [None, None]
-    found += results("dbos-in-process", "workflows", {"runs_1": 20, "runs_50": 25})
-    assert [line(found, row).ratio for row in chosen("workflows")] == [0.5, 2]
+    found += workflows("dbos-in-process", 20, 25)
+    assert [line(found, row).ratio for row in chosen("workflows")] == [Ratio(0.5, None), Ratio(2, None)]
 
 
 def test_row_is_refused_if_any_round_is_refused() -> None:
@@ -65,8 +68,8 @@ def test_table_has_columns_for_both_builds_and_no_empty_column() -> None:
     head, _, row = report.table(found, [PUT]).splitlines()
     cells = dict(zip(head.split(" | "), row.split(" | "), strict=True))
     assert [cells[title] for title in ("peer", "plain", "compiled")] == ["etcd 10,500/s", "10,500/s", "21,000/s"]
-    assert [cells[title] for title in ("plain ratio", "compiled ratio")] == ["1.00", "2.00"]
-    assert (cells["p99, ms"], cells["spread"]) == ("10.0 / 7.0 / 10.0", "10% / 0% / 0%")
+    assert [cells[title].split()[0] for title in ("plain ratio", "compiled ratio")] == ["1.00", "2.00"]
+    assert cells["p99, ms"] == "10.0 / 7.0 / 10.0"
     assert "puts per entry" not in cells
 
 
@@ -95,13 +98,16 @@ def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def full_run() -> list[dict[str, Any]]:
     """Return results for every published row: 200 for the plain build, 300 for the compiled one, and 100 otherwise."""
-    about = {"commit": "abc", "machine": "a machine", "effort": vars(publish.FULL), "release": "3.7.4"}
+    about = {"commit": "abc", "machine": "a machine", "version": "1.2.3", "release": "3.7.4"}
     figures = {"plain": 200, "compiled": 300}
     metrics = {row.metric for row in PUBLISHED}
     return [
-        one | about
+        one | about | {"turn": turn}
         for system, name in sorted(wanted(PUBLISHED, ["plain", "compiled"]))
-        for one in results(system, name, *[dict.fromkeys(metrics, figures.get(system, 100))] * ROUNDS)
+        for one in results(
+            system, name, *[dict.fromkeys(metrics, figures.get(system, 100))] * STAGES[MEASURES[name].stage].rounds
+        )
+        for turn in range(STAGES[MEASURES[name].stage].turns)
     ]
 
 
@@ -116,11 +122,30 @@ def test_publishing_replaces_all_results_and_writes_both_tables(tree: Path, monk
     publish.RUN.write_text('{"commit": "older"}\n')
     assert resume(monkeypatch, full_run(), "--publish") == 0
     readme, page = ((tree / name).read_text().replace("\N{MULTIPLICATION SIGN}", "x") for name in ("README", "PAGE"))
-    assert "| puts, 50 clients | etcd 100/s | **2.00x** (200/s) | **3.00x** (300/s) |" in readme
-    assert "| etcd 100 MiB | **0.50x** (200 MiB) | **0.33x** (300 MiB) | 0% | `rss-idle` |" in page
-    assert page.count("at abc with etcd 3.7.4, on a machine.") == 1
+    assert (
+        "| puts, 50 clients | etcd 100/s | **2.00x** (2.00 to 2.00), 200/s | **3.00x** (3.00 to 3.00), 300/s |"
+        in readme
+    )
+    assert "| **0.33x** (0.33 to 0.33), 300 MiB | `rss-idle` |" in page
+    assert page.count("Release 1.2.3 beside etcd 3.7.4") == 1
     assert page.count("x**") == 2 * len(PUBLISHED)
     assert report.read(publish.RUN) == full_run()
+
+
+def test_published_row_is_level_if_its_interval_includes_1() -> None:
+    run = [one | {"rate": 90 + 20 * one["round"]} if one["system"] == "plain" else one for one in full_run()]
+    assert "| **level**, 1.10\N{MULTIPLICATION SIGN} (0.90 to 1.30), 110/s |" in publish.headline(run)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "code"), [(range(115, 121), 0), (range(116, 122), 1), (range(104, 110), 1), ([112], 1), ([], 1)]
+)
+def test_comparison_of_two_runs_succeeds_only_if_their_intervals_overlap(
+    tree: Path, monkeypatch: pytest.MonkeyPatch, earlier: list[int], code: int
+) -> None:
+    etcd = rates("etcd", *[100] * 6)
+    path = report.append(etcd + rates("plain", *earlier), "earlier")
+    assert resume(monkeypatch, etcd + rates("plain", *range(110, 116)), "--show={}", f"--compare={path}") == code
 
 
 @pytest.mark.parametrize("flags", [["--show={}"], ["--publish", "--row=go-put-50"]])
@@ -136,9 +161,8 @@ def test_nothing_is_published_without_the_flag_or_for_selected_rows(
     ("change", "reason"),
     [
         ({"commit": "def"}, "several commits: abc, def"),
-        ({"measure": "other"}, "fewer than 3 valid rounds of workflows-1, workflows-50;"),
-        ({"refused": "calls failed"}, "fewer than 3 valid rounds"),
-        ({"effort": {"seconds": 2.0}}, "other windows"),
+        ({"measure": "other"}, "valid turns are missing in workflows-1;"),
+        ({"refused": "calls failed"}, "valid turns are missing"),
     ],
 )
 def test_mixed_or_incomplete_results_are_not_published(tree: Path, change: dict[str, Any], reason: str) -> None:
@@ -174,8 +198,13 @@ def test_compiled_copy_is_current_only_with_the_same_sources_and_the_released_wh
 
 def test_the_manual_shows_the_published_results() -> None:
     found = report.read(publish.RUN)
+    page = publish.PAGE.read_text()
+    for row in PUBLISHED:
+        assert f"| {row.what} |" in page
+    if "turn" not in found[0]:
+        pytest.skip("the published run is that of release 0.4, which has no turns")
     assert publish.headline(found) in publish.README.read_text()
-    assert publish.table(found) in publish.PAGE.read_text()
+    assert publish.table(found) in page
 
 
 def test_table_shows_an_external_tools_own_verdict() -> None:

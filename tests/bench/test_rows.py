@@ -4,6 +4,7 @@ import pytest
 
 from bench.rows import HEADLINES, MEASURES, PUBLISHED, ROWS, STAGES, chosen
 from bench.runner import CLUSTERS, schedule, wanted
+from bench.turns import Ratio
 
 
 def names(text: str) -> list[str]:
@@ -34,11 +35,13 @@ def test_rows_measures_and_stages_are_consistent() -> None:
     assert {row.measure for row in ROWS} == set(MEASURES)
     assert {one.stage for one in MEASURES.values()} == set(STAGES)
     assert all(not stage.first or MEASURES[stage.first].stage == name for name, stage in STAGES.items())
-    assert all(MEASURES[name].run_peer for system, name in wanted(ROWS, []) if system not in CLUSTERS)
+    assert all(MEASURES[name].prepare_peer for system, name in wanted(ROWS, []) if system not in CLUSTERS)
 
 
-def test_published_rows_have_three_rounds_and_include_those_of_the_readme() -> None:
-    assert all(STAGES[MEASURES[row.measure].stage].rounds >= 3 for row in PUBLISHED)
+def test_published_rows_have_an_interval_and_include_those_of_the_readme() -> None:
+    stages = [STAGES[MEASURES[row.measure].stage] for row in PUBLISHED]
+    assert all(Ratio.of([1.0] * stage.rounds * stage.turns).interval for stage in stages)
+    assert chosen("readme") == HEADLINES
     assert set(HEADLINES) <= set(PUBLISHED)
 
 
@@ -53,7 +56,6 @@ def test_selected_rows_determine_which_systems_and_measures_run() -> None:
 
 
 def test_every_stage_is_measured_before_the_next_round_begins() -> None:
-    turns = [("small", 0), ("million", 0), ("small", 1), ("topics", 1), ("small", 2)]
-    assert [turn for turn in schedule(None) if turn in turns] == turns
-    assert ("million", 1) not in schedule(None)
-    assert ("million", 1) in schedule(2)
+    turns = [("small", 0), ("million", 0), ("small", 1), ("failover", 1), ("small", 2)]
+    assert [turn for turn in schedule(STAGES) if turn in turns] == turns
+    assert ("million", 1) not in schedule(STAGES)
