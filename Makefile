@@ -270,13 +270,13 @@ windows: build/windows/.ready ## suite: the client on a Windows build of Python 
 
 # -- make bench WHAT=name (bench/README.md)
 
-bench-rows: $(DEV_READY) ## bench: (default) the manual's rows for the plain build, beside etcd (ETCD=PROGRAM; ROW=put-50,...; ARGS=--quick)
+bench-rows: $(DEV_READY) ## bench: (default) the manual's rows for the plain build, beside etcd (ETCD=PROGRAM; ROW=put-50,... or readme; ARGS=--quick)
 	ETCD="$(ETCD)" $(BIN)/python -m bench --row "$(ROW)" $(ARGS)
 bench-compiled: $(DEV_READY) ## bench: the same rows for the compiled build, which is built if it is out of date
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row "$(ROW)" $(ARGS)
 bench-both: $(DEV_READY) ## bench: the same rows for both builds, in turns
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build both --row "$(ROW)" $(ARGS)
-bench-publish: $(DEV_READY) ## bench: measure both builds at this commit, and write the manual's tables; half an hour; resumes
+bench-publish: $(DEV_READY) ## bench: measure both builds at this commit, and write the manual's tables; up to an hour; resumes
 	ETCD="$(ETCD)" $(BIN)/python -m bench --publish --row "$(ROW)" $(ARGS)
 bench-objects: $(DEV_READY) ## bench: 150,000 pods on one compiled member, beside etcd; 45 minutes (ARGS=--no-history)
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row objects- $(ARGS)
