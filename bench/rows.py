@@ -90,7 +90,7 @@ STAGES: Final = {  # in this order; a stage that takes long and has no published
     **{f"{name}-values": replace(LONG, delays_ms=delays) for name, delays in DELAYED.items()},
     "failover": Stage(turns=3),
     **{name: stage for name, (_, stage) in TASKS.items()},
-    **dict.fromkeys(TOPICS, LONG),
+    **dict.fromkeys(TOPICS, replace(LONG, seconds=2.0)),  # a thousand publishes are in flight
     **{name: Stage() if at_once == 1 else LONG for name, at_once in WORKFLOWS.items()},
     "go-reads": ONCE,
     "go-delete": replace(ONCE, rounds=1),
