@@ -5,6 +5,7 @@ queries a member for the cluster's features, and it retries the write only if th
 never raises the cluster's feature level.
 """
 
+import asyncio
 import functools
 import os
 import sys
@@ -66,6 +67,7 @@ class KeySource:
         self.limits = NO_LIMITS
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
+        self.queries: dict[Endpoint, asyncio.Event] = {}  # each is set when the query in flight has finished
         self._prefix = ""  # the timestamp and random digits that the latest keys share
         self._prefix_ms = 0  # the log time in that prefix
         self._prefix_forks = 0  # the count of forks when that prefix was drawn
@@ -86,6 +88,15 @@ class KeySource:
 
     async def refresh(self, endpoint: Endpoint, timeout: float) -> None:
         """Query a connected member for its features. Raises Unavailable or Overloaded if it cannot respond now."""
+        finished = self.queries.setdefault(endpoint, asyncio.Event())
+        try:
+            await self._query(endpoint, timeout)
+        finally:
+            if not finished.is_set():
+                del self.queries[endpoint]
+                finished.set()
+
+    async def _query(self, endpoint: Endpoint, timeout: float) -> None:
         query = functools.partial(endpoint.peers.Features, FeaturesRequest(), timeout=timeout)
         try:
             features = await endpoint.balancer.send_query(query)

@@ -5,8 +5,10 @@ slow attempt can be hedged (hedge.py). If the client learns before the first att
 keys, the call behaves like a plain `Write`.
 """
 
+import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, final
 
 from kvstore.client.calls.attempts import Call, FirstAttempt
@@ -122,11 +124,24 @@ class KeyedWrite(Write[Q, R]):
         if len(self._pool.endpoints) > 1:
             seconds = min(seconds, slow_seconds(self.timeout) * 2**self._query_timeouts)
         try:
-            await self._key_source.refresh(endpoint, seconds)
+            await self._query_support(endpoint, seconds)
         except DeadlineExceeded:
             self._query_timeouts += 1
             raise
         return await self._choose_key_and_attempt(endpoint)
+
+    async def _query_support(self, endpoint: Endpoint, seconds: float) -> None:
+        """Wait for another call's query if its response will do, so that a burst of writes sends only one."""
+        finished = self._key_source.queries.get(endpoint)
+        if finished is not None and not self._retry_relies_on_key:
+            deadline = self._loop.time() + seconds
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds / 2):  # that query may hang at one member behind a load balancer
+                    await finished.wait()
+            if not self._must_query_support():
+                return
+            seconds = max(0.0, deadline - self._loop.time())
+        await self._key_source.refresh(endpoint, seconds)
 
     # Step 2: choosing the key
 

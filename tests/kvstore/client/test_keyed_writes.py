@@ -44,6 +44,13 @@ async def test_write_fails_over_with_the_same_idempotency_key(script: Script) ->
         assert first.keys[0].startswith("@00100000")
 
 
+async def test_concurrent_first_writes_share_one_query() -> None:
+    async with Member() as member, connect(member) as client:
+        await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(20)))
+        assert member.queries == 1
+        assert len(set(member.keys)) == 20
+
+
 @pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.usefixtures("quick_hedges")
 async def test_a_get_does_not_wait_for_a_paused_member(is_connected: bool) -> None:
