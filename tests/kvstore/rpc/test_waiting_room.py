@@ -116,6 +116,14 @@ def test_small_call_does_not_wait_for_the_large_calls_of_many_connections(model:
     assert len(model.latencies) == 101, "a connection starves"
 
 
+def test_a_few_small_calls_follow_a_large_one_at_once_unless_their_connection_waits(model: Model) -> None:
+    model.send("/large", 2, MEGABYTE)
+    model.send("/large", 1)
+    assert len(model.started) == 1
+    model.send("/small", 100)
+    assert len(model.started) == 1 + 16
+
+
 @pytest.mark.parametrize("connections", [1, 20, 500])
 def test_calls_keep_succeeding_at_five_times_the_capacity(model: Model, connections: int) -> None:
     for connection in range(connections):

@@ -23,6 +23,8 @@ log = structlog.get_logger(__name__)
 
 CALLS_MAX: Final = 20_000
 KEPT_SHARE: Final = 15 / 16  # a full room is cleared to this share, so that not each call searches for the largest user
+# A large call fills a window alone. Small calls of this share of its weight may follow it at once, as they add little.
+FOLLOWING_SHARE: Final = 1 / 64
 SWEEP_SECONDS: Final = 0.2
 OVERLOAD_SECONDS: Final = 0.5  # a member is overloaded if a call has waited this long, or if the room is full
 REPORT_SECONDS: Final = 30.0  # an overload is reported for this long, so that a scrape sees it, and logged this often
@@ -173,6 +175,7 @@ class Lane:
         self._host = room.host
         self._handler = handler
         self._name = name
+        self._following_weight = 0.0  # what may still follow the last call that had its turn
 
     def turn(self, sender: Sender, time_remaining: float | None, request: bytes = b"") -> Ticket:
         return Ticket(self.enter, sender, request, time_remaining)
@@ -191,11 +194,19 @@ class Lane:
 
         for call in self._pass_to_side_lanes(calls):
             waiter = Waiter(call, self._host.user_of(call), CALL_WEIGHT + len(call.request), now)
+            if waiter.weight <= self._following_weight and not self._has_line(waiter):
+                self._following_weight -= waiter.weight
+                self._start([call], waiter.weight, now)
+                continue
             connections = self.users.join(waiter.user, waiter.weight)
             connections.join(call.peer, waiter.weight).append(waiter)
             self._room.add(waiter)
         self.let_in()
         self._room.refuse_if_full()
+
+    def _has_line(self, waiter: Waiter) -> bool:
+        connections = self.users.queues.get(waiter.user)
+        return connections is not None and waiter.call.peer in connections.queues
 
     def _pass_to_side_lanes(self, calls: list[Call]) -> list[Call]:
         """Pass on the calls that must not wait in this lane, and return the others."""
@@ -223,6 +234,7 @@ class Lane:
                 self._room.remove(waiter)
                 calls.append(waiter.call)
                 weight += waiter.weight
+                self._following_weight = FOLLOWING_SHARE * waiter.weight
 
         self.window.on_leave = self._let_in_soon if self.users else None
         if calls:
