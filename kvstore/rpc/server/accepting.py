@@ -19,6 +19,7 @@ log = structlog.get_logger(__name__)
 
 BACKLOG: Final = 4096  # connections the kernel holds while the loop is busy
 ACCEPTS_MAX: Final = 16  # maximum number of connections accepted per event loop iteration
+TLS_ACCEPTS_MAX: Final = 4  # fewer, because each handshake computes for milliseconds
 PAUSE_SECONDS: Final = 0.1  # accepting pauses this long when the kernel lacks descriptors or memory
 WARNING_SECONDS: Final = 60.0  # minimum interval between log messages about refused connections
 
@@ -96,7 +97,7 @@ class Listener:
 
     def _accept(self) -> None:
         ceiling = descriptors.ceiling(self._callers)
-        for _ in range(ACCEPTS_MAX):
+        for _ in range(TLS_ACCEPTS_MAX if self._tls_options else ACCEPTS_MAX):
             try:
                 connection, _ = self.socket.accept()
             except (BlockingIOError, ConnectionError):
