@@ -177,6 +177,12 @@ class Outbox:
                 self.send_frame(DATA, END_STREAM, stream_id, b"")
             self.finished_streams.append(stream_id)
 
+    def send_only_headers(self, stream_id: int, block: bytes) -> None:
+        """Finish a stream on which nothing has been sent, with headers that are already encoded."""
+        if self.drop_stream(stream_id):
+            self._send_header_block(stream_id, block, END_STREAM)
+            self.finished_streams.append(stream_id)
+
     def queued_bytes_of(self, stream_id: int) -> int:
         """Return the number of bytes that are queued on the stream."""
         queue = self._queues.get(stream_id)

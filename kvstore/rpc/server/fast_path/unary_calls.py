@@ -4,10 +4,12 @@ All calls to a method that arrive in one event loop iteration, on any connection
 Responses that the handler gives immediately are written at the end of the same iteration.
 """
 
+from functools import lru_cache
 from typing import final
 
 from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.errors import RESPONSE_DROPPED, Code, KvError
+from kvstore.rpc.http2.hpack import encode
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED, Call, CallHandler
 from kvstore.rpc.server.connection.request_parsing import (
     CUT_MESSAGE,
@@ -27,6 +29,13 @@ from kvstore.rpc.server.waiting.window import Place
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET
 from kvstore.rpc.wire.framing import PREFIX_BYTES, Deframer, is_one_message
+
+
+@lru_cache(maxsize=8)
+def _encode_failure(code: Code, message: str) -> bytes:
+    """An overloaded member sends the same few errors, and encoding one costs as much as reading its call."""
+    error = KvError(code, message)
+    return encode((*failure_response(error), metadata.reason_header(error)))
 
 
 @final
@@ -199,7 +208,7 @@ class UnaryCall(FastPathRpc):
         if session is not None:
             self._count_failure(error.code)
             self._detach(session)
-            session.outbox.end_stream(self._stream_id, (*failure_response(error), metadata.reason_header(error)))
+            session.outbox.send_only_headers(self._stream_id, _encode_failure(error.code, error.message))
             session.schedule_flush()
 
     def _count_failure(self, code: Code) -> None:
