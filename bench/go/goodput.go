@@ -4,6 +4,7 @@ package main
 import (
 	"context"
 	"os"
+	"runtime/debug"
 	"sync"
 	"time"
 )
@@ -13,6 +14,7 @@ const overloadFactor = 5
 // goodput makes a workload that finds the peak rate of a call, and then offers a multiple of that rate.
 func goodput(method func(*greedy, context.Context, int) error) func(Task) Figures {
 	return func(task Task) Figures {
+		debug.SetGCPercent(800) // a generator that lacks CPU time sends calls whose deadlines have nearly passed
 		g := newGreedy(task)
 		bound := func(ctx context.Context, caller int) error { return method(g, ctx, caller) }
 		ready()
@@ -56,12 +58,24 @@ func (g *greedy) peak(method attempt) float64 {
 	}
 }
 
-// offer starts calls at a fixed rate, whether or not the earlier ones have returned.
+// offer starts calls at a fixed rate, whether or not the earlier ones have returned. It reuses idle goroutines, because
+// a new one must first grow its stack.
 func (g *greedy) offer(rate float64, method attempt) {
 	began := time.Now()
+	due := func(number int) time.Time { return began.Add(duration(float64(number) / rate)) }
+	idle := make(chan int)
+	defer close(idle)
+	caller := func(number int) {
+		for isOpen := true; isOpen; number, isOpen = <-idle {
+			g.try(method, number, due(number).Add(shortDeadline))
+		}
+	}
 	for number := range int(rate * g.task.Seconds) {
-		due := began.Add(duration(float64(number) / rate))
-		time.Sleep(time.Until(due))
-		go g.try(method, number, due.Add(shortDeadline))
+		time.Sleep(time.Until(due(number)))
+		select {
+		case idle <- number:
+		default:
+			go caller(number)
+		}
 	}
 }
