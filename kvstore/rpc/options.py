@@ -52,6 +52,7 @@ class ServerOptions:
     handshake_timeout_ms: int = 10_000  # maximum time from accept to the HTTP/2 preface
     pending_calls_max: int = 20_000  # maximum calls in progress per server; more fail with UNAVAILABLE
     connections_max: int = 20_000  # maximum per server; further connections are closed immediately
+    reading_turn_weight: int = 128 * 1024  # about 100 small calls; see server/connection/reading.py
     addresses: int = 1  # number of listen addresses; needed because grpcio limits connections per address
     stream_window_bytes: int = 1024 * 1024  # the flow-control window of one stream
     connection_window_bytes: int = 16 * 1024 * 1024  # the flow-control window of one connection
@@ -82,6 +83,7 @@ class ServerOptions:
             # One stream carries all Raft entries, so a smaller window would limit throughput when latency is high.
             "stream_window_bytes": cls().connection_window_bytes,
             "stream_unread_bytes_max": max(cls().stream_unread_bytes_max, 2 * message_bytes),
+            "reading_turn_weight": MESSAGE_BYTES_MAX,  # Raft never waits for a turn
             "ping_interval_min_ms": _GRPC_PING_INTERVAL_MS,
         }
         return cls(**defaults | _fields(cls, arguments), tls=tls)

@@ -50,6 +50,7 @@ from kvstore.rpc.http2.streams import Receiver, Streams
 from kvstore.rpc.options import ServerOptions
 
 UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # maximum bytes of built frames waiting to be written to the socket
+FRAME_WEIGHT: Final = 512  # the work of reading a frame is counted as this plus the bytes of its payload
 
 BANDWIDTH_PING: Final = bytes([2, 4, 16, 16, 9, 14, 7, 7])  # payload of grpc-go's bandwidth estimation pings
 
@@ -86,29 +87,34 @@ class Connection:
                 WINDOW_UPDATE, NO_FLAGS, CONNECTION_ID, uint32(options.connection_window_bytes - INITIAL_WINDOW)
             )
 
-    def receive(self, data: bytes, receiver: Receiver) -> None:
-        """Process received bytes. Raises Violation, after which it must not be called again."""
+    def receive(self, data: bytes, receiver: Receiver, weight_max: int = UINT31_MAX) -> bytes:
+        """Process frames until they reach this weight, and return the rest, with which the next data must begin.
+
+        Raises Violation, after which it must not be called again.
+        """
         if self.outbox.framed_bytes > UNREAD_BYTES_MAX:
             raise Violation("the client is not reading its responses", Reason.ENHANCE_YOUR_CALM)
 
-        if len(self._partial_frame) < FRAME_PREFIX_BYTES:  # there is no partial frame, or its size is still unknown
-            if self._partial_frame:
-                data = self._partial_frame + data
-            self._partial_frame = self._read_frames(data, 0, receiver)
-            return
+        partial_frame = self._partial_frame
+        self._partial_frame = b""
+        if len(partial_frame) < FRAME_PREFIX_BYTES:  # there is no partial frame, or its size is still unknown
+            if partial_frame:
+                data = partial_frame + data
+            return self._read_frames(data, 0, receiver, weight_max)
 
         # Complete the partial frame separately, to avoid copying all of `data`.
-        size_and_kind, _, _ = _unpack_frame_prefix(self._partial_frame, 0)
+        size_and_kind, _, _ = _unpack_frame_prefix(partial_frame, 0)
         frame_bytes = FRAME_PREFIX_BYTES + (size_and_kind >> 8)
-        missing_bytes = frame_bytes - len(self._partial_frame)
-        self._partial_frame = self._read_frames(self._partial_frame + data[:missing_bytes], 0, receiver)
-        if len(data) > missing_bytes:
-            self._partial_frame = self._read_frames(data, missing_bytes, receiver)
+        missing_bytes = frame_bytes - len(partial_frame)
+        self._read_frames(partial_frame + data[:missing_bytes], 0, receiver, frame_bytes)
+        return self._read_frames(data, missing_bytes, receiver, weight_max)
 
-    def _read_frames(self, data: bytes, offset: int, receiver: Receiver) -> bytes:
-        """Process the complete frames in data[offset:], and return the bytes that are left over."""
+    def _read_frames(self, data: bytes, offset: int, receiver: Receiver, weight_left: int) -> bytes:
+        """Process data[offset:], and keep an incomplete last frame. Return the data for which no weight was left."""
         end = len(data)
         while end - offset >= FRAME_PREFIX_BYTES:
+            if weight_left <= 0:
+                return data[offset:]
             size_and_kind, flags, stream_id = _unpack_frame_prefix(data, offset)
             size = size_and_kind >> 8
             kind = size_and_kind & 0xFF
@@ -121,6 +127,7 @@ class Connection:
                 break
             payload = data[payload_start:payload_end]
             offset = payload_end
+            weight_left -= FRAME_WEIGHT + size
 
             if stream_id > UINT31_MAX:
                 stream_id &= UINT31_MAX  # the reserved bit must be ignored
@@ -135,7 +142,9 @@ class Connection:
                 self._on_header_fragment(kind, stream_id, flags, payload, receiver)
             else:
                 self._on_control_frame(kind, stream_id, flags, payload, receiver)
-        return data[offset:] if offset < end else b""
+        if offset < end:
+            self._partial_frame = data[offset:]
+        return b""
 
     def take_output(self) -> bytes:
         """Return the next bytes to write to the socket, and list the streams that they finish in `streams.closed`.

@@ -7,13 +7,13 @@
 The checks are hooks in the server's `Rules`. A unary call passes them in this order:
 
     audit       records a request, and may refuse one that it cannot record
-    limiter     refuses or postpones a call if its client sends too many
+    limiter     refuses a call if its client sends too many
     diversion   refuses a request while this member is unfit to serve it, so that the client tries another member
     guard       checks the caller's permissions
     turns       lets the call wait while the member has enough work (waiting/)
 
-The limiter and the guard return the calls that may proceed now. Their last argument is a callback for the calls that
-they postpone, so each call takes the next step only once.
+The limiter and the guard return the calls that may proceed now. The guard's last argument is a callback for the calls
+that it postpones, so each call takes the next step only once.
 
 A stream has another order: diversion, guard, audit, and then the quota of open streams.
 """
@@ -104,7 +104,7 @@ class CallAdmission:
 
         limiter = gate.rules.limiter
         if limiter is not None and not is_inner:
-            calls = limiter.admit(gate.method, calls, self._measure_and_admit)  # postponed calls reach step 2 later
+            calls = limiter.admit(gate.method, calls)
             if not calls:
                 return
         self._measure_and_admit(calls)

@@ -6,11 +6,9 @@ A refusal costs almost as much as a small request, so refusing alone would prote
 2. If a client is refused often, its refusals are delayed. This slows down a client that waits for responses. Its
    connection is still read as usual, because it also carries lease renewals.
 3. If a client keeps sending while thousands of its refusals are delayed, its connections are read slowly
-   (connection/slow_reading.py).
+   (connection/reading.py).
 
 The messages of streams cannot be refused, so only the third stage applies to them.
-
-From the second stage on, even the admitted calls of a client may be postponed briefly (postponed_calls.py).
 """
 
 import asyncio
@@ -19,8 +17,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, Protocol, final
 
 from kvstore.errors import KvError, rate_limited
-from kvstore.rpc.server.base import Call, Caller, CallHandler
-from kvstore.rpc.server.postponed_calls import PostponedCalls, can_postpone
+from kvstore.rpc.server.base import Call, Caller
 
 PROMPT_REFUSALS: Final = 50  # refusals per second that a client gets without a delay
 # Maximum delay of a refusal. A token bucket takes this long to fill, so a client loses no tokens by waiting.
@@ -132,7 +129,7 @@ class _Refusal(NamedTuple):
 
 @final
 class RateLimiter:
-    """Admits, postpones or refuses calls according to the limits that `policy` sets for their clients."""
+    """Admits or refuses calls according to the limits that `policy` sets for their clients."""
 
     def __init__(self, policy: Policy, now: Callable[[], float]) -> None:
         """`now` returns monotonic seconds."""
@@ -142,10 +139,9 @@ class RateLimiter:
         self._prune_threshold = _CLIENTS_MIN
         self._delayed_refusals = 0  # the total over all clients
         self._delays = _spread_delays()
-        self._postponed = PostponedCalls()
 
-    def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
-        """Return the calls that may proceed now. The others are refused, or are passed to `proceed` later."""
+    def admit(self, method: str, calls: list[Call]) -> list[Call]:
+        """Return the calls that may proceed, and refuse the others."""
         admitted = []
         for call in calls:
             limit = self._policy.of_calls(method, call)
@@ -154,19 +150,12 @@ class RateLimiter:
                 continue
 
             client = self._get_or_add_client(limit)
-            time_remaining = call.time_remaining
             now = self._now()
-            has_token = client.calls.take(1, limit.per_second, now)
-            if not has_token:
-                self._refuse(_Refusal(client, limit, call.fail), call, time_remaining, now)
-                call.request = b""  # frees the request, which may be large
-            elif client.delayed_refusals > 0 and can_postpone(time_remaining, client.calls.tokens, limit.per_second):
-                self._postponed.add(method, call, proceed)
-            else:
+            if client.calls.take(1, limit.per_second, now):
                 admitted.append(call)
-
-        if method in self._postponed.batches:
-            self._postponed.release_into(admitted, method)
+            else:
+                self._refuse(_Refusal(client, limit, call.fail), call, call.time_remaining, now)
+                call.request = b""  # frees the request, which may be large
         return admitted
 
     async def admit_or_raise(self, method: str, sender: Sender, time_remaining: float | None) -> None:

@@ -22,10 +22,10 @@ from kvstore.rpc.http2.headers import CallHeaders
 from kvstore.rpc.server.connection.api_versions import CallsBegun
 from kvstore.rpc.server.connection.ping_ack import DelayedPingAck
 from kvstore.rpc.server.connection.ping_limit import PingLimit
+from kvstore.rpc.server.connection.reading import SLOW_SECONDS
 from kvstore.rpc.server.connection.request_parsing import failure_response
 from kvstore.rpc.server.connection.routing import RefusedError, Route, ServerStream
 from kvstore.rpc.server.connection.server_state import ServerState
-from kvstore.rpc.server.connection.slow_reading import SlowReader
 from kvstore.rpc.server.connection.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.server.connection.tls_identity import auth_context
 from kvstore.rpc.server.connection.uploads import Uploads
@@ -65,28 +65,48 @@ class ServerSession(Session):
         # Protection from clients that ping too often, flood the server or disappear.
         self._ping_limit = PingLimit(options.ping_interval_min_ms / 1000)
         self._ping_ack = DelayedPingAck(self.connection, shared.deadlines)
-        self._slow: SlowReader | None = None  # created when the client first floods the server
+        self._unread = b""  # data that waits for this connection's turn
+        self._slow_until = -1.0  # data that arrives before this loop time is read in slow turns
         self._liveness = TcpLiveness()
         self._tcp_confirmed_bytes: int | None = None  # `sent_bytes` when TCP last had nothing unacknowledged
 
     # Reading from and writing to the socket
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, data: bytes, turn_weight: int = 0) -> None:
+        """Process the connection's share of the data, or that of its turn, and wait for a turn with the rest."""
         if self.is_closed:
             return
-        if self._slow is not None and self._slow.try_defer(data):
+        if self._unread:  # the transport had read ahead when it was paused
+            self._unread += data
             return
 
+        is_slow = self.idle_since < self._slow_until
+        share = 0 if is_slow else self.shared.turns.share
         try:
-            self.connection.receive(data, self)
+            self._unread = self.connection.receive(data, self, turn_weight or share)
         except Violation as violation:
             self._disconnect(violation)
             return
 
+        if self._unread and self._transport is not None and not self._transport.is_closing():
+            self._transport.pause_reading()
+            turns = self.shared.slow_turns if is_slow else self.shared.turns
+            turns.join(self)
         if self.connection.streams.closed:
             self._close_streams()
         if self.outbox.has_more or self.connection.is_finished:
             self.schedule_flush()
+
+    def take_turn(self, weight_max: int) -> None:
+        data = self._unread
+        self._unread = b""
+        try:
+            self.receive(data, weight_max)
+        except Exception:
+            self.abort("internal error")  # as the event loop does when `data_received` raises
+            raise
+        if not self._unread and self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
 
     def _disconnect(self, violation: Violation) -> None:
         self.connection.go_away(violation.reason, str(violation))
@@ -229,10 +249,7 @@ class ServerSession(Session):
 
     def slow_down(self) -> None:
         """Read this connection slowly for a while, because its client floods the server."""
-        if self._slow is None and self._transport is not None:
-            self._slow = SlowReader(self.shared.slow_turns, self._transport, self.receive)
-        if self._slow is not None:
-            self._slow.slow_down()
+        self._slow_until = self._loop.time() + SLOW_SECONDS
 
     def flush_unary_response(self, stream_id: int) -> None:
         """Get the response of a fast-path unary call from the outbox to the socket.

@@ -207,7 +207,7 @@ async def test_flooding_connection_is_throttled_and_every_call_gets_a_response(
             return await asyncio.gather(*[kv.Put(pb.PutRequest(key=b"k")) for _ in range(200)], return_exceptions=True)
 
         assert sum(isinstance(answer, pb.PutResponse) for answer in await flood()) == 5
-        assert [session._slow is not None for session in sessions] == [False, True]
+        assert [session._slow_until > 0 for session in sessions] == [False, True]
         again, _ = await asyncio.gather(flood(), quiet.put("quiet", "v"))
         assert all(dict(error.trailing_metadata())["grpc-retry-pushback-ms"] for error in again)
         await channel.close()

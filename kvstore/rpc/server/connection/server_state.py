@@ -10,12 +10,13 @@ Connections and streams reach it as `session.shared`. The server uses it to visi
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol, final
 
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.connection.api_versions import CallsBegun
+from kvstore.rpc.server.connection.reading import SLOW_REST_SECONDS, SLOW_TURN_WEIGHT, ReadingTurns
 from kvstore.rpc.server.connection.routing import Method, ServerStream
-from kvstore.rpc.server.connection.slow_reading import Turns
 from kvstore.rpc.server.interface import Http1
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.session import Flusher
@@ -44,7 +45,8 @@ class ServerState:
         self.loop = asyncio.get_running_loop()
         self.flusher = Flusher(self.loop)  # writes all output at the end of an event loop iteration
         self.deadlines = Deadlines(self.loop)
-        self.slow_turns = Turns(self.loop)  # schedules the reads from clients that flood the server
+        self.turns = ReadingTurns(options.reading_turn_weight, self.loop.call_soon)
+        self.slow_turns = ReadingTurns(SLOW_TURN_WEIGHT, partial(self.loop.call_later, SLOW_REST_SECONDS))
         self.http1: Http1 | None = None  # takes over the connections that are not HTTP/2
         self.asgi: Method | None = None  # serves non-gRPC requests over TLS
         self.calls_open = 0  # calls in progress

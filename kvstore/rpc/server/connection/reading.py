@@ -1,0 +1,49 @@
+"""Lets connections take turns at being read, so that no burst makes an iteration of the event loop long.
+
+One read of a socket can hold thousands of requests. A session processes only its share of them at once. With the rest
+it waits here, and its socket is not read meanwhile. Each iteration gives a turn to one of the waiting connections.
+
+Turns are measured in the weight of frames, which http2/connection.py defines.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final, Protocol, final
+
+SHARE_MIN: Final = 4096  # a few small calls, which therefore never wait for the bursts of others
+
+# The connections of clients that ignore their rate limit share short turns, with rests between them.
+SLOW_TURN_WEIGHT: Final = 12 * 1024
+SLOW_REST_SECONDS: Final = 0.004
+SLOW_SECONDS: Final = 2.0  # how long a connection stays slow
+
+
+class Reader(Protocol):
+    def take_turn(self, weight_max: int) -> None:
+        """Process unread frames up to this weight, and join the turns again if some are left."""
+
+
+@final
+class ReadingTurns:
+    def __init__(self, turn_weight: int, schedule: Callable[[Callable[[], None]], object]) -> None:
+        """`schedule` arranges for the next turn."""
+        self._turn_weight = turn_weight
+        self._schedule = schedule
+        self._waiting: deque[Reader] = deque()
+        self.share = turn_weight  # what a connection that is not waiting may process at once
+
+    def join(self, reader: Reader) -> None:
+        if not self._waiting:
+            self._schedule(self._give_turn)
+        self._waiting.append(reader)
+        self._update_share()
+
+    def _give_turn(self) -> None:
+        reader = self._waiting.popleft()
+        self._update_share()
+        if self._waiting:
+            self._schedule(self._give_turn)
+        reader.take_turn(self._turn_weight)
+
+    def _update_share(self) -> None:
+        self.share = max(SHARE_MIN, self._turn_weight // (len(self._waiting) + 1))
