@@ -65,48 +65,58 @@ class ServerSession(Session):
         # Protection from clients that ping too often, flood the server or disappear.
         self._ping_limit = PingLimit(options.ping_interval_min_ms / 1000)
         self._ping_ack = DelayedPingAck(self.connection, shared.deadlines)
-        self._unread = b""  # data that waits for this connection's turn
+        self._unread = bytearray()  # data that waits for this connection's turn
         self._slow_until = -1.0  # data that arrives before this loop time is read in slow turns
         self._liveness = TcpLiveness()
         self._tcp_confirmed_bytes: int | None = None  # `sent_bytes` when TCP last had nothing unacknowledged
 
     # Reading from and writing to the socket
 
-    def receive(self, data: bytes, turn_weight: int = 0) -> None:
-        """Process the connection's share of the data, or that of its turn, and wait for a turn with the rest."""
-        if self.is_closed:
-            return
+    def receive(self, data: bytes) -> None:
+        """Process the connection's share of the data, and wait for turns with the rest."""
         if self._unread:  # the transport had read ahead when it was paused
-            self._unread += data
+            self._unread.extend(data)
             return
 
         is_slow = self.idle_since < self._slow_until
-        share = 0 if is_slow else self.shared.turns.share
+        rest = self._process(data, 0 if is_slow else self.shared.turns.share)
+        if rest:
+            self._unread.extend(rest)
+            self._wait_or_read_on()
+
+    def take_turn(self, weight_max: int) -> None:
+        data = bytes(self._unread[:weight_max])  # a short turn must not copy all that waits
+        rest = self._process(data, weight_max)
+        del self._unread[: len(data) - len(rest)]
+        self._wait_or_read_on()
+
+    def _wait_or_read_on(self) -> None:
+        transport = self._transport
+        if self.is_closed or transport is None or transport.is_closing():
+            return
+        if not self._unread:
+            transport.resume_reading()
+            return
+        transport.pause_reading()
+        is_slow = self.idle_since < self._slow_until
+        turns = self.shared.slow_turns if is_slow else self.shared.turns
+        turns.join(self)
+
+    def _process(self, data: bytes, weight_max: int) -> bytes:
+        """Process frames up to this weight, and return the rest."""
+        if self.is_closed:
+            return b""
         try:
-            self._unread = self.connection.receive(data, self, turn_weight or share)
+            rest = self.connection.receive(data, self, weight_max)
         except Violation as violation:
             self._disconnect(violation)
-            return
+            return b""
 
-        if self._unread and self._transport is not None and not self._transport.is_closing():
-            self._transport.pause_reading()
-            turns = self.shared.slow_turns if is_slow else self.shared.turns
-            turns.join(self)
         if self.connection.streams.closed:
             self._close_streams()
         if self.outbox.has_more or self.connection.is_finished:
             self.schedule_flush()
-
-    def take_turn(self, weight_max: int) -> None:
-        data = self._unread
-        self._unread = b""
-        try:
-            self.receive(data, weight_max)
-        except Exception:
-            self.abort("internal error")  # as the event loop does when `data_received` raises
-            raise
-        if not self._unread and self._transport is not None and not self._transport.is_closing():
-            self._transport.resume_reading()
+        return rest
 
     def _disconnect(self, violation: Violation) -> None:
         self.connection.go_away(violation.reason, str(violation))
@@ -318,6 +328,7 @@ class ServerSession(Session):
         self.shared.forget(self)
         streams = list(self.streams.values())
         self.streams.clear()
+        self._unread.clear()
         self._queue_watchers.clear()
         self.uploads.close()
         self.connection.discard()

@@ -24,12 +24,14 @@ BURST = [b"%d" % number for number in range(1000)]
 class Server:
     def __init__(self, options: ServerOptions | None = None) -> None:
         self.requests: list[bytes] = []
+        self.batches = 0
         self.largest_batch = 0
         self.native = NativeServer(options or ServerOptions())
         self.native.add_calls("/s/Call", self._serve)
 
     def _serve(self, calls: list[Call]) -> None:
         self.requests += [call.request for call in calls]
+        self.batches += 1
         self.largest_batch = max(self.largest_batch, len(calls))
 
     def send(self, requests: list[bytes], read_bytes: int = 1 << 20, is_slow: bool = False) -> ServerSession:
@@ -55,6 +57,34 @@ async def test_a_call_does_not_wait_for_the_bursts_of_other_connections() -> Non
     await until(lambda: len(server.requests) == 10_001, "all calls")
     assert server.requests.index(b"quiet") < server.largest_batch < 500
     assert server.requests.index(BURST[-1]) > 8000, "the bursts take turns"
+
+
+async def test_a_short_burst_waits_for_only_a_few_calls_of_each_long_one() -> None:
+    server = Server()
+    sessions = [server.send(BURST[:300]) for _ in range(50)]
+    begun = sum(session.calls_begun.total for session in sessions)
+    server.send([*BURST[:6], b"quiet"])
+    await until(lambda: len(server.requests) == 15_007, "all calls")
+    assert server.requests.index(b"quiet") - begun < 10 * len(sessions)
+
+
+async def test_many_short_bursts_do_not_need_an_iteration_each() -> None:
+    server = Server()
+    server.send(BURST[:200])
+    for _ in range(30):
+        server.send(BURST[:70])
+    for _ in range(300):
+        server.send(BURST[:6])
+    await until(lambda: len(server.requests) == 4100, "all calls")
+    assert server.batches < 50
+
+
+async def test_an_error_in_a_turn_closes_only_that_connection() -> None:
+    server = Server()
+    broken = server.send([b"broken"] * 1000)
+    server.send(BURST)
+    broken.transport.resume_reading.side_effect = RuntimeError
+    await until(lambda: broken.is_closed and BURST[-1] in server.requests, "the other connection's calls")
 
 
 @pytest.mark.parametrize("read_bytes", [7, 1000, 30_001])
