@@ -20,6 +20,7 @@ from kvstore.client.calls.kinds import Write
 from kvstore.client.calls.methods import Method, Q, R
 from kvstore.client.calls.retry_rules import is_final_error, is_temporary
 from kvstore.client.errors import (
+    CLIENT_CLOSED,
     ClientError,
     DeadlineExceeded,
     PreconditionFailed,
@@ -138,6 +139,8 @@ class KeyedWrite(Write[Q, R]):
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds / 2):  # that query may hang at one member behind a load balancer
                     await finished.wait()
+            if self._pool.is_closed:
+                raise Unavailable(CLIENT_CLOSED)
             if not self._must_query_support():
                 return
             seconds = max(0.0, deadline - self._loop.time())

@@ -51,6 +51,15 @@ async def test_concurrent_first_writes_share_one_query() -> None:
         assert len(set(member.keys)) == 20
 
 
+async def test_closing_the_client_fails_the_writes_that_wait_for_a_query() -> None:
+    async with Member() as member, connect(member) as client:
+        await client.get("k")
+        writes = asyncio.gather(*(client.put("k", "v") for _ in range(5)), return_exceptions=True)
+        await asyncio.sleep(0)
+        await client.close()
+        assert [type(outcome) for outcome in await writes] == [errors.Unavailable] * 5
+
+
 @pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.usefixtures("quick_hedges")
 async def test_a_get_does_not_wait_for_a_paused_member(is_connected: bool) -> None:
