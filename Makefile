@@ -412,8 +412,6 @@ $(DEV_READY): requirements-dev.lock $(RUN_READY)
 build/unoptimized: $(DEV_READY)
 	CC=tcc LDSHARED="tcc -shared" $(BIN)/python -m tools.build_compiled $@
 
-.PHONY: install-newest-python
-install-newest-python: $(NEWEST)/.ready
 $(NEWEST)/.ready: $(DEV_READY)
 	rm -rf $(NEWEST)
 	micromamba create -q -y -p $(CURDIR)/$(NEWEST) --override-channels -c conda-forge python=$(NEWEST_PYTHON)
