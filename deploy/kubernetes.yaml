@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ c4f05e675f894b1f
+# Written by `make manifests` from chart/ cc7f34a096d588d0
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

@@ -202,7 +202,7 @@ def test_the_manual_shows_the_published_results() -> None:
     for row in PUBLISHED:
         assert f"| {row.what} |" in page
     if "turn" not in found[0]:
-        pytest.skip("the published run is that of release 0.4, which has no turns")
+        pytest.skip("not applicable: the published run is that of release 0.4, which has no turns")
     assert publish.headline(found) in publish.README.read_text()
     assert publish.table(found) in page
 

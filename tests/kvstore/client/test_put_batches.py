@@ -133,7 +133,7 @@ class Unlimited:
     def __init__(self) -> None:
         self.methods: list[str] = []
 
-    def admit(self, method: str, calls: list[Any], _: Any) -> list[Any]:
+    def admit(self, method: str, calls: list[Any]) -> list[Any]:
         self.methods += [method] * len(calls)
         return calls
 
