@@ -16,7 +16,10 @@ RENAMES = {
     },
     "kvstore/mvcc/reads/search.py": {'setattr(log, "_CHUNK",': 'setattr("kvstore.mvcc.reads.search.ROWS_MAX",'},
     "kvstore/rpc/client/grpc_types.py": {"rpc.client.status import STATUS": "rpc.client.grpc_types import STATUS"},
-    "kvstore/rpc/server/connection/reading.py": {"session._slow is not None": "session._slow_until > 0"},
+    "kvstore/rpc/server/connection/reading.py": {
+        "session._slow is not None": "session._slow_until > 0",
+        "def admit(self, method: str, calls: list[Any], _: Any)": "def admit(self, method: str, calls: list[Any])",
+    },
     "kvstore/rpc/server/http1/slots.py": {"handover._open": "handover.slots.open"},
     "kvstore/gateway/metrics/certificates.py": {
         "metrics import _valid_until": "metrics.certificates import valid_until as _valid_until",
