@@ -165,6 +165,7 @@ def _encode_heartbeat_response(out: pb.Message, message: HeartbeatResponse) -> N
         body.vitals.is_fit = vitals.is_fit
         body.vitals.hears_receiver = vitals.hears_receiver
         body.vitals.delay_ms = vitals.delay_ms
+        body.vitals.work_ms = vitals.work_ms
 
 
 def _encode_read_index(out: pb.Message, message: ReadIndex) -> None:
@@ -291,7 +292,8 @@ def _decode_heartbeat_response(to: NodeId, sender: NodeId, term: Term, body: pb.
 
 def _decode_vitals(body: pb.Vitals) -> Vitals:
     _check(body.applied)
-    return Vitals(body.applied, body.save_ms, body.apply_ms, body.is_fit, body.hears_receiver, body.delay_ms)
+    work_ms = body.work_ms if body.HasField("work_ms") else max(body.save_ms, body.apply_ms)
+    return Vitals(body.applied, body.save_ms, body.apply_ms, body.is_fit, body.hears_receiver, body.delay_ms, work_ms)
 
 
 def _decode_read_index(to: NodeId, sender: NodeId, term: Term, body: pb.ReadIndex) -> Message:

@@ -150,6 +150,7 @@ class Vitals(NamedTuple):
     is_fit: bool  # it is fit, and in contact with a leader
     hears_receiver: bool  # it has recently got the receiver's vitals
     delay_ms: int = 0  # the longest recent delay of the vitals of its most punctual peer
+    work_ms: int = 0  # its longest save or apply of the latest entries, which a peer may still be working on
 
 
 @final

@@ -66,8 +66,9 @@ _BY_TYPE: Final[dict[type, _Layout]] = {
 _WITH_VITALS: Final = _Layout(
     0,
     _make_report,
-    "5Q2?Q",
-    "term read_round vitals.applied vitals.save_ms vitals.apply_ms vitals.is_fit vitals.hears_receiver vitals.delay_ms",
+    "5Q2?2Q",
+    "term read_round vitals.applied vitals.save_ms vitals.apply_ms vitals.is_fit vitals.hears_receiver "
+    "vitals.delay_ms vitals.work_ms",
 )
 _BY_TAG: Final = {layout.tag: layout for layout in [*_BY_TYPE.values(), _WITH_VITALS]}
 _LENGTH: Final = Struct("<I")  # the number of items, or the size of a forwarded one

@@ -59,8 +59,11 @@ class Stopwatch:
     def longest_ms(self) -> int:
         """Return the delay that the peers compare theirs with. A single hiccup would hide theirs, so it soon fades."""
         second_longest = sorted(self._all)[-2]
-        latest = list(self._all)[-STALLED_POLLS:]
-        return max(self.running_ms(), second_longest, *latest)
+        return max(second_longest, self.latest_ms())
+
+    def latest_ms(self) -> int:
+        """Return the longest delay within the time that a peer may lag behind."""
+        return max(self.running_ms(), *list(self._all)[-STALLED_POLLS:])
 
 
 @final

@@ -169,9 +169,10 @@ class FitnessMonitor:
         delay_ms = min([reports.longest_ms() for reports in self._reports.values()], default=0)
         save_ms = self.saves.longest_ms()
         apply_ms = self.applies.longest_ms()
+        work_ms = max(self.saves.latest_ms(), self.applies.latest_ms())
         messages: list[Message] = []
         for peer in sorted(self._transport.connected()):
-            vitals = Vitals(raw.applied_index, save_ms, apply_ms, is_fit, self.rule.hears(peer), delay_ms)
+            vitals = Vitals(raw.applied_index, save_ms, apply_ms, is_fit, self.rule.hears(peer), delay_ms, work_ms)
             messages.append(HeartbeatResponse(peer, self._core.node_id, 0, vitals=vitals))
         return messages
 

@@ -129,9 +129,8 @@ class FitnessRule:
         self._age_reports()
         self._check_contact(own.leader_id)
         if ahead := self._quorum_ahead(own):
-            reports = [self._peers[voter].vitals for voter in ahead]
             self._behind_polls += 1
-            self._work_ms = max(self._work_ms, *[max(vitals.save_ms, vitals.apply_ms) for vitals in reports])
+            self._work_ms = max(self._work_ms, *[self._peers[voter].vitals.work_ms for voter in ahead])
         else:
             self._behind_polls = 0
             self._work_ms = 0

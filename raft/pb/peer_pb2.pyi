@@ -538,6 +538,7 @@ class Vitals(_message.Message):
     IS_FIT_FIELD_NUMBER: _builtins.int
     HEARS_RECEIVER_FIELD_NUMBER: _builtins.int
     DELAY_MS_FIELD_NUMBER: _builtins.int
+    WORK_MS_FIELD_NUMBER: _builtins.int
     applied: _builtins.int
     save_ms: _builtins.int
     """Its longest recent save."""
@@ -549,6 +550,8 @@ class Vitals(_message.Message):
     """It has recently got the receiver's vitals."""
     delay_ms: _builtins.int
     """The longest recent delay of the vitals of its most punctual peer."""
+    work_ms: _builtins.int
+    """Its longest save or apply of the latest entries. Release 0.4 omits it, and means those entries by "recent"."""
     def __init__(
         self,
         *,
@@ -558,12 +561,15 @@ class Vitals(_message.Message):
         is_fit: _builtins.bool = ...,
         hears_receiver: _builtins.bool = ...,
         delay_ms: _builtins.int = ...,
+        work_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_work_ms", b"_work_ms", "work_ms", b"work_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "apply_ms", b"apply_ms", "delay_ms", b"delay_ms", "hears_receiver", b"hears_receiver", "is_fit", b"is_fit", "save_ms", b"save_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_work_ms", b"_work_ms", "applied", b"applied", "apply_ms", b"apply_ms", "delay_ms", b"delay_ms", "hears_receiver", b"hears_receiver", "is_fit", b"is_fit", "save_ms", b"save_ms", "work_ms", b"work_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__work_ms: _TypeAlias = _typing.Literal["work_ms"]  # noqa: Y015
+    _WhichOneofArgType__work_ms: _TypeAlias = _typing.Literal["_work_ms", b"_work_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__work_ms) -> _WhichOneofReturnType__work_ms | None: ...
 
 Global___Vitals: _TypeAlias = Vitals  # noqa: Y015
 

@@ -65,7 +65,7 @@ messages = st.one_of(
         ids,
         numbers,
         numbers,
-        st.none() | st.builds(Vitals, numbers, numbers, numbers, st.booleans(), st.booleans(), numbers),
+        st.none() | st.builds(Vitals, numbers, numbers, numbers, flags, flags, numbers, numbers),
     ),
     st.builds(ReadIndex, ids, ids, numbers, numbers),
     st.builds(ReadIndexResponse, ids, ids, numbers, numbers, numbers, flags),
@@ -186,3 +186,10 @@ def test_hello_survives_encoding_and_decoding_and_garbage_is_refused() -> None:
     assert decode_hello(encode_hello(ID_MAX, 7, 9)) == (1, ID_MAX, 7, 9)
     with pytest.raises(MalformedMessage):
         decode_hello(b"\xff")
+
+
+def test_vitals_of_release_0_4_still_excuse_a_large_entry() -> None:
+    batch = pb.MessageBatch.FromString(encode_batch([HeartbeatResponse(1, 2, 0, 0, Vitals(9, 40, 3000, True, True))]))
+    batch.messages[0].heartbeat_response.vitals.ClearField("work_ms")
+    [message] = decode_batch(batch.SerializeToString())
+    assert message.vitals.work_ms == 3000

@@ -42,7 +42,8 @@ def fitness_after(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | 
         (WELL._replace(is_fit=False), {"leader_id": NO_NODE}, "leaderless: it reaches no leader"),
         (WELL, {"save_ms": 149, "apply_ms": 499}, ""),
         (WELL._replace(save_ms=200), {"save_ms": 620}, ""),
-        (AHEAD._replace(apply_ms=3000), {}, ""),
+        (AHEAD._replace(work_ms=3000), {}, ""),
+        (AHEAD._replace(apply_ms=3000), {}, "stalled: it is waiting for entries or a snapshot"),
         (AHEAD._replace(is_fit=False), {}, ""),
     ],
 )

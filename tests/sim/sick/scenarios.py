@@ -225,6 +225,18 @@ async def only_member_has_a_hung_fsync(world: World) -> None:
     assert not world.gone_at, "a lease was lost"
 
 
+async def apply_hangs_after_a_peer_was_slow(world: World) -> None:
+    """What a peer has needed for earlier entries says nothing about those that this member lacks."""
+    await start(world, HEDGE_SECONDS)
+    peer, victim, *_ = [member for member in world.members if not member.leads]
+    seconds = iter([1.5, 1.5])
+    with faults.before_apply(peer, lambda: asyncio.sleep(next(seconds, 0))):
+        await asyncio.sleep(6)
+    with faults.hung_apply(world, victim):
+        await asyncio.sleep(3)
+        assert condition_of(victim) is Condition.STALLED, "the stall was noticed late"
+
+
 _SICKNESSES: Final = {
     faults.hung_apply: Condition.STALLED,
     faults.slow_fsync: Condition.SLOW,
@@ -255,6 +267,7 @@ SCENARIOS: Final = {
     "handover_fails_no_write": handover_fails_no_write,
     "failed_leader_lets_the_others_campaign": failed_leader_lets_the_others_campaign,
     "only_member_has_a_hung_fsync": only_member_has_a_hung_fsync,
+    "apply_hangs_after_a_peer_was_slow": apply_hangs_after_a_peer_was_slow,
 }
 MARKS: Final = tuple(SCENARIOS)
 

@@ -53,7 +53,7 @@ def seeds() -> list[bytes]:
         messages.Heartbeat(1, 2, 3, 4, 1, 2, True),
         messages.RequestVoteResponse(1, 2, 3, True, True),
         messages.HeartbeatResponse(1, 2, 3, 4),
-        messages.HeartbeatResponse(1, 2, 0, 0, messages.Vitals(4, 5, 6, True, False, 7)),
+        messages.HeartbeatResponse(1, 2, 0, 0, messages.Vitals(4, 5, 6, True, False, 7, 8)),
         messages.ReadIndex(1, 2, 3, 4),
         messages.ReadIndexResponse(1, 2, 3, 4, 5),
         messages.TimeoutNow(1, 2, 3),
