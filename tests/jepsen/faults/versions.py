@@ -14,8 +14,8 @@ from tests.support.cluster import Member
 OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older build instead of USUAL
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
-# cluster is raised as soon as tasks are used.
-OLDEST = "2b8447574bdc15288c4f1b699e54c1fa8919036f"
+# cluster is raised as soon as tasks are used, and the final layouts of packed messages.
+OLDEST = "7946c88e08c9e8fad9a63f4d9ac948e7dd51daef"
 
 
 def older_commit() -> str:
