@@ -100,6 +100,7 @@ class Call(Generic[Q, R]):
         self._dialing_since = self._loop.time()  # `dial_timeout` counts from this time
         self._deadline = self._dialing_since + self.timeout
         self.busy_endpoints = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
+        self._was_sent = False  # by any attempt
         self._hedge_count = 0
         self._diversions = Diversions(pool)  # the refusals with which unhealthy members have sent the call elsewhere
 
@@ -119,7 +120,7 @@ class Call(Generic[Q, R]):
             except asyncio.CancelledError:
                 if not self._pool.was_cancelled_by_close():
                     raise
-                raise Unavailable(CLIENT_CLOSED, outcome_unknown=self.is_write) from None
+                raise Unavailable(CLIENT_CLOSED, outcome_unknown=self.is_write and self._was_sent) from None
             except ClientError as error:
                 first_attempt = None  # it has failed, so the next round sends the request itself
                 self._note_failure(error, endpoint)
@@ -158,6 +159,7 @@ class Call(Generic[Q, R]):
 
     def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
         """Wait for an attempt that was sent before this object existed, and count the deadline from its start."""
+        self._was_sent = True
         self._dialing_since = first_attempt.sent_at
         self._deadline = first_attempt.sent_at + self.timeout
         self.may_be_hedged = first_attempt.may_be_hedged
@@ -212,6 +214,7 @@ class Call(Generic[Q, R]):
 
     def _send(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         """Send the request. While a member hangs behind a load balancer, send two copies, so that one gets past it."""
+        self._was_sent = True
         if self.may_be_hedged and endpoint.balancer.has_hung_member():
             send_copy = partial(self._send_once, endpoint, seconds)
             return send_pair(send_copy, on_uncertain=partial(self._note_unanswered_attempt, endpoint))

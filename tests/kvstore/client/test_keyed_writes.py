@@ -57,7 +57,7 @@ async def test_closing_the_client_fails_the_writes_that_wait_for_a_query() -> No
         writes = asyncio.gather(*(client.put("k", "v") for _ in range(5)), return_exceptions=True)
         await asyncio.sleep(0)
         await client.close()
-        assert [type(outcome) for outcome in await writes] == [errors.Unavailable] * 5
+        assert [(type(error), error.outcome_unknown) for error in await writes] == [(errors.Unavailable, False)] * 5
 
 
 @pytest.mark.parametrize("is_connected", [False, True])
