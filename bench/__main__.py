@@ -11,20 +11,20 @@ import platform
 import signal
 import sys
 import time
-import tomllib
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from bench import plots, report
-from bench.builds import BUILDS, CHECKOUT, OWN_BUILD, update_compiled
+from bench.builds import BUILDS, OWN_BUILD, update_compiled
 from bench.clusters import etcd_release
 from bench.measure import QUICK
 from bench.progress import Progress
 from bench.publish import FULL, UnpublishableError, check_commits, publish
 from bench.report import Result
-from bench.rows import ROWS, STAGES, Row, Stage, chosen
+from bench.rows import PUBLISHED, ROWS, STAGES, Row, Stage, chosen
 from bench.runner import Runner, finished, wanted
+from tests.support.releases import build_name
 
 PEERS = sorted({peer for row in ROWS for peer in row.peers})
 MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
@@ -57,8 +57,9 @@ def arguments() -> argparse.Namespace:
     options = parser.parse_args()
     if options.publish and options.show:
         parser.error("--publish cannot be combined with --show")
-    if options.publish and (options.quick or options.only or options.turns or options.seconds or options.no_history):
-        parser.error("--publish cannot be combined with --quick, --only, --turns, --seconds or --no-history")
+    changes = (options.quick, options.only, options.rounds, options.turns, options.seconds, options.no_history)
+    if options.publish and any(changes):
+        parser.error("--publish cannot be combined with --quick, --only, --rounds, --turns, --seconds or --no-history")
     for path in (options.show, options.compare):
         if path and not path.is_file():
             parser.error(f"{path} is not a file")
@@ -114,19 +115,19 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
         earlier = report.read(path) if path.exists() else []
         if others := {one["release"] for one in earlier} - {release}:
             raise UnpublishableError(f"{path} was begun with etcd {min(others)}, not {release}; set ETCD or delete it")
-        results = finished([one for one in earlier if one["commit"] == commit], needed)
+        results = finished([one for one in earlier if one["commit"] == commit], wanted(PUBLISHED, options.builds))
         report.write(path, results)
     if "compiled" in options.builds:
         update_compiled()
     print(f"{commit} on {MACHINE}{release and ', etcd '}{release}; results go to {path}", flush=True)
     effort = replace(QUICK if options.quick else FULL, history=not options.no_history)
-    version = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["version"]
+    build = build_name(commit.replace("-dirty", "+"))
     done = {(one["measure"], one["round"]) for one in results}
     progress = Progress()
 
     def keep(turns: list[Result]) -> None:
         # The commit is read again, since each new member runs the code that is in the checkout at that moment.
-        about = {"commit": report.commit(), "version": version, "machine": MACHINE, "release": release}
+        about = {"commit": report.commit(), "build": build, "machine": MACHINE, "release": release}
         results.extend(about | turn for turn in turns)
         report.append(results[-len(turns) :], path.stem)
 

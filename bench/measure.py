@@ -69,6 +69,12 @@ class Scene:
             raise RefusedError(f"the leader does not answer\n{self.members.log_tail(self.leader)}")
         return found
 
+    async def check_leader(self) -> None:
+        """Raise RefusedError after an unnoticed election, since the load has then gone to a follower."""
+        state = await self.state()
+        if state.leader != state.member_id:
+            raise RefusedError("the leader has changed")
+
 
 async def seed(scene: Scene, count: int) -> None:
     """Puts this many keys before anything is measured."""

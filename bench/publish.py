@@ -69,6 +69,6 @@ def _cell(line: Line) -> str:
 
 def _caption(results: list[Result]) -> str:
     return (
-        "Release {version} beside etcd {release}, measured by `make bench WHAT=publish` on {machine}.\n"
+        "Measured on {build} beside etcd {release}, by `make bench WHAT=publish` on {machine}.\n"
         "A ratio is the median over alternating turns, with its 95 % interval. It is level if that interval includes 1."
     ).format_map(results[0])

@@ -75,6 +75,7 @@ TOPICS: Final = {
     "topics-shared-wait": topics.Part("latency", "group"),
     "topics-group-10": topics.Part("delivered", "group", GROUP),
     "topics-group-wait": topics.Part("latency", "group", GROUP),
+    "topics-busy-wait": topics.Part("busy_latency", "group", GROUP),
     **{f"topics-fan-{count}": topics.Part("delivered", "fan", count) for count in FANS},
 }
 WORKFLOWS: Final = {f"workflows-{at_once}": at_once for at_once in workflows.AT_ONCE}
@@ -91,7 +92,8 @@ STAGES: Final = {  # in this order; a stage that takes long and has no published
     "failover": Stage(turns=3),
     **{name: stage for name, (_, stage) in TASKS.items()},
     **dict.fromkeys(TOPICS, replace(LONG, seconds=2.0)),  # a thousand publishes are in flight
-    **{name: Stage() if at_once == 1 else LONG for name, at_once in WORKFLOWS.items()},
+    # Among many runs, one takes over a second, and a turn must have several of each caller.
+    **{name: Stage() if at_once == 1 else replace(LONG, seconds=4.0) for name, at_once in WORKFLOWS.items()},
     "go-reads": ONCE,
     "go-delete": replace(ONCE, rounds=1),
     "tls": Stage(tls=True, seeded=True),
@@ -366,6 +368,7 @@ ROWS: Final = [
     *_delivery_rows("topics-shared", "a consumer group of 1", "shared"),
     Row("topics-group-10", "messages through a consumer group of 10", "topics-group-10", peers=("nats",)),
     *_delivery_rows("topics-group", "a consumer group of 10", "group"),
+    *_delivery_rows("topics-busy", "a busy consumer group of 10", "busy"),
     *[_workflow_row(at_once) for at_once in workflows.AT_ONCE],
     Row("objects-update", "150,000 pods on one member: updates", "objects"),
     Row("objects-list", "150,000 pods: a full list", "objects", "list_s", "s"),
@@ -392,7 +395,7 @@ PUBLISHED: Final = named(  # the table of the manual; the other rows run only if
     *("rtt2-leader-put", "rtt2-leader-get", "rtt30-follower-put"),
     *("failover", "restart-200k", "rss-idle", "rss-200k"),
     *("tasks-celery-submit-1", "tasks-celery-complete-1", "tasks-celery-complete-20"),
-    *("topics-publish", "topics-group-10", "topics-group-wait"),
+    *("topics-publish", "topics-group-10", "topics-group-wait", "topics-busy-wait"),
     *("workflows-1", "workflows-50"),
 )
 HEADLINES: Final = named(  # the table of the README

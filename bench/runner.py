@@ -5,6 +5,7 @@ The results of a measurement are stored after each of its rounds, so that Ctrl-C
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, replace
@@ -86,8 +87,9 @@ class Runner:
 
     async def _round(self, stage: Stage, number: int, todo: Wanted) -> None:
         effort = replace(self._effort, seconds=stage.seconds, warm_up=stage.seconds / 5)
-        # The order also reverses from round to round, since some stages have only one turn.
-        systems = sorted({system for system, _ in todo}, reverse=bool(number % 2))
+        # Each round has another system in the middle, where every turn inherits the background work of a neighbour.
+        systems = deque(sorted({system for system, _ in todo}))
+        systems.rotate(number)
         async with AsyncExitStack() as running:
             scenes = await _clusters(running, stage, systems, effort)
             for name in MEASURES:
@@ -110,11 +112,16 @@ class Runner:
 
         async def guarded(system: str, turn: Turn) -> Numbers:
             self._progress.begin(system, name)
+            if system in failures:
+                return {}
             try:
-                return {} if system in failures else await turn()
+                numbers = await turn()
+                if isinstance(scene := scenes[system], Scene):
+                    await scene.check_leader()
             except ERRORS as error:
                 failures[system] = [_failure(error)]
                 return {}
+            return numbers
 
         async with AsyncExitStack() as running:
             sides: dict[str, Turn] = {}
@@ -129,7 +136,7 @@ class Runner:
 
 
 async def _clusters(
-    running: AsyncExitStack, stage: Stage, systems: list[str], effort: Effort
+    running: AsyncExitStack, stage: Stage, systems: Collection[str], effort: Effort
 ) -> dict[str, Scene | Exception]:
     """Start the clusters of etcd and of the builds. Return each system's cluster, or why it did not start."""
     # In the topic rows, kvstore's client also drives etcd, which gets the fastest client of the run.

@@ -17,6 +17,7 @@ CLIENTS = 100
 EACH = 10  # concurrent publishes of a client
 FAN_DELIVERIES = 40_000  # at most, for each second of a window, since consumers fall far behind in a wide fan-out
 PACED_RATE = 1000  # messages/s; near a system's limit, the latency would only show how long its queue has grown
+BUSY_RATE = 3000  # about half of what NATS delivers to a consumer group on two cores
 UNTIMED = b"-"
 FANS = (1, 100, 1000)
 GROUP = 10
@@ -107,6 +108,9 @@ class Race:
         await self._tally.reach(self._copies * await self._publish_paced(seconds, rate))
         waits = sorted(self._tally.waits)
         return {"p50_ms": 1000 * waits[len(waits) // 2], "p99_ms": 1000 * waits[len(waits) * 99 // 100]}
+
+    async def busy_latency(self, seconds: float) -> dict[str, float]:
+        return await self.latency(seconds, BUSY_RATE)
 
     async def _publish(self, seconds: float, count_max: float = math.inf) -> int:
         """Publish for a window as fast as the system accepts messages, and return their number."""
