@@ -115,7 +115,8 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
         earlier = report.read(path) if path.exists() else []
         if others := {one["release"] for one in earlier} - {release}:
             raise UnpublishableError(f"{path} was begun with etcd {min(others)}, not {release}; set ETCD or delete it")
-        results = finished([one for one in earlier if one["commit"] == commit], wanted(PUBLISHED, options.builds))
+        earlier = [one for one in earlier if one["commit"] == commit]
+        results = finished(earlier, needed | wanted(PUBLISHED, options.builds))
         report.write(path, results)
     if "compiled" in options.builds:
         update_compiled()

@@ -28,15 +28,16 @@ CALLS: Final = {
 CALLER: Final = "bench.tasks.in_turns"
 
 
-async def measured(turn: Turn, name: str) -> Numbers:
+async def measured(turn: Turn, name: str, scene: Scene) -> Numbers:
     numbers = await turn()
+    await scene.check_leader()
     units = {row.metric: row.unit for row in ROWS if row.measure == name}
     return {f"{name}: {metric}, {unit}": numbers[metric] for metric, unit in units.items()}
 
 
 async def prepared(running: AsyncExitStack, scene: Scene, name: str) -> Turn:
     if name in MEASURES:
-        return partial(measured, await running.enter_async_context(MEASURES[name].prepare(scene)), name)
+        return partial(measured, await running.enter_async_context(MEASURES[name].prepare(scene)), name, scene)
     call, at_once = CALLS[name]
     system = System(OURS, scene.leader_url, tuned_for=at_once, code=scene.members.code or ROOT, module=CALLER)
     await running.enter_async_context(system.program("worker"))

@@ -34,14 +34,10 @@ async def load(
         "Login": scene.members.login,
         **task,
     }
-    before = await scene.state()
     code, output = await run(str(program), json.dumps(described), seconds=SECONDS_MAX)
     if code:
         raise RefusedError(output[-2000:])
     numbers: Numbers = json.loads(output)
-    if (term := (await scene.state()).term) != before.term:
-        numbers["note"] = f"an election (term {before.term} -> {term})"
-        scene.leader = await scene.members.settled()
     return numbers
 
 

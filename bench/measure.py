@@ -70,9 +70,10 @@ class Scene:
         return found
 
     async def check_leader(self) -> None:
-        """Raise RefusedError after an unnoticed election, since the load has then gone to a follower."""
+        """Raise RefusedError if the load has gone to a former leader. The next measurement gets the new one."""
         state = await self.state()
         if state.leader != state.member_id:
+            self.leader = await self.members.settled()
             raise RefusedError("the leader has changed")
 
 
@@ -140,8 +141,6 @@ async def _driven(
     numbers = as_numbers(measured)
     if measured.writes:
         numbers["batch"] = measured.writes / max(1, after.raft_index - before.raft_index)
-    if before.term != after.term:
-        numbers["note"] = f"an election (term {before.term} -> {after.term})"
     numbers["rss_mb"] = scene.members.rss_bytes() / MIB
     return numbers
 

@@ -20,7 +20,7 @@ NUMBERS: Final = [  # field, format
     ("slowest_ms", "slowest {:.0f} ms"),
     ("generator_share", "generator {:.0%} of a core"),
 ]
-FAILURES: Final = ("refused", "not_served", "not_installed", "note")
+FAILURES: Final = ("refused", "not_served", "not_installed")
 BUSY: Final = 0.9  # of a core; a generator that uses more may be the bottleneck
 
 
@@ -67,12 +67,10 @@ class Progress:
 
 def describe(result: dict[str, Any]) -> str:
     """Format a result as one line."""
-    for kind in FAILURES[:-1]:
+    for kind in FAILURES:
         if kind in result:
             return f"{kind.replace('_', ' ')}: {' '.join(result[kind].split())[:300]}"
     parts = [form.format(result[name]) for name, form in NUMBERS if name in result]
     if result.get("generator_share", 0) > BUSY:
         parts.append("(the generator is the limit)")
-    if "note" in result:
-        parts.append(result["note"])
     return "  ".join(parts)

@@ -90,6 +90,8 @@ class Runner:
         # Each round has another system in the middle, where every turn inherits the background work of a neighbour.
         systems = deque(sorted({system for system, _ in todo}))
         systems.rotate(number)
+        if number // len(systems) % 2:  # some stages have only one turn
+            systems.reverse()
         async with AsyncExitStack() as running:
             scenes = await _clusters(running, stage, systems, effort)
             for name in MEASURES:

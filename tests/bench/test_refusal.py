@@ -5,13 +5,14 @@ import io
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
 from bench import __main__ as bench_main
 from bench import plots, report, runner
 from bench.builds import BUILDS
-from bench.clusters import Members, NotServedError
+from bench.clusters import Members, NotServedError, State
 from bench.measure import Effort, RefusedError, Scene, closed, counted
 from bench.progress import Progress
 from bench.rows import PUT, Stage, chosen
@@ -48,6 +49,16 @@ async def test_row_is_refused_if_an_acknowledged_put_was_not_applied() -> None:
     async with scene(member) as bad:
         with pytest.raises(RefusedError, match="moved by 49 where 50 writes"):
             await counted(bad, count=50)
+
+
+async def test_turn_at_a_former_leader_is_refused() -> None:
+    members = AsyncMock()
+    members.state.return_value = State(1, 2, 5, term=3, raft_index=5, applied=5)
+    members.settled.return_value = 1
+    changed = Scene(members, 0, SHORT)
+    with pytest.raises(RefusedError, match="the leader has changed"):
+        await changed.check_leader()
+    assert changed.leader == 1
 
 
 def fake_clusters(monkeypatch: pytest.MonkeyPatch, members: dict[str, FakeMember | Exception]) -> None:
