@@ -14,12 +14,11 @@ CLOSED = "the client was closed"
 
 
 class Relay:
-    """A TCP proxy that forwards requests to a member until `is_frozen` is set, and then drops them."""
+    """A TCP proxy that forwards requests to a member until one contains "unanswered", and then drops them."""
 
     def __init__(self, member: str) -> None:
         self.member = member
         self.address = ""
-        self.is_frozen = False
         self.dropped = asyncio.Event()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -30,10 +29,10 @@ class Relay:
     async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while data := await reader.read(1 << 16):
-                if not self.is_frozen:
-                    writer.write(data)
-                elif b"unanswered" in data:
+                if b"unanswered" in data:
                     self.dropped.set()
+                if not self.dropped.is_set():
+                    writer.write(data)
         finally:
             writer.close()
 
@@ -53,7 +52,6 @@ async def relay(address: str) -> AsyncIterator[Relay]:
 
 
 async def close_during(client: Client, relay: Relay, call: Any) -> BaseException | None:
-    relay.is_frozen = True
     waiting: asyncio.Future[Any] = asyncio.ensure_future(call)
     await relay.dropped.wait()
     await client.close()
@@ -75,9 +73,11 @@ async def test_closing_the_client_fails_a_pending_done_call_with_session_expired
 
 
 @pytest.mark.parametrize("is_write", [False, True])
-async def test_pending_call_raises_unavailable_on_close(relay: Relay, is_write: bool) -> None:
+@pytest.mark.parametrize("is_connected", [False, True])
+async def test_pending_call_raises_unavailable_on_close(relay: Relay, is_write: bool, is_connected: bool) -> None:
     client = Client(relay.address, timeout=3600)
-    await client.put("connected", "")
+    if is_connected:
+        await client.put("connected", "")
     error = await close_during(client, relay, client.put("unanswered", "") if is_write else client.get("unanswered"))
     assert isinstance(error, errors.Unavailable)
     assert CLOSED in error.message
