@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ cc7f34a096d588d0
+# Written by `make manifests` from chart/ f79895c7d6532e76
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

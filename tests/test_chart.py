@@ -375,6 +375,15 @@ def test_all_pods_get_the_given_labels_and_annotations_as_strings(tmp_path: Path
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("field", ["podLabels", "podAnnotations"])
+@pytest.mark.parametrize("value", [12345678, {"io/scrape": True}])
+def test_pod_metadata_that_helm_would_change_is_refused(tmp_path: Path, capfd, field: str, value: object) -> None:
+    with pytest.raises(subprocess.CalledProcessError):
+        pod_specs(tmp_path, {field: {"cost": value}}, "metadata")
+    assert "cost must be a string" in capfd.readouterr().err
+
+
+@pytest.mark.slow
 def test_values_for_cluster_policies_reach_every_pod(tmp_path: Path) -> None:
     fields = {
         "imagePullSecrets": [{"name": "registry"}],

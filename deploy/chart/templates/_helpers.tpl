@@ -34,6 +34,13 @@ env:
 
 {{- /* The user's labels and annotations of all pods. This continues the map `labels`. */}}
 {{- define "kvstore.podMetadata" -}}
+{{- range list .Values.podLabels .Values.podAnnotations }}
+  {{- range $name, $value := . }}
+  {{- if not (has (kindOf $value) (list "string" "bool")) }}
+  {{- fail (printf "the pod label or annotation %s must be a string: quote a number, and escape the dots of a name in --set" $name) }}
+  {{- end }}
+  {{- end }}
+{{- end }}
 {{- range $name, $value := .Values.podLabels }}
   {{- if has $name (list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component") }}
   {{- fail (printf "podLabels must not set %s, by which the chart selects its pods" $name) }}
