@@ -90,6 +90,7 @@ def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(report, "RESULTS", tmp_path / "build")
     monkeypatch.setattr(report, "commit", lambda: "abc")
     monkeypatch.setattr(bench_main, "etcd_release", lambda: "3.7.4")
+    monkeypatch.setattr(bench_main, "build_name", lambda commit: "release 1.2.3")
     monkeypatch.setattr(bench_main, "update_compiled", lambda: None)
     monkeypatch.setattr(plots, "ratios", lambda *_: [])
     monkeypatch.setattr(plots, "latencies", lambda *_: [])
