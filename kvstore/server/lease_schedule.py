@@ -18,6 +18,9 @@ REVISIT_SECONDS_MAX: Final = 60.0  # between two checks of a lease; bounds how l
 RATE: Final = 1000  # leases revoked per second, as in etcd
 REVOKES_MAX: Final = RATE // 2  # maximum number of revocations per proposal
 CHECKPOINT_SECONDS: Final = 300  # the interval of periodic checkpoints
+# A client that has reached this leader more recently may only be late. A checkpoint would make its keep-alive wait for
+# the log, for longer than a short lease has left.
+SILENCE_SECONDS_MIN: Final = 10.0
 CHECKPOINTS_MAX: Final = 1000  # maximum number of checkpoints per proposal
 CHECKPOINT_RETRY_SECONDS: Final = 10.0
 VISITS_MAX: Final = 2000  # maximum number of leases checked per tick (about 1 ms of work)
@@ -144,5 +147,7 @@ class LeaseSchedule:
 
     def _checkpoint_interval(self, lease: Lease) -> float:
         """Return how many seconds may pass after a renewal or checkpoint before the next checkpoint is due."""
-        half = lease.ttl / 2
-        return min(half, CHECKPOINT_SECONDS) if self._periodic_checkpoints else half
+        interval = lease.ttl / 2
+        if lease.term == self._term:
+            interval = max(interval, SILENCE_SECONDS_MIN)
+        return min(interval, CHECKPOINT_SECONDS) if self._periodic_checkpoints else interval

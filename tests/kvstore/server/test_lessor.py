@@ -300,19 +300,27 @@ def test_a_checkpoint_does_not_shorten_a_lease() -> None:
     assert 1000 <= leader.revoked[1] - START <= 1000 + EXTEND + SLACK
 
 
+@pytest.mark.parametrize("ttl", [2, 5, 10])
+def test_late_keep_alive_of_a_short_lease_does_not_wait_for_the_log(leader: Leader, ttl: int) -> None:
+    leader.grant(1, ttl=ttl)
+    for _ in range(3):
+        leader.run(0.9 * ttl)
+        assert leader.lessor.renew(1, leader.now) == ttl
+
+
 def test_keep_alive_must_clear_a_checkpoint_that_is_still_in_flight(leader: Leader) -> None:
-    leader.grant(1, ttl=10)
+    leader.grant(1, ttl=20)
     leader.applies = False
-    leader.run(6)
+    leader.run(11)
     assert [lease for lease, _ in leader.checkpoints] == [1]
     assert leader.lessor.renew(1, leader.now) == CHECKPOINTED
 
 
 def test_a_keep_alive_that_waits_for_its_checkpoint_has_extended_the_lease(leader: Leader) -> None:
-    leader.grant(1, ttl=10)
-    leader.run(9)
+    leader.grant(1, ttl=20)
+    leader.run(19)
     assert leader.lessor.renew(1, leader.now) == CHECKPOINTED
-    leader.run(9)
+    leader.run(19)
     assert not leader.revoked
     leader.run(2)
     assert 1 in leader.revoked
