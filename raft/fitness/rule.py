@@ -97,7 +97,7 @@ class FitnessRule:
         self._probation_polls = 0
         self._slow_reason = ""
         self._behind_polls = 0  # for how long a quorum has been going on without this member
-        self._work_ms = 0  # that quorum's longest save or apply; this member has the same work until it catches up
+        self._work_ms = 0  # that quorum's longest save or apply meanwhile; this member has the same work to do
         self._position = (0, 0)  # the applied index and the apply slices at the last poll
 
     @property
@@ -133,8 +133,7 @@ class FitnessRule:
             self._work_ms = max(self._work_ms, *[self._peers[voter].vitals.work_ms for voter in ahead])
         else:
             self._behind_polls = 0
-            if self._work_ms and not self._quorum_with_more_applied(own):
-                self._work_ms = 0
+            self._work_ms = 0
         self._position = (own.applied, own.apply_slices)
         self._probation_polls = max(0, self._probation_polls - 1)
         fitness = self._verdict(own)
@@ -176,9 +175,6 @@ class FitnessRule:
             return self._quorum_that(lambda peer: True, own)
         if (own.applied, own.apply_slices) != self._position:
             return ()
-        return self._quorum_with_more_applied(own)
-
-    def _quorum_with_more_applied(self, own: Observation) -> tuple[NodeId, ...]:
         return self._quorum_that(lambda peer: peer.applied > own.applied, own)
 
     def _verdict(self, own: Observation) -> Fitness:

@@ -80,14 +80,6 @@ def test_short_election_timeout_does_not_make_a_pause_a_stall() -> None:
     assert fitness_after([], 0.8, FitnessRule(100), leader_id=NO_NODE) == Fitness()
 
 
-def test_large_entries_excuse_a_member_until_it_has_caught_up() -> None:
-    rule = FitnessRule(1000)
-    fitness_after([AHEAD._replace(work_ms=1000)] * 2, 1, rule, applied=9)
-    assert fitness_after([AHEAD, AHEAD], 4, rule, applied=10) == Fitness()
-    fitness_after([AHEAD, AHEAD], 0.2, rule, applied=11)
-    assert fitness_after([WELL._replace(applied=12)] * 2, 2, rule, applied=11).condition is Condition.STALLED
-
-
 def test_election_is_no_sickness() -> None:
     campaigning = WELL._replace(is_fit=False)
     assert fitness_after([campaigning], 2.8, leader_id=NO_NODE).condition is Condition.FIT
