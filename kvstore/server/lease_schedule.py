@@ -4,7 +4,8 @@ Expiry. A new leader does not know how much time the leases that it inherits hav
 timeout plus the TTL that the log gives it. Once this leader has renewed a lease, only `lease.expiry` counts.
 
 Checkpoints. The lease of a dead client would thus never expire if leaders changed more often than its TTL. Therefore,
-when half the TTL has passed without a keep-alive, the remaining time is written to the log. Live clients renew earlier.
+when half the TTL has passed without a keep-alive, the remaining time is written to the log. Live clients renew earlier,
+and one that has reached this leader gets at least SILENCE_SECONDS_MIN.
 With `periodic_checkpoints` it is also written every five minutes, which matters for leases that last a week.
 """
 
