@@ -76,8 +76,10 @@ class Phases:
         level = raft_log.level
         raft_log.level = logging.INFO if world.tracing else logging.ERROR
         asyncio.set_event_loop(world.loop)
+        # The simulated leases are short, and would otherwise get checkpoints only after an election.
+        early_checkpoints = patch("kvstore.server.lease_schedule.SILENCE_SECONDS_MIN", 0.0)
         try:
-            with PeerPorts(world).installed(), _big_deletes(world):
+            with PeerPorts(world).installed(), _big_deletes(world), early_checkpoints:
                 world.loop.run_until_complete(self._main())
         except Stuck as error:
             raise Violation(str(error)) from error
