@@ -397,6 +397,11 @@ KNOWN: Final = {
         "Writes nothing, so the cleanup of the earlier call can release the lock",
         "Writes the key again (not sent)",
     ),
+    "rewritten lock": Known(
+        "A lock or campaign whose key another call has written while it waited",
+        "Writes nothing, so the cleanup of the other call can release the lock",
+        "Writes the key again before it returns (not sent)",
+    ),
     "unix urls": Known(
         "A peer URL without a host, or with unix:// in a cluster on TCP",
         "Accepts it",

@@ -42,7 +42,7 @@ class Waiting:
         message: Any = step.message
         prefix = message.name + b"/"
         before = [{pair.key: pair for pair in side.pairs(prefix)} for side in play.sides]
-        if _only_adopts(play.names[0].sent(message), before[0]):
+        if _causes_adoption(play.names[0].sent(message), before[0]):
             return
         futures = [side.start(step, names) for side, names in zip(play.sides, play.names, strict=True)]
         revisions = [0, 0]
@@ -123,10 +123,13 @@ class Waiting:
             self.settle()
 
 
-def _only_adopts(message: Any, before: dict[bytes, KeyValue]) -> bool:
-    """Return whether the call would write its unchanged key on kvstore alone ("repeated lock" in known.py)."""
+def _causes_adoption(message: Any, before: dict[bytes, KeyValue]) -> bool:
+    """Return whether kvstore alone would write the key unchanged ("repeated lock" and "rewritten lock" in known.py)."""
     own = before.get(b"%b/%x" % (message.name, getattr(message, "lease", 0)))
-    return own is not None and getattr(message, "value", own.value) == own.value
+    if own is None:
+        return False
+    is_waiting = any(pair.create_revision < own.create_revision for pair in before.values())
+    return is_waiting or getattr(message, "value", own.value) == own.value
 
 
 def learn_lock(step: Step, key: bytes, names: Names) -> None:
