@@ -132,6 +132,21 @@ def test_calls_keep_succeeding_at_five_times_the_capacity(model: Model, connecti
     assert sum(map(len, model.latencies.values())) >= 0.7 * 500
 
 
+def test_no_call_fails_if_all_can_meet_their_deadlines_in_order(model: Model) -> None:
+    model.keep_calling("/1", 350, timeout=5)
+    model.run(30)
+    assert not model.room.refused
+    assert max(model.latencies["/1"]) < 4
+
+
+def test_short_deadline_is_enough_while_calls_are_quick(model: Model) -> None:
+    model.cost = 0.0001
+    model.delay = 0.03
+    model.send("/1", 2 * PLACES, timeout=0.12)
+    model.run(1)
+    assert len(model.started) == 2 * PLACES
+
+
 @pytest.mark.parametrize("delay", [0.06, 1.5])
 def test_waiting_for_peers_or_disks_holds_no_call_back(model: Model, delay: float) -> None:
     model.cost = 0.00005

@@ -26,6 +26,7 @@ KEPT_SHARE: Final = 15 / 16  # a full room is cleared to this share, so that not
 # A large call fills a window alone. Small calls of this share of its weight may follow it at once, as they add little.
 FOLLOWING_SHARE: Final = 1 / 64
 SWEEP_SECONDS: Final = 0.2
+NOTICE_SECONDS: Final = 1.5 * SWEEP_SECONDS  # a call with less time could time out before the next sweep refuses it
 OVERLOAD_SECONDS: Final = 0.5  # a member is overloaded if a call has waited this long, or if the room is full
 REPORT_SECONDS: Final = 30.0  # an overload is reported for this long, so that a scrape sees it, and logged this often
 
@@ -140,7 +141,7 @@ class WaitingRoom:
             self._report_overload()
         seconds_max = self.host.request_timeout if is_cut_off else math.inf
         for _, line in lines:
-            while line and (line[0].waits_in_vain(now) or now - line[0].since >= seconds_max):
+            while line and (line[0].waits_in_vain(now, NOTICE_SECONDS) or now - line[0].since >= seconds_max):
                 self.refuse(line.popleft(), NO_TURN)
 
         for lane in list(self.lanes.values()):
@@ -227,8 +228,8 @@ class Lane:
         free = self.window.free(now)
         calls = []
         weight = 0
-        while weight < free and (waiter := self.users.take(now)):
-            if waiter.waits_in_vain(now):
+        while weight < free and (waiter := self.users.take()):
+            if waiter.waits_in_vain(now, self.window.needed_seconds):
                 self._room.refuse(waiter, NO_TURN)
             else:
                 self._room.remove(waiter)

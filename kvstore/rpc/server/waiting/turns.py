@@ -12,9 +12,8 @@ from itertools import count
 from typing import Final, Generic, Protocol, TypeVar, final
 
 from kvstore.rpc.server.base import Call
-from kvstore.rpc.server.waiting.window import PROMPT_SECONDS
 
-NEEDED_SECONDS: Final = 1.5 * PROMPT_SECONDS  # what a call needs after its turn while the window is full
+WAITED_SHARE_MIN: Final = 0.25  # a call may always wait for this share of its time, however short that is
 
 
 @final
@@ -29,12 +28,10 @@ class Waiter:
         time_remaining = call.time_remaining
         self.deadline = math.inf if time_remaining is None else now + time_remaining
 
-    def is_past_half_time(self, now: float) -> bool:
-        return now - self.since > self.deadline - now
-
-    def waits_in_vain(self, now: float) -> bool:
+    def waits_in_vain(self, now: float, needed_seconds: float) -> bool:
         """Whether the caller has gone, or is about to. Unlike a timeout, a refusal says that nothing was applied."""
-        is_too_late = self.deadline - now < NEEDED_SECONDS and self.is_past_half_time(now)
+        has_waited = now - self.since > WAITED_SHARE_MIN * (self.deadline - self.since)
+        is_too_late = has_waited and self.deadline - now < needed_seconds
         return is_too_late or self.call.cancelled
 
 
@@ -42,16 +39,13 @@ class Waiter:
 class Line(deque[Waiter]):
     """The waiting calls of one connection, oldest first."""
 
-    def take(self, now: float) -> Waiter | None:
-        if not self:
-            return None
-        # If more calls arrive than can be served, then in their own order each would begin just before its deadline.
-        return self.pop() if self[0].is_past_half_time(now) else self.popleft()
+    def take(self) -> Waiter | None:
+        return self.popleft() if self else None
 
 
 class _Queue(Protocol):
     def __len__(self) -> int: ...
-    def take(self, now: float) -> Waiter | None: ...
+    def take(self) -> Waiter | None: ...
 
 
 Queue = TypeVar("Queue", bound=_Queue)
@@ -78,11 +72,11 @@ class Turns(Generic[Queue]):
             heapq.heappush(self._due, (self._share + weight, next(self._tiebreakers), name))
         return self.queues[name]
 
-    def take(self, now: float) -> Waiter | None:
+    def take(self) -> Waiter | None:
         while self._due:
             due, _, name = heapq.heappop(self._due)
             queue = self.queues[name]
-            waiter = queue.take(now)
+            waiter = queue.take()
             if waiter is None:
                 del self.queues[name]
                 continue

@@ -18,6 +18,8 @@ UNMEASURED: Final = 64 * CALL_WEIGHT  # the window until there is a measurement
 INCREMENT: Final = 2 * CALL_WEIGHT
 GROWTH_MAX: Final = 8  # a measurement says little about a load that is more than this many times as high
 VALID_SECONDS: Final = 2.0  # an older measurement says little about the next calls
+NEEDED_FACTOR: Final = 2  # the next batch may take this many times as long as the last
+NEEDED_SECONDS_MAX: Final = 3 * PROMPT_SECONDS  # a longer batch, as in an election, says little about the next
 _NS_PER_SECOND: Final = 1e9
 
 
@@ -43,6 +45,7 @@ class Window:
         self._entered = 0  # all the weight that was ever let in
         self.size: float = UNMEASURED if calls_max is None else calls_max * CALL_WEIGHT
         self.used = 0
+        self.needed_seconds = 0.0  # a call that enters with less time would probably be served in vain
         self.on_leave: Callable[[], None] | None = None
 
     def free(self, now: float) -> float:
@@ -67,9 +70,10 @@ class Window:
     def measure(self, place: "Place") -> None:
         """Resize the window by the time that a finished batch has taken."""
         del self._places[place]
+        now = self._clocks.now()
+        self.needed_seconds = min(NEEDED_FACTOR * (now - place.since), NEEDED_SECONDS_MAX)
         if self._is_fixed:
             return
-        now = self._clocks.now()
         cpu_seconds = (self._clocks.computed() - place.computed_before) / _NS_PER_SECOND
         lateness = min((now - place.since) / PROMPT_SECONDS, cpu_seconds / PROMPT_CPU_SECONDS)
         finished = self._entered - self.used - place.finished_before
