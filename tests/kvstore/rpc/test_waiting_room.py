@@ -139,12 +139,32 @@ def test_no_call_fails_if_all_can_meet_their_deadlines_in_order(model: Model) ->
     assert max(model.latencies["/1"]) < 4
 
 
-def test_short_deadline_is_enough_while_calls_are_quick(model: Model) -> None:
-    model.cost = 0.0001
-    model.delay = 0.03
-    model.send("/1", 2 * PLACES, timeout=0.12)
-    model.run(1)
-    assert len(model.started) == 2 * PLACES
+@pytest.mark.parametrize(("delay", "timeout"), [(0.03, 0.12), (0.4, 1)])
+def test_burst_below_saturation_meets_a_short_deadline(model: Model, delay: float, timeout: float) -> None:
+    model.cost = 0.00005
+    model.delay = delay
+    calls = model.send("/1", 4 * PLACES, timeout=timeout)
+    model.run(timeout)
+    assert {call.answer.result() for call in calls} == {b""}
+
+
+def test_refusal_uses_up_no_turn(model: Model) -> None:
+    model.keep_calling("ann/1", 100, timeout=1)
+    model.keep_calling("greedy/1", 500)
+    model.run(3)
+    model.run(10)
+    assert len(model.latencies["ann/1"]) >= 0.7 * 500
+
+
+def test_long_calls_get_their_turn_while_they_can_still_finish(model: Model) -> None:
+    model.lane = model.room.lane("long reads", model.serve, calls_max=10)
+    model.delay = 2
+    for _ in range(100):
+        model.keep_calling("/1", 2, timeout=10)
+        model.run(0.1)
+    model.run(20)
+    model.run(20)
+    assert len(model.latencies["/1"]) >= 0.7 * 100
 
 
 @pytest.mark.parametrize("delay", [0.06, 1.5])

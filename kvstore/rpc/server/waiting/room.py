@@ -226,16 +226,24 @@ class Lane:
         """Fill the window. The last call may exceed it, so that no request is too large."""
         now = self._host.clocks.now()
         free = self.window.free(now)
+        needed_seconds = self.window.needed_seconds(now)
+        too_late: list[Waiter] = []
+
+        def screen(waiter: Waiter) -> bool:
+            if waiter.waits_in_vain(now, needed_seconds):
+                too_late.append(waiter)
+                return False
+            return True
+
         calls = []
         weight = 0
-        while weight < free and (waiter := self.users.take()):
-            if waiter.waits_in_vain(now, self.window.needed_seconds):
-                self._room.refuse(waiter, NO_TURN)
-            else:
-                self._room.remove(waiter)
-                calls.append(waiter.call)
-                weight += waiter.weight
-                self._following_weight = FOLLOWING_SHARE * waiter.weight
+        while weight < free and (waiter := self.users.take(screen)):
+            self._room.remove(waiter)
+            calls.append(waiter.call)
+            weight += waiter.weight
+            self._following_weight = FOLLOWING_SHARE * waiter.weight
+        for waiter in too_late:
+            self._room.refuse(waiter, NO_TURN)
 
         self.window.on_leave = self._let_in_soon if self.users else None
         if calls:

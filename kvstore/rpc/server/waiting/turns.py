@@ -13,7 +13,7 @@ from typing import Final, Generic, Protocol, TypeVar, final
 
 from kvstore.rpc.server.base import Call
 
-WAITED_SHARE_MIN: Final = 0.25  # a call may always wait for this share of its time, however short that is
+WAITED_SHARE_MIN: Final = 0.25  # of its time, before a call counts as too late, so that new calls always get in
 
 
 @final
@@ -35,17 +35,25 @@ class Waiter:
         return is_too_late or self.call.cancelled
 
 
+# Returns whether a call that has left its line is to be served. If not, the line's next call gets the same turn.
+Screen = Callable[[Waiter], bool]
+
+
 @final
 class Line(deque[Waiter]):
     """The waiting calls of one connection, oldest first."""
 
-    def take(self) -> Waiter | None:
-        return self.popleft() if self else None
+    def take(self, screen: Screen) -> Waiter | None:
+        while self:
+            waiter = self.popleft()
+            if screen(waiter):
+                return waiter
+        return None
 
 
 class _Queue(Protocol):
     def __len__(self) -> int: ...
-    def take(self) -> Waiter | None: ...
+    def take(self, screen: Screen) -> Waiter | None: ...
 
 
 Queue = TypeVar("Queue", bound=_Queue)
@@ -72,11 +80,11 @@ class Turns(Generic[Queue]):
             heapq.heappush(self._due, (self._share + weight, next(self._tiebreakers), name))
         return self.queues[name]
 
-    def take(self) -> Waiter | None:
+    def take(self, screen: Screen) -> Waiter | None:
         while self._due:
             due, _, name = heapq.heappop(self._due)
             queue = self.queues[name]
-            waiter = queue.take()
+            waiter = queue.take(screen)
             if waiter is None:
                 del self.queues[name]
                 continue

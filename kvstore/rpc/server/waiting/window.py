@@ -5,6 +5,7 @@ estimated but measured. If a batch of calls takes twice as long as is prompt, th
 was finished meanwhile (Little's law).
 """
 
+import math
 from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
@@ -18,8 +19,7 @@ UNMEASURED: Final = 64 * CALL_WEIGHT  # the window until there is a measurement
 INCREMENT: Final = 2 * CALL_WEIGHT
 GROWTH_MAX: Final = 8  # a measurement says little about a load that is more than this many times as high
 VALID_SECONDS: Final = 2.0  # an older measurement says little about the next calls
-NEEDED_FACTOR: Final = 2  # the next batch may take this many times as long as the last
-NEEDED_SECONDS_MAX: Final = 3 * PROMPT_SECONDS  # a longer batch, as in an election, says little about the next
+NEEDED_FACTOR: Final = 1.5  # the next batch may take this many times as long as the last
 _NS_PER_SECOND: Final = 1e9
 
 
@@ -40,12 +40,12 @@ class Window:
         self._clocks = clocks
         self._is_fixed = calls_max is not None
         self._measured_at = 0.0
-        self._late_at = -1.0  # when a late batch has last finished
+        self._late_at = -math.inf  # when a late batch has last finished
+        self._batch_seconds = 0.0  # what the last batch has taken
         self._places: dict[Place, None] = {}  # oldest first
         self._entered = 0  # all the weight that was ever let in
         self.size: float = UNMEASURED if calls_max is None else calls_max * CALL_WEIGHT
         self.used = 0
-        self.needed_seconds = 0.0  # a call that enters with less time would probably be served in vain
         self.on_leave: Callable[[], None] | None = None
 
     def free(self, now: float) -> float:
@@ -57,6 +57,10 @@ class Window:
     def was_busy(self, since: float) -> bool:
         """Whether work has kept the window small since this time. Otherwise it has only had no time to grow."""
         return self._is_fixed or self._late_at >= since
+
+    def needed_seconds(self, now: float) -> float:
+        """Return the time that a call must have left to be worth a place. Below saturation, every call may try."""
+        return NEEDED_FACTOR * self._batch_seconds if self.was_busy(now - VALID_SECONDS) else 0.0
 
     def enter(self, calls: int, weight: int, now: float) -> "Place":
         """Count a batch of calls as in progress."""
@@ -71,11 +75,11 @@ class Window:
         """Resize the window by the time that a finished batch has taken."""
         del self._places[place]
         now = self._clocks.now()
-        self.needed_seconds = min(NEEDED_FACTOR * (now - place.since), NEEDED_SECONDS_MAX)
+        self._batch_seconds = now - place.since
         if self._is_fixed:
             return
         cpu_seconds = (self._clocks.computed() - place.computed_before) / _NS_PER_SECOND
-        lateness = min((now - place.since) / PROMPT_SECONDS, cpu_seconds / PROMPT_CPU_SECONDS)
+        lateness = min(self._batch_seconds / PROMPT_SECONDS, cpu_seconds / PROMPT_CPU_SECONDS)
         finished = self._entered - self.used - place.finished_before
         measured = INCREMENT + finished / max(lateness, 1 / GROWTH_MAX)
 
