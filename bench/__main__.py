@@ -57,9 +57,8 @@ def arguments() -> argparse.Namespace:
     options = parser.parse_args()
     if options.publish and options.show:
         parser.error("--publish cannot be combined with --show")
-    changes = (options.quick, options.only, options.rounds, options.turns, options.seconds, options.no_history)
-    if options.publish and any(changes):
-        parser.error("--publish cannot be combined with --quick, --only, --rounds, --turns, --seconds or --no-history")
+    if options.publish and (options.quick or options.only or options.turns or options.seconds or options.no_history):
+        parser.error("--publish cannot be combined with --quick, --only, --turns, --seconds or --no-history")
     for path in (options.show, options.compare):
         if path and not path.is_file():
             parser.error(f"{path} is not a file")

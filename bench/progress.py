@@ -5,6 +5,8 @@ import sys
 import time
 from typing import Any, Final, TextIO
 
+from bench.report import FAILURES
+
 CLEAR: Final = "\r\033[K"
 NUMBERS: Final = [  # field, format
     ("rate", "{:>11,.0f}/s"),
@@ -20,7 +22,6 @@ NUMBERS: Final = [  # field, format
     ("slowest_ms", "slowest {:.0f} ms"),
     ("generator_share", "generator {:.0%} of a core"),
 ]
-FAILURES: Final = ("refused", "not_served", "not_installed")
 BUSY: Final = 0.9  # of a core; a generator that uses more may be the bottleneck
 
 

@@ -200,6 +200,8 @@ def test_compiled_copy_is_current_only_with_the_same_sources_and_the_released_wh
 def test_the_manual_shows_the_published_results() -> None:
     found = report.read(publish.RUN)
     page = publish.PAGE.read_text()
+    for row in PUBLISHED:
+        assert f"| {row.what} |" in page
     if "turn" not in found[0]:
         pytest.skip("not applicable: the published run is that of release 0.4, which has no turns")
     assert publish.headline(found) in publish.README.read_text()
