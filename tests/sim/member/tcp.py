@@ -82,6 +82,7 @@ class End(asyncio.Transport):
         self._tcp = tcp
         self._protocol = protocol
         self._is_announced = False
+        self._is_reading = True
         self._unread = b""
         self._has_peer_closed = False
         self._last_arrival = 0  # when the bytes that this end wrote last will arrive
@@ -105,6 +106,13 @@ class End(asyncio.Transport):
 
     def is_closing(self) -> bool:
         return self not in self._tcp.ends
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self.process.call_soon(self.read)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol
@@ -130,7 +138,7 @@ class End(asyncio.Transport):
 
     def read(self) -> None:
         """Tell the protocol what has happened since the process last ran."""
-        if self.is_closing():
+        if self.is_closing() or not self._is_reading:
             return
         if not self._is_announced:
             self._is_announced = True
@@ -139,5 +147,5 @@ class End(asyncio.Transport):
         self._unread = b""
         if data and not self.is_closing():
             self._protocol.data_received(data)
-        if self._has_peer_closed:
+        if self._has_peer_closed and self._is_reading:
             self.close()
