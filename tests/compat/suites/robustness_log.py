@@ -24,7 +24,7 @@ from tests.compat.suites.robustness_member import KEPT
 
 # The numbers of the fields in etcd's InternalRaftRequest
 FIELDS = {"put": 4, "delete_range": 5, "txn": 6, "compaction": 7, "lease_grant": 8, "lease_revoke": 9}
-WITHOUT_EFFECT_ON_KEYS = {"member_publish", "cluster_version", "feature_level", "lease_checkpoint", "history"}
+WITHOUT_EFFECT_ON_KEYS = {"member_publish", "cluster_version", "feature_level", "lease_checkpoint", "history", "quota"}
 
 
 def entries_of(directory: Path) -> dict[int, Record]:
