@@ -131,7 +131,7 @@ def _apply_member_command(tasks: Tasks, group: WriteGroup, command: TaskCommand)
     elif kind == "feed":
         dispatch.dispatch(lifecycle, command.feed, now)
     elif kind == "checked":
-        gaps.apply_checks(lifecycle, command.checked, now)
+        gaps.apply_checks(lifecycle, group, command.checked, now)
     elif kind == "index":
         indexing.index_more(lifecycle, command.index, now)
     elif kind == "prune":

@@ -24,6 +24,7 @@ from typing import Final
 
 from kvstore.common.offsets import END_OF_REVISION
 from kvstore.mvcc import schema
+from kvstore.mvcc.store import Reader
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, TaskCancelRequest, TasksChecked
 from kvstore.state.tasks.admission.ids import id_in_queue
@@ -31,6 +32,7 @@ from kvstore.state.tasks.commands.cancellation import cancel
 from kvstore.state.tasks.ledger.deliveries import is_running
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.tables.consumer_groups import message_offset, next_revision
+from kvstore.state.topics.offsets import offset_of
 
 # A task that reports a gap (pruned messages) has this sub-revision in its id. No real change uses it, so older clients
 # treat the task as a pruned message.
@@ -77,7 +79,7 @@ def has_open_gap(subscription: Subscription, offset: Place) -> bool:
     return next_revision(offset) <= subscription.gap.last_revision
 
 
-def apply_checks(lifecycle: Lifecycle, command: TasksChecked, now: int) -> None:
+def apply_checks(lifecycle: Lifecycle, reader: Reader, command: TasksChecked, now: int) -> None:
     """Apply the leader's checks. A subscription that has changed meanwhile is skipped, and is checked again later."""
     for check in command.checks:
         subscription = lifecycle.ledger.subscriptions.get(check.queue)
@@ -88,7 +90,7 @@ def apply_checks(lifecycle: Lifecycle, command: TasksChecked, now: int) -> None:
             continue  # the queue's messages are being removed after a seek
         if check.HasField("checked"):
             if subscription.is_ordered:
-                _update_ordered(subscription, check)
+                _update_ordered(lifecycle, reader, subscription, check)
             else:
                 _update_consumer_group(lifecycle, subscription, check, now)
         _cancel_pruned_messages(lifecycle, check, now)
@@ -100,13 +102,19 @@ def _is_outdated(check: SubscriptionCheck, subscription: Subscription) -> bool:
     return is_redefined or has_newer_gap
 
 
-def _update_ordered(subscription: Subscription, check: SubscriptionCheck) -> None:
-    """Store a check's result. A new gap absorbs the previous one if the subscriber has not been told of that yet."""
-    covered_history = check.checked
-    is_gap_open = has_open_gap(subscription, covered_history.after)
+def _update_ordered(lifecycle: Lifecycle, reader: Reader, subscription: Subscription, check: SubscriptionCheck) -> None:
+    """Store a check's result. A new gap absorbs the previous one if the subscriber has not been told of that yet.
+
+    A check can arrive after a newer one, for example from a deposed leader. So it is judged by the current offset, and
+    never moves the subscription back. The old rule trusts the check's own offset.
+    """
+    has_old_rule = lifecycle.level < schema.LEVEL_AGREED_LIMITS
+    offset = check.checked.after if has_old_rule else offset_of(reader, subscription)
+    is_gap_open = has_open_gap(subscription, offset)
     if not is_gap_open:
         subscription.ClearField("gap")
-    subscription.checked.CopyFrom(covered_history)
+    if has_old_rule or resume_revision(subscription, offset) < check.checked.before_revision:
+        subscription.checked.CopyFrom(check.checked)
     if check.HasField("gap"):
         _store_gap(subscription, _new_gap(subscription, check, absorbs_previous=is_gap_open))
 

@@ -4,15 +4,18 @@ import asyncio
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from structlog.testing import capture_logs
 
 from kvstore.client import Client, MessagesPruned, SyncClient
 from kvstore.client.errors import RevisionError
+from kvstore.common.offsets import encode_offset, offset_key
 from kvstore.mvcc import schema
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.server.space import subscription_checks
 from kvstore.state.command import Op
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.member import RunningMember
@@ -52,6 +55,40 @@ async def test_unread_messages_are_kept_until_they_are_read(member: RunningMembe
     assert await read(client, kind, 10) == list(range(10))
     assert await prune(member, client) == member.server.store.first_revision
     assert gaps(member) == 0
+
+
+@both_kinds
+async def test_late_check_of_a_deposed_leader_causes_no_gap(member, client, kind, monkeypatch) -> None:
+    propose = AsyncMock(wraps=subscription_checks._propose)
+    monkeypatch.setattr(subscription_checks, "_propose", propose)
+    await publish(client, range(5))
+    for numbers in [0, 1], [2, 3]:
+        assert await read(client, kind, 2) == numbers
+        await prune(member, client)
+
+    for call in reversed(propose.await_args_list[:]):
+        await propose(*call.args)
+    assert await read(client, kind, 1) == [4]
+    assert gaps(member) == 0
+
+
+async def test_late_check_of_a_deposed_leader_hides_no_gap(member, client, monkeypatch) -> None:
+    await client.set_unread_retention(0)
+    await read(client, "subscribe", 0)
+    await publish(client, range(5))
+    last_message = member.server.store.current_revision
+    await prune(member, client)
+
+    propose = AsyncMock(wraps=subscription_checks._propose)
+    monkeypatch.setattr(subscription_checks, "_propose", propose)
+    for revision in last_message - 2, last_message - 1:  # a subscriber commits what it had read before the pruning
+        await client.put(offset_key("mail"), encode_offset((revision, 0)))
+        await prune(member, client)
+
+    await propose(*propose.await_args_list[0].args)
+    await publish(client, range(5, 6))
+    with pytest.raises(MessagesPruned):
+        await read(client, "subscribe", 1)
 
 
 @pytest.mark.parametrize("final", [False, True])
