@@ -111,10 +111,10 @@ def _update_ordered(lifecycle: Lifecycle, reader: Reader, subscription: Subscrip
     has_old_rule = lifecycle.level < schema.LEVEL_AGREED_LIMITS
     offset = check.checked.after if has_old_rule else offset_of(reader, subscription)
     is_gap_open = has_open_gap(subscription, offset)
-    if not is_gap_open:
-        subscription.ClearField("gap")
     if has_old_rule or resume_revision(subscription, offset) < check.checked.before_revision:
         subscription.checked.CopyFrom(check.checked)
+        if not is_gap_open:
+            subscription.ClearField("gap")
     if check.HasField("gap"):
         _store_gap(subscription, _new_gap(subscription, check, absorbs_previous=is_gap_open))
 
