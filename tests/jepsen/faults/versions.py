@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used, and the final layouts of packed messages.
-OLDEST = "7946c88e08c9e8fad9a63f4d9ac948e7dd51daef"
+OLDEST = "5bf3e59d166af92216dc611c342814177a63a684"
 
 
 def older_commit() -> str:
