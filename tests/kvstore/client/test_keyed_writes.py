@@ -78,8 +78,10 @@ async def test_write_on_an_established_connection_keeps_its_key_on_failover(
         await client.put("k", "v")
         monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
         await client.put("k", "w", timeout=3600)
-        await until(lambda: len(first.keys) == 2 and not first.open_calls, "the end of the first attempt")
-        assert first.keys[0] != first.keys[1] == second.keys[-1]
+        # The first member gets further attempts if the second is slow to respond.
+        await until(lambda: len(first.keys) >= 2 and not first.open_calls, "the end of the first attempt")
+        assert first.keys[0] != second.keys[-1]
+        assert set(first.keys[1:]) == {second.keys[-1]}
 
 
 @pytest.mark.parametrize("retry_writes", [False, True])
