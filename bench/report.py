@@ -86,7 +86,7 @@ def side(results: list[Result], system: str, row: Row) -> Side:
     failures = [label for one in found for kind, label in FAILURES.items() if kind in one]
     if failures:
         return Side(system, failure=failures[0])
-    values = {(one["round"], one.get("turn", 0)): one[row.metric] for one in found if row.metric in one}
+    values = {(one["round"], one["turn"]): one[row.metric] for one in found if row.metric in one}
     if not values:
         return Side(system)
     return Side(

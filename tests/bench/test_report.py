@@ -16,7 +16,8 @@ RSS = Row("rss-1m", "RSS", "size-1m", "rss_mb", "MiB")
 
 
 def results(system: str, measure: str, *rounds: dict[str, Any]) -> list[dict[str, Any]]:
-    return [{"system": system, "measure": measure, "round": number, **one} for number, one in enumerate(rounds)]
+    about = {"system": system, "measure": measure, "turn": 0}
+    return [{**about, "round": number, **one} for number, one in enumerate(rounds)]
 
 
 def rates(system: str, *values: float, p99: float = 10.0) -> list[dict[str, Any]]:
@@ -200,10 +201,6 @@ def test_compiled_copy_is_current_only_with_the_same_sources_and_the_released_wh
 def test_the_manual_shows_the_published_results() -> None:
     found = report.read(publish.RUN)
     page = publish.PAGE.read_text()
-    for row in PUBLISHED:
-        assert f"| {row.what} |" in page
-    if "turn" not in found[0]:
-        pytest.skip("not applicable: the published run is that of release 0.4, which has no turns")
     assert publish.headline(found) in publish.README.read_text()
     assert publish.table(found) in page
 
