@@ -91,6 +91,26 @@ async def test_late_check_of_a_deposed_leader_hides_no_gap(member, client, monke
         await read(client, "subscribe", 1)
 
 
+async def test_repeated_check_keeps_the_gap_for_a_seek_back(member, client, monkeypatch) -> None:
+    await client.set_unread_retention(0)
+    await read(client, "subscribe", 0)
+    await publish(client, range(5))
+    inside_gap = encode_offset((member.server.store.current_revision - 1, 0))
+    await prune(member, client)
+
+    propose = AsyncMock(wraps=subscription_checks._propose)
+    monkeypatch.setattr(subscription_checks, "_propose", propose)
+    await client.put(offset_key("mail"), inside_gap)
+    await prune(member, client)
+
+    await client.put(offset_key("mail"), encode_offset((member.server.store.current_revision, 0)))
+    await propose(*propose.await_args_list[0].args)
+    await client.put(offset_key("mail"), inside_gap)
+    await publish(client, range(5, 6))
+    with pytest.raises(MessagesPruned):
+        await read(client, "subscribe", 1)
+
+
 @pytest.mark.parametrize("final", [False, True])
 async def test_messages_awaiting_retry_and_dead_letters_are_not_pruned(
     member: RunningMember, client: Client, final: bool
