@@ -1,4 +1,7 @@
-"""Each option that the engine passes to rocksdict reaches RocksDB, as RocksDB's files and counters show."""
+"""Each option that the engine passes to rocksdict reaches RocksDB, as RocksDB's files and counters show.
+
+RocksDB reports neither the rate limiter's refill period and fairness, nor whether a manual compaction is exclusive.
+"""
 
 import re
 from collections.abc import Iterable, Iterator
