@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ a65c87eb4615194e
+# Written by `make manifests` from chart/ b96fea27232dd9bc
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

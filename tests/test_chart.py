@@ -368,7 +368,7 @@ def pod_specs(tmp_path: Path, values: dict[str, Any], part: str = "spec") -> lis
 
 @pytest.mark.slow
 def test_all_pods_get_the_given_labels_and_annotations_as_strings(tmp_path: Path) -> None:
-    values = {"podLabels": {"team": "a"}, "podAnnotations": {"mesh.io/inject": False, "note": "a: b\nc"}}
+    values = {"podLabels": {"team": "a"}, "podAnnotations": {"mesh.io/inject": "false", "note": "a: b\nc"}}
     for metadata in pod_specs(tmp_path, values, "metadata"):
         assert metadata["labels"].items() >= {"team": "a", "app.kubernetes.io/name": "kvstore"}.items()
         assert metadata["annotations"] == {"mesh.io/inject": "false", "note": "a: b\nc"}
@@ -376,11 +376,26 @@ def test_all_pods_get_the_given_labels_and_annotations_as_strings(tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("field", ["podLabels", "podAnnotations"])
-@pytest.mark.parametrize("value", [12345678, {"io/scrape": True}])
+@pytest.mark.parametrize("value", [12345678, False, {"io/scrape": True}])
 def test_pod_metadata_that_helm_would_change_is_refused(tmp_path: Path, capfd, field: str, value: object) -> None:
     with pytest.raises(subprocess.CalledProcessError):
         pod_specs(tmp_path, {field: {"cost": value}}, "metadata")
     assert "cost must be a string" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_pod_labels_in_a_list_are_refused(tmp_path: Path, capfd) -> None:
+    with pytest.raises(subprocess.CalledProcessError):
+        pod_specs(tmp_path, {"podLabels": ["team"]}, "metadata")
+    assert "must be maps" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_null_removes_a_pod_label_or_annotation(tmp_path: Path) -> None:
+    given = {"team": None, "cost": ""}
+    for metadata in pod_specs(tmp_path, {"podLabels": given, "podAnnotations": given}, "metadata"):
+        assert "team" not in metadata["labels"]
+        assert metadata["annotations"] == {"cost": ""}
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ serviceAccountName: "" # an existing service account; it needs no permissions
 nodeSelector: {}
 tolerations: []
 
-# Further labels and annotations of the pods of members and jobs.
+# Further labels and annotations of the pods of members and jobs. Their values must be strings.
 podLabels: {}
 podAnnotations: {}
 

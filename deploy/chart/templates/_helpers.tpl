@@ -32,26 +32,30 @@ env:
   {{- end }}
 {{- end }}
 
-{{- /* The user's labels and annotations of all pods. This continues the map `labels`. */}}
-{{- define "kvstore.podMetadata" -}}
-{{- range list .Values.podLabels .Values.podAnnotations }}
-  {{- range $name, $value := . }}
-  {{- if not (has (kindOf $value) (list "string" "bool")) }}
-  {{- fail (printf "the pod label or annotation %s must be a string: quote a number, and escape the dots of a name in --set" $name) }}
-  {{- end }}
+{{- /* The entries of a map of labels or annotations. Only strings pass, since Helm reads `no` as false and 1.10 as 1.1. */}}
+{{- define "kvstore.strings" -}}
+{{- if and . (not (kindIs "map" .)) }}
+  {{- fail "podLabels and podAnnotations must be maps" }}
+{{- end }}
+{{- range $name, $value := . }}
+  {{- if kindIs "string" $value }}
+  {{ quote $name }}: {{ quote $value }}
+  {{- else if not (kindIs "invalid" $value) }}{{/* null removes an entry */}}
+  {{- fail (printf "the pod label or annotation %s must be a string: quote it in a file, or use --set-string and escape the dots of its name" $name) }}
   {{- end }}
 {{- end }}
-{{- range $name, $value := .Values.podLabels }}
+{{- end }}
+
+{{- /* The user's labels and annotations of all pods. This continues the map `labels`. */}}
+{{- define "kvstore.podMetadata" -}}
+{{- include "kvstore.strings" .Values.podLabels }}
+{{- range $name, $_ := .Values.podLabels }}
   {{- if has $name (list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component") }}
   {{- fail (printf "podLabels must not set %s, by which the chart selects its pods" $name) }}
   {{- end }}
-  {{ quote $name }}: {{ quote $value }}
 {{- end }}
-{{- with .Values.podAnnotations }}
-annotations:
-  {{- range $name, $value := . }}
-  {{ quote $name }}: {{ quote $value }}
-  {{- end }}
+{{- with include "kvstore.strings" .Values.podAnnotations }}
+annotations:{{ . }}
 {{- end }}
 {{- end }}
 
