@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ b96fea27232dd9bc
+# Written by `make manifests` from chart/ 6a4aae2764b9db57
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

@@ -384,9 +384,10 @@ def test_pod_metadata_that_helm_would_change_is_refused(tmp_path: Path, capfd, f
 
 
 @pytest.mark.slow
-def test_pod_labels_in_a_list_are_refused(tmp_path: Path, capfd) -> None:
+@pytest.mark.parametrize("labels", [["team"], ""])
+def test_pod_labels_that_are_no_map_are_refused(tmp_path: Path, capfd, labels: object) -> None:
     with pytest.raises(subprocess.CalledProcessError):
-        pod_specs(tmp_path, {"podLabels": ["team"]}, "metadata")
+        pod_specs(tmp_path, {"podLabels": labels}, "metadata")
     assert "must be maps" in capfd.readouterr().err
 
 

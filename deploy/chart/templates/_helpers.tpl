@@ -34,7 +34,7 @@ env:
 
 {{- /* The entries of a map of labels or annotations. Only strings pass, since Helm reads `no` as false and 1.10 as 1.1. */}}
 {{- define "kvstore.strings" -}}
-{{- if and . (not (kindIs "map" .)) }}
+{{- if not (has (kindOf .) (list "map" "invalid")) }}
   {{- fail "podLabels and podAnnotations must be maps" }}
 {{- end }}
 {{- range $name, $value := . }}
