@@ -367,7 +367,7 @@ class World(Environment):
         return next(member for member in members if member.name == self.loop.current.name)
 
     @asynccontextmanager
-    async def _serve_identity(self, *_: object) -> AsyncIterator[None]:
+    async def _serve_identity(self, *_: object, ticket: str) -> AsyncIterator[None]:
         self._waiting[self.loop.current.name] = self.loop.current
         yield
         del self._waiting[self.loop.current.name]

@@ -1,5 +1,5 @@
 """python -m tests.sim.mutants [NAME...]: reintroduces each known bug in a copy of the code, and searches for a
-seed that detects it.
+seed that detects it. That seed must pass without the bug.
 
     --last N     give up on a mutant after seed N (200 for Raft and whole members, 60 at the other levels)
     --compiled   use the compiled build
@@ -13,7 +13,7 @@ import json
 import sys
 
 from tests.sim.mutants.compiled import build
-from tests.sim.mutants.mutant import FOLDERS, ROOT, Found, hunt, load_all, source_of
+from tests.sim.mutants.mutant import FOLDERS, ROOT, Found, fails_unmutated, hunt, load_all, source_of
 
 RESULTS = ROOT / "build" / "mutants.json"
 LAST = {"raft": 200, "member": 200}
@@ -40,6 +40,8 @@ def main(arguments: list[str]) -> int:
             found = Found(*known[key])  # type: ignore[arg-type]
         else:
             found = hunt(mutant, options.last or LAST.get(mutant.level, LAST_OTHERWISE), built)
+            if found.seed and fails_unmutated(mutant.level, found.seed):
+                found = Found(0, found.seconds, f"seed {found.seed} fails without the mutant too: {found.violation}")
             if found.seed:
                 known[key] = list(found)
                 RESULTS.parent.mkdir(exist_ok=True)

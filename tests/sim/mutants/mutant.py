@@ -16,6 +16,7 @@ import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
@@ -147,6 +148,14 @@ def failing_paper_test(mutant: Mutant, built: Path | None = None) -> str:
     assert result.returncode in {0, 1}, f"{mutant.name}: {result.stdout}{result.stderr}"
     failed = re.search(r"^FAILED \S+?::(\w+)", result.stdout, re.MULTILINE)
     return failed[1] if failed else ""
+
+
+@cache
+def fails_unmutated(level: str, seed: int) -> bool:
+    """Whether the seed fails without a mutant too. A broken simulator would otherwise seem to detect every bug."""
+    if level == "paper":
+        return False  # `make test` runs these tests
+    return simulate(ROOT, str(seed), level=level).returncode != 0
 
 
 def hunt(mutant: Mutant, last: int, built: Path | None = None) -> Found:
