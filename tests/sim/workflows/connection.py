@@ -7,6 +7,7 @@ from typing import Any, Final, TypeVar, final
 
 from kvstore.client import errors
 from kvstore.client.commits import txn_field
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.common.transactions import AnyTxn
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2
@@ -42,12 +43,13 @@ class Connection:
         self._rng = rng
         self.client = self.tasks = self
 
-    async def _call(self, method: str, request: Any, *, mutation: bool = True) -> bytes:
+    async def _call(self, method: str, request: Any, *, mutation: bool = True, key: str = "") -> bytes:
         link = self._rng.choice(self._records.world.members).link
         if link is None:
             raise errors.NotConnected("the member has not started")
+        metadata = {IDEMPOTENCY_KEY: key} if key else {}
         try:
-            return await link.call(method, request.SerializeToString(), self._rng.choice([0.3, 1.0, 3.0]))
+            return await link.call(method, request.SerializeToString(), self._rng.choice([0.3, 1.0, 3.0]), metadata)
         except KvError as error:
             raise errors.from_status(error.code, error.message, mutation=mutation) from None
 
@@ -81,7 +83,8 @@ class Connection:
     # The calls of users and workers
 
     async def submit(self, task: pb.Task) -> None:
-        await self._call(_TASKS + "Submit", pb.TaskSubmitRequest(tasks=[task]))
+        """Like the real client, send a key. A late copy without one would start a cancelled run again."""
+        await self._call(_TASKS + "Submit", pb.TaskSubmitRequest(tasks=[task]), key=f"submit-{task.id}")
 
     async def txn(self, request: AnyTxn) -> None:
         await self._call("/kvstore.v1.Keys/Txn", request)
