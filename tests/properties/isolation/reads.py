@@ -13,12 +13,18 @@ from tests.properties.isolation.world import MARKER, Call, Finding, World
 def check_markers(world: World, call: Call, received: bytes) -> None:
     """Raise if the user received a secret marker that they may not read.
 
-    Two cases are allowed: a response may echo the request, and a role lists the keys of its own permissions.
+    Two cases are allowed: a response may echo the request, and a list of permissions names their keys.
     """
     for marker in MARKER.findall(received):
-        is_permission = call.request.method == "Auth/RoleGet" and any(marker in key for key in world.keys)
+        is_permission = any(marker in key and _may_list_permission(call, key) for key in world.keys)
         if not (world.readers[marker](call.user) or marker in call.exchange.sent or is_permission):
             raise Finding(f"{call} received {marker.decode()}, which the user may not read")
+
+
+def _may_list_permission(call: Call, key: bytes) -> bool:
+    if call.request.method == "Peers/Access":
+        return call.user.may_write(key)
+    return call.request.method == "Auth/RoleGet"
 
 
 def check_response(world: World, call: Call, response: Any) -> None:
