@@ -31,7 +31,7 @@ from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
 from tests.support.seed import FIXED, simulated, tiered
 
 # Seeds differ in their kinds of faults and their options. So CI runs these in addition to the first.
-FURTHER_SEEDS = (2, 3, 4)
+FURTHER_SEEDS = (2, 3, 4, 16)
 
 
 @pytest.mark.slow

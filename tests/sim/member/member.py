@@ -290,11 +290,12 @@ class Member:
         """Make the next apply take this much longer, as a costly entry does. The rest of the member goes on."""
         assert self.server is not None
         machine: Any = self.server.node._state_machine
+        apply = machine.apply  # includes the world's observer
 
         async def delayed(entries: list[Entry]) -> None:
-            del machine.apply
+            machine.apply = apply
             await asyncio.sleep(seconds)
-            await machine.apply(entries)
+            await apply(entries)
 
         machine.apply = delayed
 
