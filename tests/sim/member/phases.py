@@ -26,6 +26,7 @@ from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import Event
+from kvstore.server.lease_schedule import SILENCE_SECONDS_MIN
 from raft.testing.loop import SECOND, Stuck
 from tests.kvstore.state.support import live_bytes, state_hash
 from tests.sim.member import checks
@@ -76,10 +77,11 @@ class Phases:
         level = raft_log.level
         raft_log.level = logging.INFO if world.tracing else logging.ERROR
         asyncio.set_event_loop(world.loop)
-        # The simulated leases are short, and would otherwise get checkpoints only after an election.
-        early_checkpoints = patch("kvstore.server.lease_schedule.SILENCE_SECONDS_MIN", 0.0)
+        # The simulated leases are short, so half of the seeds let them get checkpoints as long leases do.
+        silence = world.options.stream("checkpoints").choice([0.0, SILENCE_SECONDS_MIN])
+        checkpoints = patch("kvstore.server.lease_schedule.SILENCE_SECONDS_MIN", silence)
         try:
-            with PeerPorts(world).installed(), _big_deletes(world), early_checkpoints:
+            with PeerPorts(world).installed(), _big_deletes(world), checkpoints:
                 world.loop.run_until_complete(self._main())
         except Stuck as error:
             raise Violation(str(error)) from error
