@@ -91,7 +91,9 @@ def nginx(system: System, path: Path) -> Iterator[None]:
     )
     text = text.replace("http {", "http { access_log off;" + folders)
     pid = path / "nginx.pid"
-    (path / "nginx.conf").write_text(f"daemon off; master_process off; pid {pid}; error_log {path}/nginx.log;{text}")
+    user = "user root root;"  # otherwise conda-forge's nginx looks for a group that Debian lacks
+    settings = f"daemon off; master_process off; {user} pid {pid}; error_log {path}/nginx.log;"
+    (path / "nginx.conf").write_text(settings + text)
     command = [*system.network.enter("clients"), program, "-e", f"{path}/nginx.log", "-c", f"{path}/nginx.conf"]
     with subprocess.Popen(command) as process:
         try:
