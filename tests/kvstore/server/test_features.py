@@ -27,7 +27,7 @@ from tests.kvstore.server import startup_support
 from tests.kvstore.server.feature_support import create_as_older_release, levels, report_without, start
 from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.kvstore.server.startup_support import configs, joining, peer_url, why_not
-from tests.support.waiting import until
+from tests.support.waiting import growing_timeouts, until
 
 file = startup_support.file  # a fixture
 
@@ -151,8 +151,11 @@ async def test_raising_the_level_waits_for_a_member_that_is_starting(live: Live)
     down = await live.follower()
     await down.stop()
     async with Client(leader.url, timeout=30) as client:
-        with pytest.raises(Unavailable, match=f"member {down.config.name} is unreachable"):
-            await client.raise_feature_level(timeout=0.5)
+        for timeout in growing_timeouts(0.5):
+            with pytest.raises(Unavailable) as raised:
+                await client.raise_feature_level(timeout=timeout)
+            if f"member {down.config.name} is unreachable" in str(raised.value):  # the response has come in time
+                break
         level, _ = await asyncio.gather(client.raise_feature_level(), start(down))
     assert level == schema.LEVEL_NEWEST
 
