@@ -9,7 +9,8 @@ from collections.abc import Mapping, MutableMapping
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.errors import Code, KvError, retry_after
+from kvstore.errors import Code, KvError, Reason, reason_of, retry_after
+from kvstore.rpc.server.base import CONNECTION_CLOSE
 
 # The arguments of an ASGI application.
 Scope = MutableMapping[str, Any]
@@ -42,6 +43,8 @@ PLAIN: Final = ((b"content-type", b"text/plain; charset=utf-8"), (b"x-content-ty
 
 
 def retry_headers(error: KvError) -> list[tuple[bytes, bytes]]:
+    if reason_of(error.message) == Reason.DIVERTED:
+        return [CONNECTION_CLOSE]  # a TCP load balancer chooses a member only for a new connection
     seconds = retry_after(error.message)
     if seconds is None:
         return []

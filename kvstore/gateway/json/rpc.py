@@ -12,7 +12,6 @@ from contextlib import aclosing
 from functools import partial
 from typing import final
 
-from kvstore.common.reserved import FAILOVER
 from kvstore.errors import KvError, Reason, reason_of
 from kvstore.gateway.json.body import Body, Disconnected, while_connected
 from kvstore.gateway.json.calls import JsonCalls
@@ -36,11 +35,7 @@ from kvstore.gateway.json.routes import ROUTES, Route
 from kvstore.gateway.json.websocket import WebSocketCall
 from kvstore.rpc.server.base import HANG_UP
 from kvstore.rpc.server.http1.writing import WRITE_CHUNK
-from kvstore.rpc.server.local import LocalMethods, Origin
-
-
-class _HangUp(Exception):
-    """The request gets no response, and its connection is closed."""
+from kvstore.rpc.server.local import LocalMethods
 
 
 @final
@@ -80,30 +75,28 @@ class Gateway:
         response_headers.set({})  # parsing the request may add a warning about an unknown field
         body = Body(receive, self._calls.document_bytes_max)
         try:
-            origin = origin_of(scope)
             serve = self._stream if route.server_streaming else self._call
-            await while_connected(serve(route, body, origin, send), body.disconnect())
+            await while_connected(serve(route, body, scope, send), body.disconnect())
         except KvError as error:
             _free_frames(error)
-            await respond(send, HTTP_STATUS[error.code], error_document(error), *retry_headers(error))
-        except _HangUp:
-            scope["state"][HANG_UP]()
+            if _needs_hang_up(error, scope):
+                scope["state"][HANG_UP]()
+            else:
+                await respond(send, HTTP_STATUS[error.code], error_document(error), *retry_headers(error))
         except Disconnected:
             pass
 
-    async def _call(self, route: Route, body: Body, origin: Origin, send: Send) -> None:
-        try:
-            document = await self._calls.call_unary(route, await body.whole(self._uploads), origin)
-        except KvError as error:
-            _hang_up_if_diverted(error, origin)
-            raise
+    async def _call(self, route: Route, body: Body, scope: Scope, send: Send) -> None:
+        origin = origin_of(scope)
+        document = await self._calls.call_unary(route, await body.whole(self._uploads), origin)
         await respond(send, 200, document, FROM_GRPC, *response_headers.get().items())
 
-    async def _stream(self, route: Route, body: Body, origin: Origin, send: Send) -> None:
+    async def _stream(self, route: Route, body: Body, scope: Scope, send: Send) -> None:
         """Send each response of a streaming RPC as one line of the body.
 
         An error is sent as the last line. If it occurs before the first response, it also sets the HTTP status.
         """
+        origin = origin_of(scope)
         requests = self._calls.requests(route, body.chunks())
         # An invalid first request raises here, and gets the error response of a unary call.
         first = await self._calls.next_message(requests)
@@ -121,8 +114,8 @@ class Gateway:
                     await send({"type": "http.response.body", "body": line, "more_body": True})
                     del line  # an idle stream must not keep its last response, which no budget counts
         except KvError as error:
-            if not has_begun:
-                _hang_up_if_diverted(error, origin)
+            if not has_begun and _needs_hang_up(error, scope):
+                raise
             last_line = stream_error_document(error)
             status = HTTP_STATUS[error.code]
             headers = [JSON, *retry_headers(error)]
@@ -136,10 +129,10 @@ class Gateway:
         await send({"type": "http.response.body", "body": last_line})
 
 
-def _hang_up_if_diverted(error: KvError, origin: Origin) -> None:
-    """After any response, an HTTP client may ask the same member again, unless it has offered to fail over."""
-    if reason_of(error.message) == Reason.DIVERTED and not origin.metadata.get(FAILOVER):
-        raise _HangUp
+def _needs_hang_up(error: KvError, scope: Scope) -> bool:
+    """Patroni 3.2 asks the same member again after any response, and moves only after a broken connection."""
+    user_agent: bytes = dict(scope["headers"]).get(b"user-agent", b"")
+    return reason_of(error.message) == Reason.DIVERTED and user_agent.startswith(b"Patroni/")
 
 
 def _free_frames(error: BaseException | None) -> None:

@@ -13,7 +13,7 @@ import structlog
 
 from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.rpc.http2.frames import Reason
-from kvstore.rpc.server.base import HANG_UP
+from kvstore.rpc.server.base import CONNECTION_CLOSE, HANG_UP
 from kvstore.rpc.server.connection.request_parsing import RequestHead
 from kvstore.rpc.server.connection.routing import Method, ServerStream
 from kvstore.rpc.server.session import ServerSession
@@ -146,8 +146,12 @@ class AsgiStream(ServerStream):
         if message["type"] == "http.response.start":
             from email.utils import formatdate  # cheap, since the application has already imported it
 
+            headers = list(message["headers"])
+            if CONNECTION_CLOSE in headers:  # HTTP/2 forbids this header, and has GOAWAY instead
+                headers.remove(CONNECTION_CLOSE)
+                session.drain()
             date = formatdate(usegmt=True).encode()
-            self._response_headers = ((b":status", b"%d" % message["status"]), *message["headers"], (b"date", date))
+            self._response_headers = ((b":status", b"%d" % message["status"]), *headers, (b"date", date))
             return
 
         body = b"" if self._is_head_method else message.get("body", b"")

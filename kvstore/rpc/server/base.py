@@ -20,6 +20,8 @@ DEADLINE_EXCEEDED: Final = KvError(Code.DEADLINE_EXCEEDED, "context deadline exc
 
 # The key, in the `state` of an ASGI scope, of a function that closes the connection instead of responding.
 HANG_UP: Final = "hang_up"
+# The header with which an ASGI application closes the connection after its response.
+CONNECTION_CLOSE: Final = (b"connection", b"close")
 
 
 def text_of(name: str, value: str | bytes | None) -> str:

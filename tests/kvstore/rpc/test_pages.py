@@ -9,6 +9,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
+from kvstore.errors import GO_DIVERTED
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
@@ -258,6 +259,19 @@ async def test_stop_closes_streams_at_once_with_an_error_line(certificates: Cert
         assert port.streams[0].is_closed.is_set()
         await client.until(lambda: watch in client.ended)
         assert json.loads(client.bodies[watch].splitlines()[-1])["error"]["grpc_code"] == 14
+
+
+async def test_diverted_request_gets_503_before_its_connection_closes(
+    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Port, "put", lambda _, calls: calls[0].fail(GO_DIVERTED))
+    async with served(certificates) as port:
+        client = await port.connect()
+        stream_id = client.ask("POST", "/v3/kv/put", b"{}")
+        status, body = await client.answer(stream_id)
+        assert (status, json.loads(body)["message"]) == (503, GO_DIVERTED.message)
+        assert b"connection" not in client.heads[stream_id]
+        await until(lambda: client.is_lost)
 
 
 async def test_plaintext_http2_serves_only_grpc(certificates: Certificates) -> None:

@@ -13,7 +13,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_channel
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from kvstore.server.fitness import Condition, Fitness
-from tests.kvstore.gateway.json_client import post
+from tests.kvstore.gateway.json_client import begin, post
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
 from tests.support.relay import Relay
@@ -62,14 +62,21 @@ async def test_python_client_behind_one_address_moves(stalled: RunningMember, me
         await client.put("k", "v")
 
 
-async def test_refused_http_request_gets_no_response(stalled: RunningMember) -> None:
+async def test_refused_http_request_gets_503_unless_it_is_patronis(stalled: RunningMember) -> None:
     handover = Http1Handover(Access(None, Gateway(stalled.local, 1 << 20)))
     listener = Http1Listener(handover)
     [url] = await listener.start(["http://127.0.0.1:0"])
     _, port = address_of(url)
     for path in ("/v3/kv/put", "/v3/lease/keepalive"):
         with pytest.raises(asyncio.IncompleteReadError, match=r"^0 bytes"):
-            await post(port, path, b"{}")
+            await post(port, path, b"{}", user_agent="Patroni/3.2.2 Python/3.11.2 Linux")
+
+        reader, writer = await begin(port, path, b"{}", user_agent="curl/7.88.1")
+        response = await asyncio.wait_for(reader.read(), WAIT_SECONDS)  # until the member closes the connection
+        writer.close()
+        assert response.startswith(b"HTTP/1.1 503")
+        assert b"\r\nconnection: close\r\n" in response.lower()
+        assert b"not applied" in response
 
     status, error = await post(port, "/v3/kv/put", b"{}", grpc_metadata_kvstore_failover="true")
     assert status == 503
