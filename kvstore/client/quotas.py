@@ -91,7 +91,7 @@ class TopicLimits:
 @final
 @dataclass(frozen=True, slots=True)
 class ClusterLimits:
-    """The limits by which the cluster deletes data. Each is the most generous setting that any member has had."""
+    """The limits by which the cluster deletes data. Each is the most generous setting that any voter has had."""
 
     quota_bytes: int  # also the default size of the history
     reclaims: bool  # whether results and topic keys are deleted near that quota
@@ -138,7 +138,7 @@ class QuotaCalls:
     async def lower_cluster_limits(self, *, timeout: float | None = None) -> ClusterLimits:
         """Lower the cluster's limits to its members' settings, and return them. Requires kvstore, and the root role.
 
-        All members must respond, and the most generous setting counts. The data beyond the new limits is deleted.
+        All voters must respond, and the most generous setting counts. The data beyond the new limits is deleted.
         """
         await self._calls.require_level(levels.AGREED_LIMITS, "the cluster's limits", timeout)
         request = pb.SetQuotaRequest(lower_cluster_limits=True)

@@ -159,7 +159,7 @@ Global___TopicLimits: _TypeAlias = TopicLimits  # noqa: Y015
 
 @_typing.final
 class ClusterLimits(_message.Message):
-    """The limits by which the cluster deletes data. Each is the most generous setting that any member has had."""
+    """The limits by which the cluster deletes data. Each is the most generous setting that any voter has had."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -310,7 +310,7 @@ class SetQuotaRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     LOWER_CLUSTER_LIMITS_FIELD_NUMBER: _builtins.int
     lower_cluster_limits: _builtins.bool
-    """Replaces the cluster's limits by the most generous settings of its present members, which must all respond. This
+    """Replaces the cluster's limits by the most generous settings of its present voters, which must all respond. This
     may delete data. It needs feature level 9, and cannot be combined with a `quota`.
     """
     @_builtins.property

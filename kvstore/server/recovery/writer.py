@@ -27,6 +27,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
+from kvstore.server.members.own_limits import limits_of
 from kvstore.server.recovery.base_writer import BaseWriter
 from kvstore.server.recovery.coverage import Coverage
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
@@ -36,6 +37,7 @@ from kvstore.server.recovery.replay import entry_time
 from kvstore.server.recovery.timeline_checks import TimelineChecker
 from kvstore.server.recovery.uploads import StoreKeyCounter, require_room
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.limits import most_generous
 from raft.storage.base import LogStorage
 from raft.types import Entry
 
@@ -239,7 +241,11 @@ class TimelineWriter:
     async def prune(self) -> None:
         """Delete the files that are older than the cluster's retention, and newer ones too if the disk is short."""
         limits = self._replica.agreed_limits()
-        since = 0 if limits is None else self._cluster_time() - limits.backup_log_retention_ms * 1_000_000
+        since = 0
+        if limits is not None:
+            # A learner's setting is not part of the cluster's limits, and it may be the only member that ships.
+            limits = most_generous([limits, limits_of(self._replica.config)])
+            since = self._cluster_time() - limits.backup_log_retention_ms * 1_000_000
         store_bytes = self._store.engine.size_bytes()
         unusable = self._coverage.unreadable | self._coverage.marked_corrupt
         shortened_to = await in_daemon_thread(lambda: pruning.prune_log(self._timeline, since, store_bytes, unusable))

@@ -1,6 +1,6 @@
 """Agrees on the cluster's limits. A member's own settings may refuse a request, but only these limits delete data.
 
-They are recorded in the replicated state (state/cluster/limits.py), and a member with a more generous setting raises
+They are recorded in the replicated state (state/cluster/limits.py), and a voter with a more generous setting raises
 them. The first record is the leader's settings, unless those could delete what a restored backup has brought. Below
 feature level 9 there is no record, and the leader deletes by its own settings.
 """
@@ -47,15 +47,16 @@ class LimitAgreement:
         own = limits_of(self._replica.config)
         recorded = self._recorded()
         if recorded is not None:
-            return most_generous([recorded, own])
+            may_raise = own != recorded and self._is_voter
+            return most_generous([recorded, own]) if may_raise else recorded
         if not self._can_record or self._deletes_nothing(own):
             self._may_use_own_limits = True
         return own if self._may_use_own_limits else None
 
     async def lowering_command(self) -> QuotaCommand:
-        """Return the command that replaces the limits by the present members' settings. Raises KvError."""
-        views = await query_members(self._calls, self._peers, self._others())
-        settings = [limits_of(self._replica.config)]
+        """Return the command that replaces the limits by the present voters' settings. Raises KvError."""
+        settings = [limits_of(self._replica.config)] if self._is_voter else []
+        views = await query_members(self._calls, self._peers, self._other_voters())
         for member, view in views.items():
             if view is None or not view.HasField("limits"):  # releases up to 0.4 report none
                 name = self._peers.name_of(member)
@@ -87,6 +88,11 @@ class LimitAgreement:
             )
 
     @property
+    def _is_voter(self) -> bool:
+        own = self._peers.own
+        return own is not None and not own.is_learner
+
+    @property
     def _can_record(self) -> bool:
         return self._replica.store.feature_level >= schema.LEVEL_AGREED_LIMITS
 
@@ -103,9 +109,9 @@ class LimitAgreement:
         row = self._replica.store.get(schema.LIMITS)
         return None if row is None else ClusterLimits.FromString(row)
 
-    def _others(self) -> list[int]:
-        """Return the other members, except those that have never started."""
+    def _other_voters(self) -> list[int]:
+        """Return the other voters, except those that have never started."""
         started = [
-            member.id for member in self._peers.table() if member.instance or self._peers.is_connected(member.id)
+            member.id for member in self._peers.voters() if member.instance or self._peers.is_connected(member.id)
         ]
         return [member for member in started if member != self._replica.member_id]

@@ -1,8 +1,8 @@
-"""The cluster's limits, by which it deletes data: the most generous settings that any member has had.
+"""The cluster's limits, by which it deletes data: the most generous settings that any voter has had.
 
     c limits -> ClusterLimits; missing below feature level 9, and until the members have agreed on them
 
-Members propose their settings (server/space/agreement.py). Only an operator's request replaces the limits.
+Voters propose their settings (server/space/agreement.py). Only an operator's request replaces the limits.
 """
 
 from kvstore.mvcc import schema

@@ -137,12 +137,12 @@ async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User 
 async def quota_cluster(
     session: SimpleOrJson,
     lower: Annotated[
-        bool, typer.Option("--lower", help="Lower them to the present members' settings, which may delete data.")
+        bool, typer.Option("--lower", help="Lower them to the present voters' settings, which may delete data.")
     ] = False,
 ) -> None:
     """Print or lower the limits by which the cluster deletes data.
 
-    Each limit is the most generous setting that any member has had. Lowering them requires root.
+    Each limit is the most generous setting that any voter has had. Lowering them requires root.
 
     Examples:
 

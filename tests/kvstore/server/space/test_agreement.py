@@ -8,7 +8,7 @@ from kvstore.client.topics import VersionConflict
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.state.command import Op
-from tests.kvstore.server.feature_support import create_as_older_release, levels, start
+from tests.kvstore.server.feature_support import connected, create_as_older_release, levels, start
 from tests.kvstore.server.live import Live
 from tests.kvstore.server.space.clusters import join, restart, restored, run_retention
 from tests.support.waiting import until
@@ -48,19 +48,15 @@ async def held(tmp_path):
     await live.__aexit__()
 
 
-async def test_limits_rise_with_any_member_and_fall_only_on_request(tmp_path):
+async def test_limits_rise_with_any_voter_and_fall_only_on_request(tmp_path):
     async with Live(tmp_path, 1, quota_backend_bytes=2 * SMALL) as live:
         [leader] = live.running
         await publish_orders(leader)
+        await restart(leader, quota_backend_bytes=LARGE)
+        await leader.server.limits._agree()
         await restart(leader, quota_backend_bytes=SMALL)
-        learner = await join(live, quota_backend_bytes=LARGE)
-        await until(lambda: leader.server.agreed_limits().quota_bytes == LARGE)
         async with Client(leader.url, timeout=60) as client:
-            assert (await client.lower_cluster_limits()).quota_bytes == LARGE
-            await learner.stop()
-            with pytest.raises(ClientError, match="the settings of m2 are unknown"):
-                await client.lower_cluster_limits()
-            await client.member_remove(learner.id)
+            assert (await client.cluster_limits()).quota_bytes == LARGE
             with pytest.raises(NoSpace):
                 await client.put("raises the alarm", bytes(200_000))
             assert await orders_left(live) == ORDERS
@@ -69,6 +65,41 @@ async def test_limits_rise_with_any_member_and_fall_only_on_request(tmp_path):
             assert (await client.cluster_limits()).quota_bytes == SMALL
             await until(lambda: loses_orders(live))
             await until(lambda: not leader.server.quota.has_alarm)
+
+
+async def test_lowering_takes_the_settings_of_every_voter(tmp_path):
+    async with Live(tmp_path, 3, quota_backend_bytes=SMALL, election_timeout=1500) as live:
+        follower = await live.follower()
+        await restart(follower, quota_backend_bytes=LARGE)
+        await connected(*live.running)
+        other = next(member for member in live.running if member is not follower)
+        await until(lambda: other.server.agreed_limits().quota_bytes == LARGE)
+        async with Client(other.url, timeout=60) as client:
+            assert (await client.lower_cluster_limits()).quota_bytes == LARGE
+            await follower.stop()
+            with pytest.raises(ClientError, match=f"the settings of {follower.config.name} are unknown"):
+                await client.lower_cluster_limits()
+
+
+async def test_settings_of_a_learner_count_only_once_it_votes(tmp_path):
+    async with Live(tmp_path, 1, quota_backend_bytes=SMALL) as live:
+        [leader] = live.running
+        await leader.server.limits._agree()
+        learner = await join(live, quota_backend_bytes=LARGE, auto_compaction_at_quota=False, learner_forwards=True)
+        await learner.server.limits._agree()
+        unchanged = ClusterLimits(SMALL, reclaims=True, backup_log_retention=0)
+        for member in (leader, learner):
+            async with Client(member.url, timeout=60) as client:
+                assert await client.cluster_limits() == unchanged
+                assert await client.lower_cluster_limits() == unchanged
+
+        async with Client(leader.url, timeout=60) as client:
+            await learner.stop()
+            assert await client.lower_cluster_limits() == unchanged
+            await start(learner)
+            await live.leader()
+            await client.member_promote(learner.id)
+        await until(lambda: leader.server.agreed_limits().quota_bytes == LARGE)
 
 
 async def test_only_root_lowers_the_limits(tmp_path):
