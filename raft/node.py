@@ -11,6 +11,9 @@ Committed entries go to the apply task (apply.py), which runs in the same callba
 there after the save, or before it if they are already on disk and local clients are waiting. If a commit is all that
 has happened on a leader, the entries go there at once, and the Ready waits for the next iteration.
 
+A new commit index is saved with the next entries. If none come for a whole tick, it is saved by itself, so that a
+restarted node applies what it had applied before, without a leader.
+
 One Ready is in flight at a time, and whatever arrives during the fsync becomes the next batch. Messages that promise
 nothing about the local disk are sent before the fsync, so that the followers' fsyncs run in parallel (thesis 10.2.1).
 Only the driver task changes RawNode, except that the apply task reports its progress.
@@ -111,6 +114,7 @@ class Node(Copyable):
         self._applier = Applier(state_machine, config.thrift_seconds, self._monitor.applies, self._turns)
         self._router = ProposalRouter(config, self._proposals, transport, self._applier, self.wake)
         self._unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
+        self._unsaved_since = 0  # the last tick at which `_unsaved` was None
         self._inbox: list[Message] = []
         self._inbox_bytes = 0
         self._reads = ReadWaiters()
@@ -185,11 +189,7 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            # After a rollback, a recovery would take our own vote at the end of the log for the mark of a leader that
-            # has stepped down, and drop the entries after the commit index, which may have been acknowledged.
-            is_own_vote = self._unsaved.vote == self._config.core.node_id
-            if not is_own_vote or self._unsaved.commit >= self._raw.status().last_index:
-                self._storage.save(self._unsaved, [], False)
+            self._storage.save(self._unsaved, [], False)
         self._storage.close()
         self._runtime.close()
 
@@ -370,6 +370,8 @@ class Node(Copyable):
             while not self._stopping:
                 self._sleeper.has_work = False
                 self._feed(raw, r)
+                if self._unsaved is None:
+                    self._unsaved_since = self._ticker.count
                 is_thrift_due = self._thrifty.is_due
                 self._thrifty.turn(raw, self._ticker.count, self._round_trip.seconds)
                 if is_thrift_due or not self._try_apply_only(r):
@@ -411,6 +413,8 @@ class Node(Copyable):
         if self._compactions:
             await self._compactions.run(raw, self._runtime, self._applier.index, self._sending.pinned)
         self._notify(raw)
+        if self._unsaved is not None and self._ticker.count > self._unsaved_since + 1 and not self._stopping:
+            await self._save(None, [], True)
         if raw.has_ready():
             self.wake()
 
@@ -499,7 +503,7 @@ class Node(Copyable):
             self._applier.queue.put(ready.committed, is_awaited)
         if ready.must_sync:
             await fail_async("raftBeforeSave")
-            await self._save(ready, applies_first or loop_has_work)
+            await self._save(ready.hard_state, ready.entries, applies_first or loop_has_work)
             await fail_async("raftAfterSave")
         elif ready.hard_state is not None:
             self._unsaved = ready.hard_state
@@ -526,21 +530,21 @@ class Node(Copyable):
         if self._wants_read_round():
             self.wake()  # other reads were waiting for this round to finish
 
-    async def _save(self, ready: Ready, yields_first: bool) -> None:
-        hard_state = ready.hard_state or self._unsaved
+    async def _save(self, hard_state: HardState | None, entries: list[Entry], yields_first: bool) -> None:
+        hard_state = hard_state or self._unsaved
         self._unsaved = None
         limit = self._config.inline_bytes_max
-        is_large = limit is not None and sum([len(entry.data) for entry in ready.entries]) > limit
+        is_large = limit is not None and sum([len(entry.data) for entry in entries]) > limit
         if is_large or self._monitor.expects_slow_save or self._config.sync == "thread":
-            await self._runtime.run(self._timed_save, hard_state, ready.entries)
+            await self._runtime.run(self._timed_save, hard_state, entries)
             return
         if yields_first:
             # Let the loop send the messages, serve the reads and apply the entries before the fsync blocks it.
             await self._sleeper.give_way()
         if self._config.check_fitness:
-            await self._runtime.run_briefly(partial(self._timed_save, hard_state, ready.entries), BLOCKING_SECONDS)
+            await self._runtime.run_briefly(partial(self._timed_save, hard_state, entries), BLOCKING_SECONDS)
         else:
-            self._timed_save(hard_state, ready.entries)
+            self._timed_save(hard_state, entries)
 
     def _timed_save(self, hard_state: HardState | None, entries: list[Entry]) -> None:
         """The time is taken in the thread that saves, so that a busy event loop does not look like a slow disk."""

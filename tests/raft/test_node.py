@@ -714,15 +714,39 @@ async def test_a_follower_whose_disk_has_lost_acknowledged_entries_stops(cluster
     assert follower.node.status().last_index == 0
 
 
-@pytest.mark.parametrize(("vote", "commit", "saved"), [(2, 1, 1), (1, 1, 0), (1, 2, 2)])
-async def test_stop_saves_the_commit_index_unless_an_older_release_would_drop_later_entries(
-    vote: NodeId, commit: int, saved: int
-) -> None:
+@pytest.mark.parametrize("size", [1, 3])
+async def test_commit_index_is_synced_by_itself_only_after_a_tick_without_writes(size: int) -> None:
+    synced_alone: list[int] = []
+
+    class Storage(MemoryStorage):
+        def save(self, hard_state: HardState | None, entries: list[Entry], must_sync: bool) -> None:
+            if hard_state is not None and must_sync and not entries:
+                synced_alone.append(hard_state.commit)
+            super().save(hard_state, entries, must_sync)
+
+    cluster = Cluster(size, clock=True)
+    cluster.storages |= {node_id: Storage(Configuration(tuple(cluster.ids))) for node_id in cluster.ids}
+    async with cluster:
+        leader = await cluster.settled()
+        await cluster.tick(count=5)
+        synced_alone.clear()
+        for count in range(1, 6):
+            await cluster.tick()
+            leader.node.propose(b"write")
+            await until(everywhere(cluster, [b"write"] * count))
+        assert not synced_alone
+
+        for _ in range(3):
+            await cluster.tick(count=3)  # ticks have a jitter
+            assert synced_alone == [leader.node.last_index] * size
+
+
+async def test_follower_saves_its_commit_index_on_stop() -> None:
     cluster = Cluster(3, clock=True)
     storage = cluster.storages[1] = MemoryStorage(Configuration(tuple(cluster.ids)))
-    storage.save(HardState(1, vote, 0), [Entry(1, 1, b"a"), Entry(2, 1, b"b")], True)
+    storage.save(HardState(1, 1, 0), [Entry(1, 1, b"a"), Entry(2, 1, b"b")], True)
     follower = await cluster.start(1)
-    follower.node._receive([Heartbeat(1, 2, 1, commit, 0, 0, False)])
-    await until(lambda: len(follower.machine.commands) == commit)
+    follower.node._receive([Heartbeat(1, 2, 1, 1, 0, 0, False)])
+    await until(lambda: follower.machine.commands == [b"a"])
     await cluster.stop(1)
-    assert storage.load().hard_state.commit == saved
+    assert storage.load().hard_state.commit == 1
