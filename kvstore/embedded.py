@@ -15,6 +15,7 @@ import shutil
 import socket
 import tempfile
 import threading
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NoReturn, Self, final
 
@@ -123,9 +124,8 @@ class Member:
         }
         no_environment: dict[str, str] = {}
         config = resolve(self._settings, no_environment, defaults)
-        if config.listen_peer_urls != (UNUSED_PEER_LISTENER,):
-            return config  # its peers may run on other machines, which have other clocks
-        return resolve(self._settings, no_environment, defaults | {"single-clock": "true"})
+        is_alone = config.listen_peer_urls == (UNUSED_PEER_LISTENER,)  # with peers, no single machine may move the time
+        return replace(config, counts_sleep=is_alone and "single-clock" not in self._settings)
 
     def _run(self) -> None:
         temporary = tempfile.mkdtemp(prefix="kvstore-") if self._data_dir is None else ""

@@ -47,7 +47,7 @@ from kvstore.server.maintenance.expiry import KeyExpiry
 from kvstore.server.maintenance.local_erasure import LocalErasure
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
-from kvstore.server.members.clocks import Clocks
+from kvstore.server.members.clocks import Clocks, time_since_boot
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import GrpcLeaderCalls, LeaderCalls
@@ -171,8 +171,9 @@ class KvServer:
         self.versions = ClusterVersions(self, calls, self.peers)
         self.published = asyncio.Event()  # set once this member's name and URLs are committed and applied
         self.features = FeatureGate(self, calls, self.peers, self.published)
+        monotonic = time_since_boot if self.config.counts_sleep else self._clock
         self.clocks = Clocks(
-            self, calls, self.peers, self.features, self._clock, has_single_clock=self.config.single_clock
+            self, calls, self.peers, self.features, monotonic, has_single_clock=self.config.single_clock
         )
 
     def _make_maintenance(self, member: OpenMember) -> None:

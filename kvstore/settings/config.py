@@ -87,6 +87,7 @@ class ServerConfig:
     voters_max: int = 7
     hold_feature_level: bool = False
     single_clock: bool = False
+    counts_sleep: bool = False  # the cluster time includes this machine's sleep; only embedded members set this
     leader_priority: int = 0
     replace_after: float = 300.0  # seconds that a voter must be unreachable before it is replaced; 0: never
 

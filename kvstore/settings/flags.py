@@ -259,7 +259,7 @@ _CLUSTERING: Final = [
         "bool",
         "false",
         "All members run on this machine, so the cluster time jumps forward with its clock, as after a laptop has "
-        "slept. `kvstore local` and embedded members without a peer port set this. On several machines, one "
+        "slept. `kvstore local` sets this. On several machines, one "
         "wrong clock would expire keys.",
     ),
 ]

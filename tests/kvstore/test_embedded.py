@@ -6,6 +6,8 @@ import socket
 import subprocess
 import sys
 import threading
+import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,8 @@ from structlog.testing import capture_logs
 from kvstore import embedded
 from kvstore.client import SyncClient, errors
 from kvstore.embedded import Member, MemberFailed, _fail
+from kvstore.member import opening
+from kvstore.server.server import KvServer
 from kvstore.settings.values import SettingsError
 from tests.support.cluster import clean_environment
 from tests.support.waiting import wait_for
@@ -49,20 +53,32 @@ def test_invalid_setting_raises_on_start(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
-    ("settings", "has_single_clock"),
+    ("settings", "has_slept", "expires"),
     [
-        ({}, True),
-        ({"single_clock": "false"}, False),
-        ({"listen_peer_urls": "http://127.0.0.1:2380"}, False),
-        ({"listen_peer_urls": "http://127.0.0.1:2380", "single_clock": "true"}, True),
+        ({}, False, False),
+        ({}, True, True),
+        ({"single_clock": "true"}, False, True),
+        ({"single_clock": "false"}, True, False),
+        ({"listen_peer_urls": "http://127.0.0.2:0"}, True, False),
     ],
 )
-def test_member_follows_its_clock_unless_it_can_have_peers(
-    tmp_path: Path, settings: dict[str, str], has_single_clock: bool
+def test_time_follows_a_sleep_by_default_and_the_wall_clock_on_request(
+    monkeypatch: pytest.MonkeyPatch, settings: dict[str, str], has_slept: bool, expires: bool
 ) -> None:
-    member = Member(None, 0, **settings)
-    member.address = "127.0.0.1:2379"
-    assert member._config(tmp_path).single_clock == has_single_clock
+    jump_ns = 0
+    kernel_clock = time.clock_gettime_ns
+
+    def after_sleep(clock: int) -> int:
+        return kernel_clock(clock) + (jump_ns if has_slept and clock == time.CLOCK_BOOTTIME else 0)
+
+    monkeypatch.setattr(time, "clock_gettime_ns", after_sleep)
+    monkeypatch.setattr(opening, "KvServer", partial(KvServer, wall_clock=lambda: time.time_ns() + jump_ns))
+    with Member(None, 0, **settings) as member, SyncClient(member.address, timeout=60) as client:
+        client.put("before", "1", ttl=3600)
+        jump_ns = 8 * 3600 * 10**9
+        client.put("after", "1", ttl=3600)
+        assert client.get("before").count == (0 if expires else 1)
+        assert client.get("after").count == 1
 
 
 def test_chosen_port_stays_reserved_while_the_member_starts() -> None:

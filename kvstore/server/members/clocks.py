@@ -9,6 +9,7 @@ Normally all three are equal. Suppose that all clocks showed 13:00 at 12:00, and
 
 Monotonic clocks stand still while a machine sleeps, so afterwards the log time is behind. `kvctl time --correct` then
 makes it jump forward, as it does after an outage. With --single-clock, it is never behind this machine's wall clock.
+An embedded member uses `time_since_boot` instead, because its program may mock the wall clock.
 
 The clocks of any majority give *bounds* for the time, such as 12:00 to 12:05. They *agree* only if the bounds are at
 most SKEW_MAX_NS apart.
@@ -18,6 +19,7 @@ entry, it holds its first entry back until a majority agrees on the time, or for
 """
 
 import asyncio
+import time
 from typing import Final, final
 
 import structlog
@@ -55,6 +57,11 @@ LEADER_TOO_OLD: Final = KvError(
     Code.FAILED_PRECONDITION,
     "kvstore: the leader's release cannot set the time forward; `kvctl move-leader` has the same effect",
 )
+
+
+def time_since_boot() -> int:
+    """Read the kernel's monotonic clock that includes the machine's sleep. On macOS, that is CLOCK_MONOTONIC."""
+    return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 @final
