@@ -104,6 +104,12 @@ def _watch_limits(config: ServerConfig) -> WatchLimits:
     )
 
 
+def _committed_at_start(status: Status) -> int:
+    """Return the index that a member can apply without its peers. A lone voter is about to commit its whole log."""
+    voters = {*status.configuration.voters, *status.configuration.voters_outgoing}
+    return status.last_index if voters == {status.node_id} else status.commit
+
+
 @final
 class KvServer:
     """One member. Create it on the event loop and call `start`; call `stop` at shutdown."""
@@ -136,7 +142,6 @@ class KvServer:
         self.hub = WatchHub(member.store, _watch_limits(config), self.header)
         self.wall_clock = wall_clock  # nanoseconds since 1970
         self.transport = transport
-        self._commit_at_start = member.loaded.hard_state.commit
 
         self.leader_id = NO_NODE  # stays NO_NODE while no leader is known
         self.raft_term = member.loaded.hard_state.term
@@ -416,7 +421,7 @@ class KvServer:
         self._start_background_work()
         self._on_timer()
 
-        await self.node.wait_applied(self._commit_at_start)
+        await self.node.wait_applied(_committed_at_start(self.node.status()))
         self.auth.drop_simple_tokens()  # including those that the log replay has reissued
         await self.corruption.start(self._spawn)
         self._spawn(self._publish())
