@@ -33,8 +33,7 @@ def task_metrics(ledger: Ledger, now: int, names: Sequence[str] | None = None) -
 
     tasks: dict[tuple[str, str], float] = {}
     for name, queue in queues.items():
-        # `behind` counts the tasks that wait for an earlier task with the same ordering key.
-        tasks[name, "waiting"] = queue.row.waiting + queue.row.behind
+        tasks[name, "waiting"] = queue.waiting_count
         tasks[name, "delayed"] = queue.row.delayed
         tasks[name, "running"] = queue.running
         tasks[name, "dead"] = queue.row.dead

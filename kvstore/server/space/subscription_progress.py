@@ -143,7 +143,7 @@ async def _progress_of(
     unread_revisions = [first_unread, *deferred_revisions(subscription)]
 
     queue = replica.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + subscription.name)
-    has_messages = queue is not None and (queue.row.waiting or queue.row.delayed or queue.running)
+    has_messages = queue is not None and queue.unfinished_count > 0
     messages = await queued_messages(store, subscription.name, budget) if has_messages else []
     removable_revisions = [message.revision for message in removable_messages(messages, retention_floor)]
     queued_revisions = [message.revision for message in messages]

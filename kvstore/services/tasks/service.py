@@ -207,8 +207,7 @@ def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
         concurrency=queue.row.concurrency,
         rate=queue.row.rate,
         key_concurrency=queue.row.key_concurrency,
-        # `behind` counts the tasks that wait for an earlier task with the same key or ordering key.
-        waiting=queue.row.waiting + queue.row.behind,
+        waiting=queue.waiting_count,
         delayed=queue.row.delayed,
         running=queue.running,
         dead=queue.row.dead,

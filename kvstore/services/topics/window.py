@@ -16,10 +16,7 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 def queue_length(ledger: Ledger, queue_name: str) -> int:
     """Return the number of unfinished messages in a queue."""
     queue = ledger.queues.get(queue_name)
-    if queue is None:
-        return 0
-    counts = queue.row
-    return counts.waiting + counts.behind + counts.delayed + queue.running
+    return 0 if queue is None else queue.unfinished_count
 
 
 @final

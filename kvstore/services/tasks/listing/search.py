@@ -186,11 +186,10 @@ def _known_counts(ledger: Ledger, queue: str) -> dict[int, dict[str, int]]:
     for name in names:
         if name not in ledger.queues:
             continue
-        counts = ledger.queues[name].row
-        if counts.waiting:
-            waiting[name] = counts.waiting
-        if counts.delayed:
-            delayed[name] = counts.delayed
+        if count := ledger.queues[name].waiting_count:
+            waiting[name] = count
+        if count := ledger.queues[name].row.delayed:
+            delayed[name] = count
     return {WAITING: waiting, DELAYED: delayed}
 
 

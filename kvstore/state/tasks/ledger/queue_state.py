@@ -212,9 +212,17 @@ class Queue:
         return int(SECOND / (rate if rate > _RATE_MIN else _RATE_MIN))  # NaN counts as the minimum
 
     @property
+    def waiting_count(self) -> int:
+        """The number of tasks in the state WAITING.
+
+        `row.waiting` counts only those from which the next assignment is chosen. The others are `row.behind` an
+        earlier task with the same key or ordering key.
+        """
+        return self.row.waiting + self.row.behind
+
+    @property
     def unfinished_count(self) -> int:
-        # `behind` counts the tasks that wait for an earlier one with the same key or ordering key.
-        return self.row.waiting + self.row.behind + self.row.delayed + self.running
+        return self.waiting_count + self.row.delayed + self.running
 
     @property
     def is_unused(self) -> bool:
