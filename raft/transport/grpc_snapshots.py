@@ -87,8 +87,9 @@ class Sender:
         """Send the snapshot and wait until it is installed. Raises SnapshotFailed, or whatever the reader raises."""
         self._call = channel.stream_stream(METHOD, None, None)(metadata=metadata_of(self._own, to))
         # Read continuously: only the response says why a write has failed, and gRPC does not finish a call before all
-        # of its responses are read.
-        self._reading = asyncio.get_running_loop().create_task(self._read())
+        # of its responses are read. After a failed write, grpcio's iterator still yields them, unlike its `read`.
+        responses = aiter(self._call)
+        self._reading = asyncio.get_running_loop().create_task(self._read(responses))
         self._reading.add_done_callback(lambda _: self._changed.set())
         try:
             await self._write(encode_header(self._header))
@@ -103,9 +104,10 @@ class Sender:
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError) as error:
             raise SnapshotFailed(_reason(error)) from error
         finally:
-            self._reading.cancel()
             self._call.cancel()
             await asyncio.gather(self._reading, return_exceptions=True)
+            # grpcio ignores `cancel` after a failed write, so an unread response would leak the call and its task.
+            await asyncio.gather(_drain(responses), return_exceptions=True)
 
     async def _send_pieces(self, offsets: list[int], pace: Pace) -> None:
         files = self._header.files
@@ -125,9 +127,9 @@ class Sender:
             raise MalformedMessage("the receiver claims to have more than the files contain")
         return offsets
 
-    async def _read(self) -> None:
+    async def _read(self, responses: AsyncIterator[bytes]) -> None:
         while not self._installed:
-            ack = decode_ack(await self._call.read())
+            ack = decode_ack(await anext(responses, None))
             if ack.failed:
                 raise SnapshotFailed(ack.failed)
             if self._greeting is None:
@@ -158,6 +160,11 @@ class Sender:
                 await call
         except TimeoutError as error:
             raise SnapshotFailed("the receiver stopped responding") from error
+
+
+async def _drain(responses: AsyncIterator[bytes]) -> None:
+    async for _ in responses:
+        pass
 
 
 def _reason(error: BaseException) -> str:

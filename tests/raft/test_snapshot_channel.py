@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
 from typing import Any, final
 
 import grpc
@@ -22,11 +23,11 @@ from raft.snapshot import (
 )
 from raft.transport import base
 from raft.transport.base import LATE_SECONDS, SPEED_MAX, SPEED_MIN, Pace
-from raft.transport.grpc import METADATA_KEYS
+from raft.transport.grpc import METADATA_KEYS, Arguments, default_channel
 from raft.transport.grpc_snapshots import METHOD, WINDOW_BYTES
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_ack, decode_piece, encode_header, encode_piece
 from raft.types import Configuration, NodeId, SnapshotMeta
-from tests.raft.transports import CLUSTER, GrpcWorld, MemoryWorld, World, beat, until
+from tests.raft.transports import CLUSTER, GrpcWorld, MemoryWorld, World, beat, other_tasks_finished, until
 
 META = SnapshotMeta(100, 3, Configuration((1, 2, 3), (4,)), b"context")
 CONTENT = {"big": bytes(range(251)) * 12_000, "empty": b"", "small": b"x" * 1000, "last": b"y" * PIECE_BYTES}
@@ -109,7 +110,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     yield made
     for node_id in list(made.transports):
         await made.stop(node_id)
-    await until(lambda: len(asyncio.all_tasks()) == 1)  # gRPC's own tasks finish shortly after their calls
+    await other_tasks_finished()
 
 
 def receiver_of(world: World) -> Receiver:
@@ -420,3 +421,64 @@ async def test_grpc_call_that_closes_early_keeps_the_received_data(pair: GrpcWor
     reader = Files()
     await send(pair, reader)
     assert reader.bytes_read == sum(map(len, CONTENT.values())) - 1000
+
+
+class CallWithLateReader:
+    """A grpcio call whose responses after the greeting stay unread until node 2 has stopped and a write has failed."""
+
+    def __init__(self, call: Any, world: World, second_response: bytes | None) -> None:
+        self.cancel = call.cancel
+        self._call = call
+        self._world = world
+        self._second_response = second_response
+        self._writes = 0
+        self._reads = 0
+        self._write_failed = asyncio.Event()
+
+    async def write(self, frame: bytes) -> None:
+        await self._call.write(frame)
+        self._writes += 1
+        if self._writes < 8:
+            return
+        await until(lambda: receiver_of(self._world).written == 7 * PIECE_BYTES)
+        await self._world.stop(2)
+        try:
+            while True:
+                await self._call.write(frame)
+        finally:
+            self._write_failed.set()
+
+    async def read(self) -> bytes:
+        return await self._delayed(await self._call.read())
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        async for response in self._call:
+            yield await self._delayed(response)
+
+    async def _delayed(self, response: bytes) -> bytes:
+        self._reads += 1
+        if self._reads != 2:
+            return response
+        await self._write_failed.wait()
+        return self._second_response or response
+
+
+@pytest.mark.parametrize("second_response", [None, b"\xff"], ids=["valid", "malformed"])
+async def test_grpc_write_that_fails_before_all_responses_are_read_leaks_no_task(
+    pair: GrpcWorld, second_response: bytes | None
+) -> None:
+    def open_channel(url: str, arguments: Arguments) -> SimpleNamespace:
+        transport.channel_factory = default_channel
+        channel = default_channel(url, arguments)
+
+        def start_call(**options: Any) -> CallWithLateReader:
+            return CallWithLateReader(channel.stream_stream(METHOD)(**options), pair, second_response)
+
+        return SimpleNamespace(stream_stream=lambda *_: start_call, close=channel.close)
+
+    transport: Any = pair.transports[1]
+    transport.channel_factory = open_channel
+    with pytest.raises(SnapshotFailed):
+        await send(pair, Files())
+    await pair.stop(1)
+    await other_tasks_finished()

@@ -23,7 +23,7 @@ from raft.transport.grpc import (
     address_of,
 )
 from raft.types import NodeId
-from tests.raft.transports import CLUSTER, GrpcWorld, MemoryWorld, World, beat, until
+from tests.raft.transports import CLUSTER, GrpcWorld, MemoryWorld, World, beat, other_tasks_finished, until
 from tests.support.certificates import Certificates
 from tests.support.ports import free_ports
 
@@ -34,7 +34,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     yield made
     for node_id in list(made.transports):
         await made.stop(node_id)
-    await until(lambda: len(asyncio.all_tasks()) == 1)  # gRPC's own tasks finish shortly after their calls
+    await other_tasks_finished()
 
 
 # Every transport

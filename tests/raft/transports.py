@@ -9,6 +9,7 @@ from raft.transport.base import Transport
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 from raft.transport.memory import MemoryNetwork, MemoryTransport
 from raft.types import NodeId
+from tests.support import waiting
 
 CLUSTER = 0xC1
 
@@ -18,6 +19,12 @@ async def until(condition: Callable[[], bool], seconds: float = 20.0) -> None:
     async with asyncio.timeout(seconds):
         while not condition():
             await asyncio.sleep(0.002)
+
+
+async def other_tasks_finished() -> None:
+    """Wait until only the current task is left. gRPC's own tasks finish shortly after their calls."""
+    own = {asyncio.current_task()}
+    await waiting.until(lambda: asyncio.all_tasks() == own, lambda: f"the end of {asyncio.all_tasks() - own}", 20)
 
 
 class World:
