@@ -31,6 +31,7 @@ def test_every_public_method_has_a_self_contained_docstring(name: str, method: A
 
 def test_no_part_of_the_client_hides_a_method_of_another() -> None:
     names = [name for part in Client.__mro__[1:-1] for name, value in vars(part).items() if inspect.isfunction(value)]
+    names = [name for name in names if name != "__annotate_func__"]  # Python 3.14 adds it to each annotated class
     assert sorted(names) == sorted(set(names))
 
 
