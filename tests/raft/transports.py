@@ -1,6 +1,7 @@
 """Helpers that create memory and gRPC transports, for the tests that every transport must pass."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 
 from raft.messages import Heartbeat, Message
@@ -10,6 +11,7 @@ from raft.transport.grpc import GrpcTransport, PeerIdentity
 from raft.transport.memory import MemoryNetwork, MemoryTransport
 from raft.types import NodeId
 from tests.support import waiting
+from tests.support.ports import free_ports
 
 CLUSTER = 0xC1
 
@@ -82,17 +84,11 @@ class MemoryWorld(World):
 class GrpcWorld(World):
     def __init__(self) -> None:
         super().__init__()
-        self.ports: dict[NodeId, int] = {}
+        # A port that the kernel chose could go to another test while its node is stopped.
+        self.ports: dict[NodeId, int] = defaultdict(lambda: free_ports(1)[0])
 
     def make(self, node_id: NodeId, queue_bytes_max: int) -> Transport:
-        url = f"http://127.0.0.1:{self.ports.get(node_id, 0)}"
-        return GrpcTransport(PeerIdentity(CLUSTER, node_id, 1), [url], queue_bytes_max=queue_bytes_max)
-
-    async def start(self, node_id: NodeId, queue_bytes_max: int = 1 << 20) -> Transport:
-        transport = await super().start(node_id, queue_bytes_max)
-        assert isinstance(transport, GrpcTransport)
-        self.ports[node_id] = int(transport.listening[0].rpartition(":")[2])
-        return transport
+        return GrpcTransport(PeerIdentity(CLUSTER, node_id, 1), self.urls(node_id), queue_bytes_max=queue_bytes_max)
 
     def urls(self, node_id: NodeId) -> list[str]:
         return [f"http://127.0.0.1:{self.ports[node_id]}"]

@@ -2,6 +2,8 @@
 
 import asyncio
 import time
+from contextlib import AbstractContextManager
+from unittest import mock
 
 
 def skip_ahead(seconds: float) -> None:
@@ -31,3 +33,8 @@ class StallFreeClock:
         self._read_at = time.monotonic_ns()
         self._now += min(self._read_at - before, self._step_ns_max)
         return self._now
+
+
+def rate_limits_outlast_deadlines() -> AbstractContextManager[object]:
+    """Make calls raise RateLimited instead of waiting. A short timeout does so too, but may expire first."""
+    return mock.patch("kvstore.client.calls.attempts.rate_limit_delay", return_value=None)

@@ -26,6 +26,7 @@ from kvstore.rpc import (
 from kvstore.rpc.server.interface import RpcServer
 from tests.kvstore.rpc.pairs import Pair
 from tests.support.certificates import Certificates
+from tests.support.ports import free_ports
 
 Arguments = list[tuple[str, Any]]
 Behaviour = Callable[..., Any]
@@ -88,6 +89,7 @@ class Ends:
         return server
 
     async def start(self, server: Any, port: int = 0) -> None:
+        port = port or free_ports(1)[0]  # no other test's server gets it after this one has stopped
         self.port = server.add_insecure_port(f"127.0.0.1:{port}")
         await server.start()
 
@@ -115,6 +117,7 @@ class Ends:
         return server
 
     async def start_rpc(self, server: RpcServer, port: int = 0) -> None:
+        port = port or free_ports(1)[0]
         scheme = "https" if self.pair.tls else "http"
         [url] = await server.start([f"{scheme}://127.0.0.1:{port}"])
         self.port = int(url.rpartition(":")[2])
@@ -124,6 +127,7 @@ class Ends:
         return self.channel_to(self.url, **options)
 
     def channel_to(self, url: str, **options: Any) -> Any:
+        options.setdefault("connect_timeout_ms", int(SECONDS * 1000))
         made = make_channel(url, ChannelOptions(tls=self.channel_tls(), **options), self.pair.client)
         self._channels.append(made)
         return made

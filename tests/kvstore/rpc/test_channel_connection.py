@@ -1,7 +1,6 @@
 """Tests the nghttp2 channel's connection: dialling, backoff, flow control and the detection of a lost server."""
 
 import asyncio
-import socket
 import ssl
 from pathlib import Path
 
@@ -21,19 +20,13 @@ from tests.kvstore.rpc.failed_calls import FAST, failure
 from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent, unary_response
 from tests.support.certificates import Certificates
 from tests.support.clock import skip_ahead
+from tests.support.ports import free_ports
 from tests.support.waiting import WAIT_SECONDS, until
 
 State = grpc.ChannelConnectivity
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 SMALL_WINDOWS = ChannelOptions(stream_window_bytes=65535, connection_window_bytes=131_072)
 PATIENT = ChannelOptions(reconnect_backoff_ms_min=60_000, reconnect_backoff_ms_max=60_000)
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def session_of(channel: Channel) -> ClientSession:
@@ -43,7 +36,7 @@ def session_of(channel: Channel) -> ClientSession:
 
 
 async def test_calls_fail_fast_after_a_refused_connection() -> None:
-    async with Channel(f"127.0.0.1:{free_port()}", PATIENT) as channel:
+    async with Channel(f"127.0.0.1:{free_ports(1)[0]}", PATIENT) as channel:
         assert channel.get_state() is State.IDLE
         for _ in range(3):
             error = await failure(channel.unary_unary("/x")(b""))
@@ -57,7 +50,7 @@ async def test_calls_fail_fast_after_a_refused_connection() -> None:
 
 
 async def test_channel_keeps_reconnecting_until_the_server_is_up() -> None:
-    port = free_port()
+    [port] = free_ports(1)
     async with Channel(f"127.0.0.1:{port}", FAST) as channel:
         patient = channel.unary_unary("/x")(b"", wait_for_ready=True)
         assert (await failure(channel.unary_unary("/x")(b""))).code() is UNAVAILABLE

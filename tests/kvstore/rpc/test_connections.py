@@ -1,7 +1,6 @@
 """Tests connecting on demand, reconnecting, and stopping a server while calls are in flight."""
 
 import asyncio
-import socket
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -11,16 +10,11 @@ import pytest
 
 from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, echo, error_of, method, soon
 from tests.kvstore.rpc.pairs import GRPCIO
+from tests.support.ports import free_ports
 from tests.support.waiting import until
 
 Code = grpc.StatusCode
 State = grpc.ChannelConnectivity
-
-
-def free_port() -> int:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return int(taken.getsockname()[1])
 
 
 class Gate:
@@ -43,7 +37,7 @@ class Gate:
 
 async def test_call_fails_with_unavailable_if_no_server_listens(ends: Ends) -> None:
     """The client relies on the text of this error to know that nothing was sent."""
-    channel = ends.channel(port=free_port())
+    channel = ends.channel(port=free_ports(1)[0])
     status = await error_of(method(channel, "unary_unary")(b""))
     assert status.code is Code.UNAVAILABLE
     assert status.details is not None
@@ -69,7 +63,7 @@ async def test_channel_state_goes_from_idle_to_ready_to_shutdown(ends: Ends) -> 
 
 
 async def test_channel_state_is_transient_failure_if_no_server_listens(ends: Ends) -> None:
-    channel = ends.channel(port=free_port())
+    channel = ends.channel(port=free_ports(1)[0])
     assert channel.get_state() is State.IDLE
     assert await _connected(channel) is State.TRANSIENT_FAILURE
 
@@ -93,7 +87,7 @@ async def test_channel_ready_waits_until_the_channel_is_connected(ends: Ends) ->
 
 @pytest.mark.also_tls
 async def test_wait_for_ready_waits_for_a_server_until_the_deadline(ends: Ends) -> None:
-    port = free_port()
+    [port] = free_ports(1)
     channel = ends.channel(port=port)
     status = await error_of(method(channel, "unary_unary")(b"", wait_for_ready=True, timeout=0.3))
     assert status.code is Code.DEADLINE_EXCEEDED

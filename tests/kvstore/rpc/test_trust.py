@@ -175,7 +175,8 @@ async def test_channel_disconnects_from_a_server_that_is_no_longer_trusted(
     tls = ChannelTls(
         ca_file=trust(own, own.ca), crl_file=own.revoke(), cert_file=own.client.cert, key_file=own.client.key
     )
-    async with make_channel(url, ChannelOptions(tls=tls), "native") as channel, asyncio.timeout(SECONDS):
+    options = ChannelOptions(tls=tls, connect_timeout_ms=int(SECONDS * 1000))
+    async with make_channel(url, options, "native") as channel, asyncio.timeout(SECONDS):
         await channel.unary_unary(CHECK)(b"")
         distrust(own)
         while await channel.unary_unary(CHECK)(b"").code() is grpc.StatusCode.OK:

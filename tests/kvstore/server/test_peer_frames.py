@@ -28,7 +28,7 @@ class NativeWorld(GrpcWorld):
 
     def urls(self, node_id: NodeId) -> list[str]:
         scheme = "https" if self.server_tls else "http"
-        return [f"{scheme}://127.0.0.1:{self.ports.get(node_id, 0)}"]
+        return [f"{scheme}://127.0.0.1:{self.ports[node_id]}"]
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from kvstore.services.topics.window import queue_length
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import ORDERS, Measure, both_kinds, publish, read
+from tests.support.clock import rate_limits_outlast_deadlines
 from tests.support.waiting import until
 
 MESSAGE = len(ORDERS + "ann0")
@@ -185,20 +186,20 @@ async def test_rate_limited_acknowledgement_does_not_use_up_an_attempt(
 ) -> None:
     server = member.server
     await publish(client, range(1))
-    # The member's clock is frozen, so the retry-after time is always beyond this client's deadline.
     async with (
-        Client(member.url, timeout=0.9) as slow,
+        Client(member.url) as slow,
         getattr(slow, kind)("mail", topic="orders", retries=0, run_timeout=600) as messages,
     ):
         message = await anext(aiter(messages))
         await client.set_user_quota("*", max_requests_per_second=1)
-        with pytest.raises(RateLimited):
-            await asyncio.gather(slow.put("a", ""), slow.put("b", ""))
-        refused = sum(server.user_quotas.rate_limited.values())
-        done = asyncio.create_task(messages.done(message, [txn.put("sent", "")]))
-        await until(lambda: sum(server.user_quotas.rate_limited.values()) > refused)
-        # Wait until the attempt's run timeout is suspended.
-        await until(lambda: not any(one.at for one in server.tasks.ledger.running.values()))
+        with rate_limits_outlast_deadlines():
+            with pytest.raises(RateLimited):
+                await asyncio.gather(slow.put("a", ""), slow.put("b", ""))
+            refused = sum(server.user_quotas.rate_limited.values())
+            done = asyncio.create_task(messages.done(message, [txn.put("sent", "")]))
+            await until(lambda: sum(server.user_quotas.rate_limited.values()) > refused)
+            # Wait until the attempt's run timeout is suspended.
+            await until(lambda: not any(one.at for one in server.tasks.ledger.running.values()))
         await client.remove_user_quota("*")
         assert await done
 

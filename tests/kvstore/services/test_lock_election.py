@@ -254,7 +254,7 @@ async def test_slow_observer_neither_blocks_writes_nor_loses_values(inner: tuple
     observed = queue.observe()
     await anext(observed)
     reading = asyncio.ensure_future(anext(observed))  # opens the watch
-    await asyncio.sleep(0.05)
+    await until(lambda: server.hub.streams)
     big = bytes(1 << 20)
     for _ in range(12):
         await put(client, b"a/1", big)

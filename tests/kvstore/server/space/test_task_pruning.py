@@ -12,6 +12,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.space import task_pruning
 from kvstore.server.space.task_cuts import cut_largest_first
 from tests.kvstore.services.member import RunningMember
+from tests.support.clock import rate_limits_outlast_deadlines
 from tests.support.waiting import until
 
 
@@ -91,8 +92,8 @@ async def test_at_level_7_a_result_waits_above_twice_the_quota_until_older_resul
         assert (error := (await client.tasks.get("c")).error).endswith("cause")
         assert len(error) < 300
         token = await anext(attempts)
-        with pytest.raises(errors.RateLimited, match="more than twice its quota"):
-            await client.tasks.complete("d", token, bytes(1000), timeout=0.5)
+        with rate_limits_outlast_deadlines(), pytest.raises(errors.RateLimited, match="more than twice its quota"):
+            await client.tasks.complete("d", token, bytes(1000))
         completing = asyncio.create_task(client.tasks.complete("d", token, bytes(1000), timeout=30))
         member.server.clock += 61
         await member.server.space.reclaim()
@@ -110,8 +111,9 @@ async def test_at_level_7_the_oldest_attempt_of_a_worker_goes_on_when_the_others
         attempts = (one.token async for response in stream for one in response.attempts)
         a, b, c = [await anext(attempts) for _ in range(3)]
         await client.tasks.complete("a", a, bytes(21_000))
-        with pytest.raises(errors.RateLimited):
-            await client.tasks.complete("c", c, bytes(1000), timeout=0.5)
-        await client.tasks.complete("b", b, bytes(1000), timeout=0.5)
-        await client.tasks.complete("c", c, bytes(1000), timeout=0.5)
+        with rate_limits_outlast_deadlines():
+            with pytest.raises(errors.RateLimited):
+                await client.tasks.complete("c", c, bytes(1000))
+            await client.tasks.complete("b", b, bytes(1000))
+            await client.tasks.complete("c", c, bytes(1000))
         await attempts.aclose()
