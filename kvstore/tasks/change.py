@@ -93,6 +93,9 @@ class Attempt(Change):
     _journal: TaskJournalResponse | None = None  # a workflow run's journal, if it came with the assignment
     _time_limit: TimeLimit | None = None  # set if the task has a `run_timeout`, unless it runs on the worker's loop
 
+    # A future for the end of each thread, coroutine or process that was still running when the attempt was stopped.
+    _leftovers: tuple[asyncio.Future[Any], ...] = ()
+
     def __init__(
         self,
         id_: str,

@@ -9,6 +9,7 @@ from typing import Any, final
 
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.change import Attempt
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.processes.child import Child
 from kvstore.tasks.processes.messages import Setup
@@ -66,11 +67,13 @@ class Children:
             if is_new:  # an idle child may just have died, so after its failure another one is tried
                 return failure
 
-    def give_back(self, child: Child) -> None:
-        if child.is_ready and not self._has_reached_limit(child):
-            self._idle.append(child)
-        else:
+    def give_back(self, child: Child, attempt: Attempt) -> None:
+        if not child.is_ready:
+            attempt._leftovers += (self._end(child),)
+        elif self._has_reached_limit(child):
             self._end(child)
+        else:
+            self._idle.append(child)
 
     def _has_reached_limit(self, child: Child) -> bool:
         if self._max_tasks > 0 and child.attempts >= self._max_tasks:
@@ -82,12 +85,13 @@ class Children:
             self._end(self._idle.pop())
         await asyncio.gather(*self._ending)
 
-    def _end(self, child: Child) -> None:
+    def _end(self, child: Child) -> asyncio.Task[None]:
         if not child.is_ready:
             child.kill()  # kill it before the failure is reported, so that the next attempt cannot overlap this one
         ending = asyncio.create_task(child.stop())
         self._ending.add(ending)
         ending.add_done_callback(self._ending.discard)
+        return ending
 
     def _setup(self) -> Setup:
         preparation = multiprocessing.spawn.get_preparation_data("task")

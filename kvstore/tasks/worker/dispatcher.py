@@ -16,6 +16,7 @@ from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import STOPPED
 from kvstore.tasks.worker.executor import Executor
+from kvstore.tasks.worker.grace import key_grace_seconds
 from kvstore.tasks.worker.heartbeats import Heartbeats
 from kvstore.tasks.worker.job import NOT_STARTED, WORKER_STOPPING, Job, ReportLinger
 from kvstore.tasks.worker.runner import CANCEL_SECONDS
@@ -59,7 +60,8 @@ class Dispatcher:
         for job in self._jobs.values():
             job.stop(WORKER_STOPPING)
         if self._handlers:
-            await asyncio.wait(self._handlers, timeout=RELEASE_SECONDS)
+            longest_wait = max(map(key_grace_seconds, self._jobs.values()), default=0.0)
+            await asyncio.wait(self._handlers, timeout=longest_wait + RELEASE_SECONDS)
 
     def cancel_without_reports(self) -> list[asyncio.Task[None]]:
         """Cancel all jobs because the worker's session is over. Return their handlers, for the caller to await."""

@@ -16,8 +16,9 @@ from kvstore.client import tracing
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
 from kvstore.tasks.app import App
-from kvstore.tasks.attempt.outcome import Outcome
+from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.hooks import Hook
+from kvstore.tasks.worker.grace import wait_for_leftovers
 from kvstore.tasks.worker.job import Job
 from kvstore.tasks.worker.observers import notify
 from kvstore.tasks.worker.reporter import Reporter
@@ -66,6 +67,8 @@ class Executor:
             if can_time_out:
                 job.is_reporting = True  # makes the regular heartbeats repeat the waiver
                 slow_report_timer = asyncio.get_running_loop().call_later(SLOW_REPORT_SECONDS, job.waive_timeout)
+            if job.call is not None and job.call.attempt._leftovers and isinstance(outcome, Failure):
+                await wait_for_leftovers(job, job.call.attempt)
             await self._reporter.report(session, job, outcome)
         finally:
             if slow_report_timer is not None:

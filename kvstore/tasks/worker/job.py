@@ -76,6 +76,7 @@ class Job:
 
     # Stopping early
     stop_outcome: Failure | None = None  # the argument of the first call of `stop`
+    stopped_at: float = math.inf  # the monotonic time of that call
     asyncio_task: "asyncio.Task[None] | None" = None  # what `stop` cancels; None while reporting
 
     # Reporting the outcome
@@ -90,6 +91,7 @@ class Job:
         """Stop the attempt, unless it has an outcome already."""
         if self.stop_outcome is None:
             self.stop_outcome = outcome
+            self.stopped_at = time.monotonic()
             if self.asyncio_task is not None:
                 self.asyncio_task.cancel()
 

@@ -60,6 +60,7 @@ class LoopCalls:
         attempt.is_cancelled = True
         if task.cancel():
             self._abandoned.add(attempt)  # until the task ends
+            attempt._leftovers += (task,)
             await asyncio.wait([task], timeout=wait_seconds)
 
     @contextmanager

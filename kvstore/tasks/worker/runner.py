@@ -147,7 +147,7 @@ class Runner:
         try:
             return await self._execute(job, call, stream, child)
         finally:
-            self._children.give_back(child)
+            self._children.give_back(child, call.attempt)
 
     async def _execute(self, job: Job, call: Call, stream: WorkStream, child: Child | None = None) -> Outcome:
         """Have the cluster record the start if the task requires that, and call the function under its timeout."""

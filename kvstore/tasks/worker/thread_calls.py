@@ -47,14 +47,17 @@ class ThreadCalls:
         try:
             return await thread_call.future
         except BaseException:  # the attempt was stopped
-            self._abandon(attempt, thread_call.loop, interrupt_at=job.deadline + cancel_seconds)
+            self._abandon(attempt, thread_call, interrupt_at=job.deadline + cancel_seconds)
             raise
 
-    def _abandon(self, attempt: Attempt, loop: asyncio.AbstractEventLoop, interrupt_at: float) -> None:
+    def _abandon(self, attempt: Attempt, thread_call: "_ThreadCall", interrupt_at: float) -> None:
         attempt.is_cancelled = True
         if attempt not in self.running:
             return
         self.abandoned.add(attempt)
+        loop = thread_call.loop
+        thread_call.future = loop.create_future()  # the first future was cancelled with the attempt
+        attempt._leftovers += (thread_call.future,)
         if attempt._time_limit is not None:
             loop.call_later(interrupt_at - time.monotonic(), attempt._time_limit.expire)
 
@@ -91,7 +94,7 @@ class _ThreadCall:
             pass
 
     def _deliver(self) -> None:
-        """On the event loop: pass the outcome on, unless the attempt was stopped."""
+        """On the event loop: pass the outcome on. That of an abandoned thread only shows that it has ended."""
         self._calls.abandoned.discard(self._call.attempt)
         if not self.future.cancelled():
             self.future.set_result(self._outcome)

@@ -298,6 +298,7 @@ class Run(ABC):
     async def close(self) -> None:
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
         self.is_closed = True
+        self.attempt._leftovers += tuple(self.actions.steps.running)
         await shut_down(self.loop, self.actions, self.deliveries.requests)
 
     def release(self) -> None:

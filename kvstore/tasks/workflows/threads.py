@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cache, partial
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.change import current
@@ -19,6 +19,8 @@ R = TypeVar("R")
 log = Logger(__name__)
 
 GRACE_SECONDS: Final = 10.0  # how long a run waits for the thread of an interrupted step, by default
+
+_MustWait: TypeAlias = Callable[[asyncio.Future[Any]], bool]
 
 
 class Result(NamedTuple):
@@ -63,10 +65,11 @@ def start_in_thread(function: Callable[[], Any], done: Callable[[Result], object
     _threads(os.getpid()).start(job)
 
 
-async def call_in_thread(function: Callable[[], R], must_wait: Callable[[], bool], grace: float | None) -> R:
+async def call_in_thread(function: Callable[[], R], must_wait: _MustWait, grace: float | None) -> R:
     """Call a function in a thread, and return its result.
 
-    must_wait: called whenever this is cancelled. It returns whether to wait for the thread, or to abandon it.
+    must_wait: called whenever this is cancelled, with a future for the thread's end. It returns whether to wait for
+        the thread, or to abandon it.
     grace: the longest such wait in seconds, or None for the default.
     """
     ended: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
@@ -79,10 +82,10 @@ async def call_in_thread(function: Callable[[], R], must_wait: Callable[[], bool
     return cast(R, result.value_or_raise())
 
 
-async def _await_interrupted(ended: "asyncio.Future[Result]", must_wait: Callable[[], bool], seconds: float) -> None:
+async def _await_interrupted(ended: "asyncio.Future[Result]", must_wait: _MustWait, seconds: float) -> None:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
-    while must_wait() and not ended.done():
+    while must_wait(ended) and not ended.done():
         remaining = deadline - loop.time()
         if remaining <= 0:
             text = "an interrupted step has not ended; its thread is abandoned"

@@ -23,10 +23,11 @@ async def call_step_function(
     seconds = timeout_ms / 1000
     limit = asyncio.timeout(seconds) if seconds else None
 
-    def cancel_thread() -> bool:
+    def cancel_thread(ended: "asyncio.Future[Any]") -> bool:
         """Tell the function's thread that it is cancelled, and return whether to wait for its end."""
         attempt.is_cancelled = True
         if run.is_closed:
+            run.attempt._leftovers += (ended,)
             return False
         return grace is not None or not _has_expired(limit)
 
