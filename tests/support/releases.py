@@ -2,7 +2,8 @@
 
 import re
 
-from tests.support.builds import ROOT, git
+from kvstore.version import VERSION
+from tests.support.builds import ROOT, commit_of, git
 
 PAGE = ROOT / "docs/reference/releases.md"
 # Two commits that agree in these paths give the same results.
@@ -12,6 +13,11 @@ SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclu
 def releases() -> dict[str, str]:
     """Return the commit of each release."""
     return dict(re.findall(r"^\| (\d[^|]*) \| `(\w+)` \|$", PAGE.read_text(), re.MULTILINE))
+
+
+def previous_release() -> str:
+    """Return the full commit ID of the newest release before this version. Raises OSError in a shallow clone."""
+    return commit_of(next(commit for release, commit in releases().items() if release != VERSION))
 
 
 def build_name(commit: str) -> str:

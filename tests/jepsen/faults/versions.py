@@ -8,22 +8,16 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.jepsen.faults.base import Fault, System
-from tests.support.builds import build_of, commit_of, git
+from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Member
+from tests.support.releases import previous_release
 
-OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older build instead of USUAL
-USUAL = "HEAD~40"
-# The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
-# cluster is raised as soon as tasks are used, and the final layouts of packed messages.
-OLDEST = "5bf3e59d166af92216dc611c342814177a63a684"
+OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use instead of the previous release
 
 
 def older_commit() -> str:
     """Return the commit ID of the older build. Raise OSError if that commit is missing, as in a shallow clone."""
-    if OLDER:
-        return commit_of(OLDER)
-    usual = commit_of(USUAL)
-    return usual if git("merge-base", "--is-ancestor", OLDEST, usual).returncode == 0 else commit_of(OLDEST)
+    return commit_of(OLDER) if OLDER else previous_release()
 
 
 class Rolled(Fault):
