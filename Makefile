@@ -27,7 +27,9 @@ NEWEST_TESTS := tests/kvstore/rpc/test_trust.py tests/kvstore/contrib/test_djang
 ENGINE ?= docker
 IMAGE ?= kvstore
 COMPILE_KVSTORE ?= 1
-FIRST ?= 1
+# Each run explores new seeds, which make prints with the command.
+NEW_SEED := $(strip $(shell od -An -N3 -tu4 /dev/urandom))
+FIRST ?= $(NEW_SEED)
 N ?= 200
 LEVEL ?= raft
 MINUTES ?= 30
@@ -131,7 +133,7 @@ docs: $(DEV_READY) ## build the manual into build/site; a broken link fails
 sim: $(call chosen,sim,$(or $(WHAT),seeds)) ## simulate N seeds or replay SEED=n; variants with WHAT=name
 
 trace: $(DEV_READY) ## print every event of the simulation of SEED=n (LEVEL=member)
-	@$(BIN)/python -m tests.sim$(SIM_LEVEL) $(or $(SEED),$(FIRST)) --trace $(ARGS)
+	@$(BIN)/python -m tests.sim$(SIM_LEVEL) $(or $(SEED),1) --trace $(ARGS)
 
 mutants: $(DEV_READY) ## inject known bugs, each of which the simulator must find
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
@@ -209,7 +211,7 @@ exhaustive: $(DEV_READY) ## sim: every run of three nodes within narrow bounds: 
 spec-traces: $(DEV_READY) ## spec: (default) validate the simulator's traces of seeds FIRST..FIRST+N-1, or SEED=n
 	$(BIN)/python -m tests.spec traces $(SEEDS)
 spec-trace: $(DEV_READY) ## spec: print the trace of SEED=n
-	@$(BIN)/python -m tests.spec trace $(or $(SEED),$(FIRST))
+	@$(BIN)/python -m tests.spec trace $(or $(SEED),1)
 spec-models: $(DEV_READY) ## spec: search each bounded model exhaustively (ARGS="terms reads")
 	$(BIN)/python -m tests.spec models $(ARGS)
 spec-bugs: $(DEV_READY) ## spec: find a counterexample for each bug that is planted in the specification

@@ -22,6 +22,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 from bench.builds import update_compiled
 from tests.jepsen.apart import RECORDED, HarnessFailedError, replace, row, run, write_table
@@ -218,7 +219,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--scenarios", action="store_true", help="also run the combined scenarios")
     parser.add_argument("--workloads", default=",".join(WORKLOADS), help="only the runs of these, with commas")
     parser.add_argument("--members", type=int, choices=SIZES, help="only the runs with this cluster size")
-    parser.add_argument("--seed", type=int, default=1, help="the seed of the first run")
+    parser.add_argument("--seed", type=int, help="of the plan and its first run; by default, each commit has its own")
     parser.add_argument("--minutes", type=float, default=10_000.0, help="start no new run after this time")
     parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
     parser.add_argument("--jobs", type=int, default=1, help="how many runs proceed side by side; needs --backend netns")
@@ -368,7 +369,9 @@ def main(arguments: list[str]) -> int:
     nemeses, skipped = possible(tuple(wanted), found)
     for name, why in skipped.items():
         print(f"SKIPPED   {name:<20} {why}")
-    jobs = plan(list(WORKLOADS), nemeses, given.seed, is_long=given.long)
+    seed = crc32(commit().encode()) % 10**6 if given.seed is None else given.seed  # the same one, in order to resume
+    print(f"seed {seed}")
+    jobs = plan(list(WORKLOADS), nemeses, seed, is_long=given.long)
     jobs = [job for job in jobs if job.workload in given.workloads.split(",") and given.members in {None, job.members}]
     matrix = Matrix(jobs, backend, chosen_build(), given.jobs)
     print(f"commit {matrix.at}, {matrix.build} build: {len(matrix.cells)} runs recorded; {matrix.progress}", flush=True)

@@ -1,6 +1,6 @@
 """The runs of the matrix, which combines faults with workloads.
 
-For each cluster size, the faults are distributed over the workloads, and no fault gets the same workload twice. The
+For each cluster size, the seed assigns the faults to the workloads, and no fault gets the same workload twice. The
 short plan has one run for each size and workload, with all the faults assigned there. The long plan has a separate run
 for each of those faults, and then runs every workload under all faults at random.
 """
@@ -8,6 +8,7 @@ for each of those faults, and then runs every workload under all faults at rando
 from __future__ import annotations
 
 from collections.abc import Sequence
+from random import Random
 from typing import NamedTuple
 
 from tests.jepsen.faults import NEMESES
@@ -55,7 +56,7 @@ def _is_checked(workload: str, nemesis: str) -> bool:
 
 
 def plan(workloads: Sequence[str], nemeses: Sequence[str], first_seed: int, *, is_long: bool) -> list[Job]:
-    hands = deal(workloads, nemeses)
+    hands = deal(Random(first_seed).sample(workloads, len(workloads)), nemeses)
     if is_long:
         runs = [(workload, nemesis, RUN_SECONDS, members) for members, workload, hand in hands for nemesis in hand]
         runs += [(workload, EVERYTHING, RANDOM_SECONDS, members) for members in SIZES for workload in workloads]

@@ -34,6 +34,15 @@ def test_plan_runs_every_workload_and_every_possible_fault_with_each_size(is_lon
     assert not [name for workload, name in pairs if workload == "ttl" and name.startswith("clock-")]
 
 
+def test_other_seeds_plan_other_pairs():
+    def pairs(seed):
+        jobs = plan(list(WORKLOADS), list(FAULTS), seed, is_long=False)
+        return {(job.workload, name) for job in jobs for name in job.nemesis.split(",")}
+
+    assert pairs(1) == pairs(1)
+    assert len(set().union(*map(pairs, range(30)))) > 0.9 * len(WORKLOADS) * len(FAULTS)
+
+
 @pytest.fixture(autouse=True)
 def without_git(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(matrix, "build_name", lambda _: "release 1.0.0")

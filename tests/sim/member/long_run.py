@@ -9,6 +9,7 @@ import argparse
 import json
 import multiprocessing
 import os
+import random
 import signal
 import sys
 import time
@@ -72,7 +73,9 @@ class Journal:
 
 def extend(journal: Journal, seconds: float, jobs: int) -> None:
     done = {outcome.seed for outcome in journal.outcomes}
-    seeds = (seed for seed in count(1) if seed not in done)
+    first = random.randrange(10**9)
+    print(f"seeds from {first}", flush=True)
+    seeds = (seed for seed in count(first) if seed not in done)
     finished: SimpleQueue[tuple[Outcome, float]] = SimpleQueue()
     running = 0
     with multiprocessing.Pool(jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
