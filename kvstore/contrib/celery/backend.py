@@ -1,11 +1,10 @@
 """The result backend. A result is a key with a TTL, and a caller watches it for as long as it waits."""
 
 import math
-import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar, cast
 from urllib.parse import quote
 
 from celery import exceptions, states
@@ -76,6 +75,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         result: R = retry_over_time(run, (Unavailable, Overloaded), errback=delay_or_raise, **self._retry_policy)
         return result
 
+    def _write(self, call: Callable[[Client], Coroutine[Any, Any, object]]) -> None:
+        """Like `_call`, for a request whose response is not needed, and which can therefore be deferred."""
+        outcomes.write(partial(self._call, call))
+
     def _ttl(self, override: object = None) -> float | None:
         """Return `result_expires` in seconds, unless a more specific setting overrides it."""
         seconds = self.expires if override is None else self.prepare_expires(override)
@@ -92,13 +95,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return [values.get(self.key_t(key)) for key in keys]
 
     def set(self, key: bytes, value: bytes | str) -> None:
-        self._call(lambda client: results.put(client, key, value, self._ttl()))
+        self._write(lambda client: results.put(client, key, value, self._ttl()))
 
     def delete(self, key: bytes) -> None:
-        self._call(lambda client: client.delete(key))
+        self._write(lambda client: client.delete(key))
 
     def expire(self, key: bytes, value: float | None) -> None:
-        self._call(lambda client: client.expire(key, value or None))  # 0 removes the TTL
+        self._write(lambda client: client.expire(key, value or None))  # 0 removes the TTL
 
     def _store_result(
         self, task_id: str, result: R, state: str, traceback: str | None = None, request: Any = None, **_: Any
@@ -118,9 +121,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             final_states = states.READY_STATES if outcomes.is_recording_late() else {states.SUCCESS}
             return self.decode(stored.value)["status"] in final_states
 
-        conflict = try_write(expected_revision=0)  # a missing key has revision 0
-        while conflict is not None and not is_final(conflict):
-            conflict = try_write(conflict.mod_revision)
+        def store() -> None:
+            conflict = try_write(expected_revision=0)  # a missing key has revision 0
+            while conflict is not None and not is_final(conflict):
+                conflict = try_write(conflict.mod_revision)
+
+        outcomes.write(store)
         return result
 
     # Outcomes that a worker's main process may record
@@ -134,11 +140,21 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def mark_as_retry(self, task_id: str, *args: Any, **kwargs: Any) -> Any:
         return self._record(task_id, partial(super().mark_as_retry, task_id, *args, **kwargs))
 
-    def _record(self, task_id: str, write: Callable[[], R]) -> R | None:
+    def _record(self, task_id: str, mark: Callable[[], R]) -> R | None:
         if not callers.is_called_by_worker(self):
-            return write()
-        outcomes.recorder_of(os.getpid()).record(outcomes.Outcome(task_id, write))
+            return mark()
+        with outcomes.deferring(task_id):
+            mark()
         return None
+
+    def get_state(self, task_id: str) -> str:
+        """Return a task's state. While an outcome's writes are deferred, it is unknown, which Celery calls PENDING."""
+        if not outcomes.is_deferring():
+            return cast(str, super().get_state(task_id))
+        # Celery reads it between those writes, so as not to count a task twice in its chord. Ours count it once anyway.
+        responses: list[str] = []
+        outcomes.write(partial(super().get_state, task_id), then=responses.append)
+        return responses[0] if responses else states.PENDING
 
     # Waiting
 
@@ -200,13 +216,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             return
         if any(isinstance(member, ResultSet) for member in members):
             shape = self.encode(self.app.GroupResult(group_id, members).as_tuple())
-            self._call(partial(self._chord(group_id).set_shape, shape=shape))
+            self._write(partial(self._chord(group_id).set_shape, shape=shape))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._call(partial(self._chord(group_id).set_size, size=chord_size))
+        self._write(partial(self._chord(group_id).set_size, size=chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._call(partial(self._chord(chord_id).add_task, task_id=result.id))
+        self._write(partial(self._chord(chord_id).add_task, task_id=result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         """Record the outcome of a header's task. The last task to finish sends the body."""
@@ -219,14 +235,18 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             "status": state,
             "result": self.encode_result(result, state),
         }
-        is_last = self._call(partial(chord.finish_task, task_id=request.id, outcome=self.encode(part)))
-        if not is_last:
-            return
+        finish_task = partial(chord.finish_task, task_id=request.id, outcome=self.encode(part))
 
-        header = self._call(chord.read)
-        if header is not None:
-            self._send_body(maybe_signature(request.chord, app=self.app), header)
-            self._call(chord.delete)
+        def count_task() -> Header | None:
+            is_last = self._call(finish_task)
+            return self._call(chord.read) if is_last else None
+
+        def finish_chord(header: Header | None) -> None:
+            if header is not None:
+                self._send_body(maybe_signature(request.chord, app=self.app), header)
+                self._write(chord.delete)
+
+        outcomes.write(count_task, then=finish_chord)
 
     def _send_body(self, body: Any, header: Header) -> None:
         try:

@@ -17,7 +17,7 @@ from kombu.exceptions import OperationalError
 from kombu.message import Message
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
-from kvstore.contrib.celery import queues
+from kvstore.contrib.celery import outcomes, queues
 from kvstore.contrib.celery.clients import is_in_task, is_under_way
 from kvstore.contrib.celery.connection import AutoDeleteQueue, Connection
 from kvstore.contrib.celery.consumers import Consumer, Consumers
@@ -38,6 +38,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         self.channel_id = next(connection.channel_ids)
         self._options = connection.options
         self._call = connection.call
+        self._write = connection.write
         self._consumers = Consumers(connection)
         connection.open_channels.add(self)
 
@@ -98,7 +99,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         if temporary := self.connection.temporary_queue_for(binding):  # the first binding creates the temporary queue
             self._call(action, lambda client: temporary.bind(client, source, binding))
         else:
-            self._call(action, lambda client: source.bind(client, binding))
+            self._write(action, lambda client: source.bind(client, binding))
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         source = Exchange(exchange, self._options)
@@ -147,7 +148,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         return Outgoing(body, priority, content_type, content_encoding, headers or {}, properties or {}, is_under_way())
 
     def basic_publish(self, message: Outgoing, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        """Return when the message is on the disks of a majority. Only a notice may be left to the outbox."""
+        """Return when the message is on the disks of a majority. Only notices and outcomes may be deferred."""
         payload = message.encode(exchange, routing_key)
         if exchange:
             self._publish_to(Exchange(exchange, self._options), message, payload, routing_key or "")
@@ -156,7 +157,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         else:
             task = message.as_task(routing_key, payload, self._options)
             action = f"publish {len(payload)} bytes to the queue {task.queue!r}"
-            self._call(action, lambda client: queues.submit(client, [task], is_under_way=message.is_under_way))
+            self._write(action, lambda client: queues.submit(client, [task], is_under_way=message.is_under_way))
 
     def _publish_to(self, exchange: Exchange, message: Outgoing, payload: bytes, routing_key: str) -> None:
         action = f"publish {len(payload)} bytes to the exchange {exchange.name!r}"
@@ -167,10 +168,13 @@ class Channel(StdChannel):  # type: ignore[misc]
             self._call(action, lambda client: outbox_of(client).send(partial(send, client), is_heartbeat=is_heartbeat))
             return
 
-        # These are two calls, so that a task that waits for room in a queue does not repeat the broadcast.
-        tasks = self._call(action, lambda client: exchange.broadcast(client, message, payload, routing_key))
-        if tasks:
-            self._call(action, lambda client: queues.submit(client, tasks, is_under_way=message.is_under_way))
+        def publish() -> None:
+            # These are two calls, so that a task that waits for room in a queue does not repeat the broadcast.
+            tasks = self._call(action, lambda client: exchange.broadcast(client, message, payload, routing_key))
+            if tasks:
+                self._call(action, lambda client: queues.submit(client, tasks, is_under_way=message.is_under_way))
+
+        outcomes.write(publish)
 
     # Consuming
 

@@ -39,6 +39,7 @@ def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, is_result
             if not (is_in_task() and _should_wait(client, error, is_result)):
                 raise
             log.warning("task waits for the cluster", reason=error.message)
+        outcomes.note_retry()
         time.sleep(TASK_RETRY_SECONDS)
 
 
@@ -67,6 +68,8 @@ def is_in_task() -> bool:
 
 def is_under_way() -> bool:
     """Whether the caller's message continues a task. What a task's own code sends is new work."""
+    if outcomes.is_deferring() or outcomes.is_recording():
+        return True
     return is_in_task() and callers.is_continuing_task()
 
 

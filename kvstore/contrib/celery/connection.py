@@ -4,11 +4,12 @@ import itertools
 import os
 import time
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, final
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
-from kvstore.contrib.celery import clients
+from kvstore.contrib.celery import clients, outcomes
 from kvstore.contrib.celery.errors import for_kombu
 from kvstore.contrib.celery.exchanges import Binding
 from kvstore.contrib.celery.inbox import Inbox
@@ -60,6 +61,10 @@ class Connection:
             return clients.run(self.url, call)
         except ClientError as error:
             raise for_kombu(error, action) from error
+
+    def write(self, action: str, call: Callable[[Client], Coroutine[Any, Any, object]]) -> None:
+        """Like `call`, for a step of publishing. It can be deferred if it belongs to an outcome (see outcomes.py)."""
+        outcomes.write(partial(self.call, action, call))
 
     def temporary_queue_for(self, binding: Binding) -> TemporaryQueue | None:
         """Return the binding's temporary queue, creating it on first use. Returns None for a task queue."""

@@ -59,7 +59,9 @@ class Consumers:
             return
         lease = self._connection.call(f"consume from the queue {queue!r}", self._start_worker)
         if sys.platform != "win32":  # the keeper needs Unix signals
-            self._keeper = ConsumerKeeper(self._connection.url, lease, list(self._by_task_queue))
+            self._keeper = ConsumerKeeper(
+                self._connection.url, lease, list(self._by_task_queue), self._options.max_blocked_seconds
+            )
 
     async def _start_worker(self, client: Client) -> int:
         worker = Worker(client, self._options.lease_ttl, self._connection.inbox, self._deliver_task)

@@ -16,11 +16,12 @@ PULSE_SECONDS: Final = 0.3
 class ConsumerKeeper:
     """Starts and stops its process outside the background loop, because under gevent both switch greenlets."""
 
-    def __init__(self, url: str, lease: int, queues: list[str]) -> None:
+    def __init__(self, url: str, lease: int, queues: list[str], max_blocked_seconds: int) -> None:
         from kvstore.tasks.processes.keeper import Keeper  # publishers are spared this import
 
-        # With a limit, a task that blocks for longer would succeed and then run again, without end.
-        self._keeper = Keeper(lambda: (url, {}), queues, reports_starts=False, blocked_seconds_max=math.inf)
+        # The default is no limit, since a task that blocks for longer would succeed and then run again, without end.
+        limit = max_blocked_seconds or math.inf
+        self._keeper = Keeper(lambda: (url, {}), queues, reports_starts=False, blocked_seconds_max=limit)
         self._keeper.lease = lease
         self._keeper.pulse(deadline=math.inf)  # the first pulse starts the process
         self._pulsing = loop_thread().call(lambda: asyncio.create_task(self._pulse()))

@@ -13,6 +13,7 @@ class Options:
     # The seconds for which an acknowledged or rejected message stays visible, or 0 for the cluster's default.
     keep: int = REPUBLISH_SECONDS
     lease_ttl: int = 10  # the seconds after which the messages of an unreachable worker return to their queues
+    max_blocked_seconds: int = 0  # for how long the keeper stands in for a blocked worker, or 0 for no limit
     lowest_priority_first: bool = False  # deliver lower priority numbers first, as the Redis transport does
     is_prunable: bool = True  # not a setting: a settled message may lose its payload, unless the user has set `keep`
 
@@ -34,6 +35,8 @@ class Options:
     def __post_init__(self) -> None:
         if self.lease_ttl < 1:
             raise ValueError("the transport option lease_ttl must be at least 1")
+        if self.max_blocked_seconds < 0:
+            raise ValueError("the transport option max_blocked_seconds must not be negative")
         if self.keep and self.keep < REPUBLISH_SECONDS:
             raise ValueError(f"the transport option keep must be at least {REPUBLISH_SECONDS}")
 

@@ -47,7 +47,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         connection = Connection(self.client, self._url, self._options)
         prefix = self._options.key_prefix
         # Health checks rely on connecting, so it must fail unless the cluster serves this user.
-        connection.call(f"read the keys under {prefix!r}", lambda client: client.get(prefix))
+        connection.write(f"read the keys under {prefix!r}", lambda client: client.get(prefix))
         return connection
 
     def close_connection(self, connection: Connection) -> None:

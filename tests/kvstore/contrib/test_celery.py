@@ -9,13 +9,14 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from threading import Event
+from threading import Event, current_thread
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from celery import VERSION, chord, exceptions, group
 from celery.app.task import Context
 from celery.app.trace import build_tracer
+from celery.signals import worker_shutdown
 from celery.worker import control
 from celery.worker.request import Request
 from celery.worker.state import revoked
@@ -141,6 +142,19 @@ def test_task_that_holds_the_gil_keeps_its_message(app, url, client, tmp_path, p
         wait_for(lambda: states(client) == {"hold_gil": "done"}, worker.log)
         assert app.tasks["add"].delay(1, 2).get(WAIT_SECONDS) == 3
         assert [task.attempt for task in client.tasks.find_all()] == [1, 1]
+
+
+def test_hung_worker_loses_its_prefetched_messages_after_the_limit(app, url, tmp_path):
+    settings = 'broker_transport_options = {"max_blocked_seconds": 2, "lease_ttl": 2}'
+    program = f"from tests.compat.celery.app import app; app.conf.{settings}"
+    (tmp_path / "limited.py").write_text(program)
+    app.tasks["hold_gil"].delay(str(tmp_path / "gate"))
+    app.tasks["add"].delay()
+    flags = [f"--workdir={tmp_path}", "--app=limited:app", "worker", "--pool=solo", "--without-mingle"]
+    with Program(url, tmp_path, "worker", *flags) as worker:
+        wait_for((tmp_path / "runs").exists, worker.log)
+        with Receiver(app) as receiver:
+            assert {receiver.next().headers["task"] for _ in range(2)} == {"hold_gil", "add"}
 
 
 def test_frozen_program_does_not_start_itself_as_its_keeper(app, monkeypatch):
@@ -391,6 +405,68 @@ def test_outcomes_of_the_main_process_are_recorded_later(app, client, monkeypatc
     assert [app.AsyncResult(id_).state for id_ in ("expired", "rerun", "slow")] == ["REVOKED", "FAILURE", "FAILURE"]
 
 
+def received_request(app, **options):
+    app.send_task("add", task_id="job", **options)
+    with Receiver(app) as receiver:
+        message = receiver.next()
+        message.ack()
+        return Request(message, app=app)
+
+
+def test_errbacks_of_a_task_and_its_chord_run_in_the_thread_of_the_worker(app, monkeypatch):
+    @app.task(shared=False)
+    def notify(request, _error, _traceback):
+        calls[request.id] = (current_thread(), app.AsyncResult("job").state)
+        with pytest.raises(RequestTooLarge):
+            app.send_task("mail", ["x" * 2_000_000])
+
+    monkeypatch.setattr(outcomes, "WAIT_SECONDS", WAIT_SECONDS)
+    calls = {}
+    app.backend.set_chord_size("group", 1)
+    body = app.tasks["total"].s().set(task_id="body").on_error(notify.s())
+    received_request(app, link_error=notify.s(), group_id="group", chord=body).on_timeout(soft=False, timeout=1)
+    assert calls == dict.fromkeys(["job", "body"], (current_thread(), "FAILURE"))
+
+
+def test_only_the_writes_of_an_outcome_wait_for_the_end_of_an_outage(app, client, monkeypatch):
+    @app.task(shared=False)
+    def notify(_request, _error, _traceback):
+        with app.connection_for_write() as connection:
+            app.send_task("mail", queue=Queue("mail", Exchange("mail", "topic"), "mail"), connection=connection)
+        threads.append(current_thread())
+
+    monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0.01)
+    threads = []
+    app.backend.set_chord_size("group", 1)
+    total = app.tasks["total"].s
+    successor = total().set(task_id="next", group_id="group", chord=total().set(task_id="body"))
+    request = received_request(app, link_error=[notify.s(), total()], chain=[successor])
+    with monkeypatch.context() as outage:
+        for owner, name in [(results, "_under_way"), (Client, "get"), (TaskCalls, "submit")]:
+            outage.setattr(owner, name, Mock(side_effect=DeadlineExceeded("no response")))
+        request.on_timeout(soft=False, timeout=1)
+        assert threads == [current_thread()]
+
+    wait_for(lambda: states(client) == {"add": "done", "mail": "waiting", "total": "waiting"})
+    assert {app.AsyncResult(id_).state for id_ in ("job", "next", "body")} == {"FAILURE"}
+
+
+def test_shutdown_gives_up_deferred_writes_only_if_the_cluster_does_not_take_them(app, client, monkeypatch):
+    monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(outcomes, "WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(outcomes, "SHUTDOWN_SECONDS", 0)
+    successors = [app.tasks["total"].s().set(task_id=f"next{number}") for number in range(50)]
+    request = received_request(app, chain=successors)
+    with monkeypatch.context() as trouble:
+        trouble.setattr(results, "_under_way", Mock(side_effect=NoSpace("full")))
+        request.on_timeout(soft=False, timeout=1)
+        worker_shutdown.send(None)
+
+    app.AsyncResult("job").get(WAIT_SECONDS, propagate=False)
+    worker_shutdown.send(None)
+    assert client.get("celery/results/", prefix=True).count == 51
+
+
 @pytest.mark.skipif(VERSION < (5, 7), reason="it reads no state there")
 def test_main_process_does_not_repeat_a_read(app, monkeypatch):
     monkeypatch.setattr(Client, "get", AsyncMock(side_effect=[DeadlineExceeded("no response"), Mock(value=None)]))
@@ -610,6 +686,7 @@ def test_settings_that_cannot_apply_are_refused(url):
         (make_app(f"{url}/0"), "without a path"),
         (make_app(url, broker_transport_options={"lease_ttl": "10"}), "lease_ttl"),
         (make_app(url, broker_transport_options={"lease_ttl": 0}), "lease_ttl"),
+        (make_app(url, broker_transport_options={"max_blocked_seconds": -1}), "max_blocked_seconds"),
         (make_app(url, broker_transport_options={"keep": 1}), "keep"),
         (make_app(url, broker_transport_options={"priority_steps": [0, 9]}), "lowest_priority_first"),
     ]:
