@@ -7,13 +7,13 @@ Waking never runs anything. The callback comes after the iteration's input has b
 and no task runs inside its waker. Each task runs at most once in the callback, so they cannot starve the loop. They
 remain ordinary tasks, with their own context, timeouts and cancellation.
 
-This module is never compiled, because tasks inspect a Sleeper's attributes.
+This module is never compiled, because it subclasses asyncio.Future.
 """
 
 import asyncio
 from collections.abc import Callable, Generator
 from contextvars import Context
-from typing import Self, final
+from typing import Any, Self, final
 
 
 @final
@@ -44,10 +44,10 @@ class Turns:
 class Sleeper:
     """One task awaits this object to wait for work. If it has work already, it waits for the loop's next iteration.
 
-    To the task it looks like a future (see `asyncio.isfuture`), but it can be awaited again and again.
+    It can be awaited again and again. Each sleep has a future of its own, which is done once the task is woken.
     """
 
-    _asyncio_future_blocking = False
+    _sleep: "_Sleep"
     _loop: asyncio.AbstractEventLoop
     _context: Context | None = None  # the task's
 
@@ -55,7 +55,7 @@ class Sleeper:
         """The task runs after those that `turns` has already."""
         self.has_work = False  # `wake` sets this, and the task clears it when it looks for its work
         self.is_due = False  # the next callback resumes the task
-        self._resume_task: Callable[[Sleeper], object] | None = None  # set while the task sleeps
+        self._resume_task: Callable[[_Sleep], object] | None = None  # set while the task sleeps
         self._turns = turns
         turns.sleepers.append(self)
 
@@ -69,16 +69,19 @@ class Sleeper:
         self.is_due = True
         return self
 
-    def __await__(self) -> Generator[Self, None, None]:
+    def __await__(self) -> Generator[Any, None, None]:
         if self._context is None:
             self._loop = asyncio.get_running_loop()
-        self._asyncio_future_blocking = True
-        yield self
+        self._sleep = _Sleep(loop=self._loop)
+        self._sleep.sleeper = self
+        return self._sleep.__await__()
 
     # For Turns
 
     def schedule(self) -> None:
         self.is_due = True
+        if not self._sleep.done():
+            self._sleep.set_result(None)
         if not self._turns.is_scheduled:
             assert self._context is not None
             self._turns.is_scheduled = True
@@ -92,22 +95,33 @@ class Sleeper:
         self._resume_task = None
         self.is_due = False
         if at_once:
-            self._context.run(resume_task, self)
+            self._context.run(resume_task, self._sleep)
         else:
-            self._loop.call_soon(resume_task, self, context=self._context)
+            self._loop.call_soon(resume_task, self._sleep, context=self._context)
 
-    # For the task
 
-    def add_done_callback(self, resume_task: Callable[["Sleeper"], object], *, context: Context) -> None:
-        self._resume_task = resume_task
-        self._context = context
-        if self.has_work or self.is_due:
-            self.schedule()
+@final
+class _Sleep(asyncio.Future[None]):
+    """A future that leaves its first callback, which resumes the task, to Turns.
 
-    def result(self) -> None:
-        pass
+    It is a real future because libraries such as anyio inspect what each task of the loop waits for.
+    """
+
+    __slots__ = ("sleeper",)
+    sleeper: Sleeper
+
+    def add_done_callback(self, callback: Callable[["_Sleep"], object], /, *, context: Context | None = None) -> None:
+        sleeper = self.sleeper
+        if sleeper._resume_task is not None or self.done():
+            super().add_done_callback(callback, context=context)
+            return
+        sleeper._resume_task = callback
+        sleeper._context = context
+        if sleeper.has_work or sleeper.is_due:
+            sleeper.schedule()
 
     def cancel(self, msg: object = None) -> bool:
-        """Return False, so that the task raises CancelledError itself when it is resumed."""
-        self.wake()
-        return False
+        is_cancelled = super().cancel(msg)
+        if is_cancelled:
+            self.sleeper.wake()
+        return is_cancelled

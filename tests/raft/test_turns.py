@@ -3,6 +3,7 @@
 import asyncio
 from contextvars import ContextVar
 
+import anyio
 import pytest
 
 from raft.turns import Sleeper, Turns
@@ -61,6 +62,28 @@ async def test_task_that_always_has_work_runs_once_per_iteration_and_can_be_canc
     with pytest.raises(asyncio.CancelledError):
         await task
     assert runs == 5
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_sleeping_task_waits_for_a_future_that_others_can_inspect(is_cancelled: bool) -> None:
+    sleeper = Sleeper(Turns())
+
+    async def sleep() -> None:
+        await sleeper
+
+    task = asyncio.create_task(sleep())
+    await anyio.wait_all_tasks_blocked()
+    future = task._fut_waiter  # type: ignore[attr-defined]
+    observer = asyncio.create_task(asyncio.wait([future]))
+    await asyncio.sleep(0)
+    assert not future.done()
+    if is_cancelled:
+        task.cancel()
+    else:
+        sleeper.wake()
+    assert future.done()
+    await asyncio.wait([task, observer])
+    assert task.cancelled() == future.cancelled() == is_cancelled
 
 
 async def test_timeout_ends_a_sleep() -> None:
