@@ -365,6 +365,8 @@ class Node(Copyable):
 
     async def _drive(self) -> None:
         raw = self._running()
+        if not self._tasks:  # an eager task starts before `start` has finished
+            await asyncio.sleep(0)
         r = raw.raft
         try:
             while not self._stopping:

@@ -152,6 +152,8 @@ class SnapshotSender:
     # One transfer
 
     async def _send(self, raw: RawNode, peer: NodeId) -> None:
+        if peer not in self._tasks:  # an eager task starts before it is stored, and inside the driver's turn
+            await asyncio.sleep(0)
         own = self._config.core.node_id
         term = self._term
         kept: _Kept | None = None
@@ -216,6 +218,8 @@ class SnapshotSender:
         return await asyncio.shield(self._taking)
 
     async def _open(self, raw: RawNode) -> "_Kept":
+        if self._taking is None:  # an eager task starts before `_take` has stored it
+            await asyncio.sleep(0)
         self._pin = raw.applied_index  # keep the log from here on: the snapshot will have at least this index
         try:
             reader = await self._state_machine.take_snapshot()

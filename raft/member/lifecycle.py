@@ -158,6 +158,8 @@ class Lifecycle:
 
     async def _run(self, cleanup: AsyncExitStack) -> None:
         """Run the background tasks until `stop` is called or one of them fails, and then release everything."""
+        if self._runner is None:  # an eager task starts before `start` has stored it
+            await asyncio.sleep(0)
         tasks = [asyncio.create_task(work) for work in (self._stopping.wait(), self._maintain(), self._survey())]
         async with cleanup:
             try:
