@@ -145,7 +145,7 @@ def test_task_that_holds_the_gil_keeps_its_message(app, url, client, tmp_path, p
 
 
 def test_hung_worker_loses_its_prefetched_messages_after_the_limit(app, url, tmp_path):
-    settings = 'broker_transport_options = {"max_blocked_seconds": 2, "lease_ttl": 2}'
+    settings = 'broker_transport_options = {"max_blocked_seconds": 2}'
     program = f"from tests.compat.celery.app import app; app.conf.{settings}"
     (tmp_path / "limited.py").write_text(program)
     app.tasks["hold_gil"].delay(str(tmp_path / "gate"))
