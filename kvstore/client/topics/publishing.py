@@ -63,7 +63,7 @@ class TopicCalls:
         """Publish a message to a topic. To publish inside a transaction, use `txn.message`.
 
         topic, value: the name of the topic and the body of the message.
-        key: the ordering key. Messages with the same key are delivered in the order in which they were published.
+        key: the ordering key. A message is delivered after those of its key whose calls returned before this one began.
         headers: string metadata that is delivered with the message.
         id: an idempotency key. Further messages with this id are dropped for at least ten minutes.
         expected: the number of messages that the key must already have. Raises `VersionConflict` otherwise.
