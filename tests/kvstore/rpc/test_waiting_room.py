@@ -1,6 +1,7 @@
 """Tests the waiting room in virtual time, in front of a model of a member that works on one call at a time."""
 
 import asyncio
+import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
@@ -12,9 +13,13 @@ from kvstore.rpc.server.origin import LocalCall, Origin
 from kvstore.rpc.server.waiting.room import NO_TURN, Host, WaitingRoom
 from kvstore.rpc.server.waiting.window import CALL_WEIGHT, UNMEASURED, WorkClocks
 from raft.testing.loop import SECOND, SimLoop
+from tests.support.seed import seeds
 
 PLACES = UNMEASURED // CALL_WEIGHT
 MEGABYTE = bytes(1 << 20)
+PUT = "/etcdserverpb.KV/Put"
+TXN = "/etcdserverpb.KV/Txn"
+WRITES = [PUT, TXN, "/etcdserverpb.KV/DeleteRange", "/kvstore.v1.Keys/Txn", "/kvstore.v1.Tasks/Submit"]
 
 
 class Model:
@@ -50,6 +55,9 @@ class Model:
             self._busy_until = max(self._busy_until, self.loop.time()) + cost
             self.loop.call_at(self._busy_until + self.delay, call.reply, b"")
 
+    def use(self, method: str) -> None:
+        self.lane = self.room.lane(method, self.serve)
+
     def send(self, client: str, count: int, request: bytes = b"", timeout: float | None = None) -> list[LocalCall]:
         async def enter() -> list[LocalCall]:
             calls = [LocalCall(request, Origin(peer=client, timeout=timeout)) for _ in range(count)]
@@ -59,6 +67,8 @@ class Model:
         return self.loop.run_until_complete(enter())
 
     def keep_calling(self, client: str, callers: int, request: bytes = b"", timeout: float | None = None) -> None:
+        lane = self.lane
+
         def call_again() -> None:
             call = LocalCall(request, Origin(peer=client, timeout=timeout))
             began = self.loop.time()
@@ -71,7 +81,7 @@ class Model:
             call.answer.add_done_callback(ended)
             if timeout is not None:
                 self.loop.call_later(timeout, call.answer.cancel)
-            self.lane.enter([call])
+            lane.enter([call])
 
         for _ in range(callers):
             self.loop.call_soon(call_again)
@@ -145,6 +155,78 @@ def test_burst_below_saturation_meets_a_short_deadline(model: Model, delay: floa
     model.delay = delay
     calls = model.send("/1", 4 * PLACES, timeout=timeout)
     model.run(timeout)
+    assert {call.answer.result() for call in calls} == {b""}
+
+
+@pytest.mark.parametrize("seed", seeds("WAITING_SEED"))
+def test_writes_of_a_connection_begin_in_order_whatever_their_methods(model: Model, seed: int) -> None:
+    rng = random.Random(seed)
+    sent = defaultdict(list)
+    for _ in range(200):
+        client = rng.choice(["ann/1", "ann/2", "bob/1"])
+        model.use(rng.choice(WRITES))
+        sent[client] += model.send(client, *rng.choice([(1, b""), (100, b""), (2, MEGABYTE)]))
+        model.run(rng.choice([0, 0.1, 1]))
+    model.run(200)
+    for client, calls in sent.items():
+        assert [started._call for started in model.started if started.peer == client] == calls
+    assert not any(lane.waiting_calls or lane.window.used for lane in model.room.lanes.values())
+
+
+@pytest.mark.parametrize(("client", "method"), [("/other", PUT), ("/greedy", "/etcdserverpb.KV/Range")])
+def test_waiting_transactions_hold_up_no_read_and_no_put_of_others(model: Model, client: str, method: str) -> None:
+    model.use(TXN)
+    model.send("/greedy", 1000)
+    model.use(method)
+    model.send(client, 1, MEGABYTE)
+    assert len(model.started) == PLACES + 1
+
+
+def test_transactions_do_not_enter_through_the_window_of_puts(model: Model) -> None:
+    model.cost = 0.00005
+    model.delay = 1
+    for method in (PUT, TXN):
+        model.use(method)
+        model.send("/1", 2000)
+    model.run(1.5)
+    assert len(model.started) == 2000 + PLACES
+
+
+def test_one_large_value_fills_the_window_that_takes_a_burst(model: Model) -> None:
+    model.use(PUT)
+    model.send("/1", 2, bytes(1_000_000))
+    assert len(model.started) == 1
+
+
+def test_connection_with_mixed_writes_gets_its_share(model: Model) -> None:
+    for _ in range(50):
+        for method in WRITES[1:3]:
+            model.use(method)
+            model.keep_calling(f"greedy/{method}", 5)
+            model.keep_calling("ann/1", 1)
+    model.run(3)
+    model.run(10)
+    assert len(model.latencies["ann/1"]) == pytest.approx(500, abs=30)
+
+
+@pytest.mark.parametrize("delay", [0.01, 0.3])
+def test_window_reopens_after_a_late_call_although_single_calls_go_on(model: Model, delay: float) -> None:
+    model.cost = 1
+    model.send("/1", 1)
+    model.cost = 0.00005
+    model.delay = delay
+    model.keep_calling("/1", 1)
+    model.run(6)
+    model.send("/2", PLACES - 1)
+    assert not model.room.lines()
+
+
+def test_member_that_is_not_busy_refuses_no_call_that_can_still_succeed(model: Model) -> None:
+    model.cost = 0.00005
+    model.delay = 0.9  # as during an election
+    calls = model.send("/1", 2 * PLACES, timeout=1)
+    model.delay = 0.01
+    model.run(1)
     assert {call.answer.result() for call in calls} == {b""}
 
 

@@ -1,6 +1,8 @@
 """Keeps the calls that wait for their turn, and refuses those that cannot wait. A refused call was not applied.
 
 Each method has a *lane* with a window of its own, because the time of a get says nothing about that of a login.
+Calls wait in the lines of a *lane group*. The lanes of writes form one group, so that a connection's writes stay in
+order. Every other lane is a group by itself.
 """
 
 import asyncio
@@ -12,12 +14,13 @@ from typing import Final, NamedTuple, final
 
 import structlog
 
+from kvstore.common.rpcs import SHARE_A_LINE, TAKE_BURSTS
 from kvstore.errors import NOT_APPLIED, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.rpc.server.base import Call, CallHandler
 from kvstore.rpc.server.rate_limits import Sender
 from kvstore.rpc.server.waiting.tickets import Ticket, wake
-from kvstore.rpc.server.waiting.turns import Line, Turns, Waiter
-from kvstore.rpc.server.waiting.window import CALL_WEIGHT, Window, WorkClocks
+from kvstore.rpc.server.waiting.turns import Line, Turns, Waiter, in_batches
+from kvstore.rpc.server.waiting.window import Window, WorkClocks
 
 log = structlog.get_logger(__name__)
 
@@ -26,11 +29,13 @@ KEPT_SHARE: Final = 15 / 16  # a full room is cleared to this share, so that not
 # A large call fills a window alone. Small calls of this share of its weight may follow it at once, as they add little.
 FOLLOWING_SHARE: Final = 1 / 64
 SWEEP_SECONDS: Final = 0.2
-NOTICE_SECONDS: Final = 1.5 * SWEEP_SECONDS  # a call with less time could time out before the next sweep refuses it
+QUICK_SWEEP_SECONDS: Final = 0.04  # while a call is close to its deadline, and does not wait behind work
+NOTICE_SWEEPS: Final = 1.5  # a call with less time could time out before the next sweep refuses it
 OVERLOAD_SECONDS: Final = 0.5  # a member is overloaded if a call has waited this long, or if the room is full
 REPORT_SECONDS: Final = 30.0  # an overload is reported for this long, so that a scrape sees it, and logged this often
 
-# This takes the place of a timeout, so it has the code after which clients try again or try another member.
+# This takes the place of a timeout, so it has the code of etcd's. The Python client tries again, but etcd's Go client
+# and jetcd pass the error of a write on to the program. So a call that may still succeed must not get it.
 NO_TURN: Final = KvError(Code.UNAVAILABLE, f"{NOT_APPLIED}its turn did not come in time")
 
 
@@ -50,7 +55,7 @@ class Source(NamedTuple):
 
     user: str
     peer: str
-    method: str
+    method: str  # that of the oldest call
 
 
 @final
@@ -58,6 +63,8 @@ class WaitingRoom:
     def __init__(self, host: Host) -> None:
         self.host = host
         self.lanes: dict[str, Lane] = {}
+        self._writes = LaneGroup(self)
+        self._groups = [self._writes]
         # By method: returns a suffix for the name of the lane of a call that must not wait behind the others, or "".
         self.side_lane_of: dict[str, Callable[[Call], str]] = {}
         self.refused: Counter[str] = Counter()  # calls by user
@@ -70,7 +77,12 @@ class WaitingRoom:
     def lane(self, name: str, handler: CallHandler = wake, *, calls_max: int | None = None) -> "Lane":
         """Return the lane of this name, which the first call creates. Without a handler, use it with `turn`."""
         if name not in self.lanes:
-            self.lanes[name] = Lane(self, name, handler, Window(self.host.clocks, calls_max))
+            group = self._writes
+            if name not in SHARE_A_LINE:
+                group = LaneGroup(self)
+                self._groups.append(group)
+            window = Window(self.host.clocks, calls_max, takes_bursts=name in TAKE_BURSTS)
+            self.lanes[name] = group.lanes[name] = Lane(self, group, name, handler, window)
         return self.lanes[name]
 
     @property
@@ -80,20 +92,24 @@ class WaitingRoom:
 
     def lines(self) -> list[tuple[Source, Line]]:
         lines = []
-        for method, lane in self.lanes.items():
-            for user, connections in lane.users.queues.items():
-                lines += [(Source(user, peer, method), line) for peer, line in connections.queues.items() if line]
+        for group in self._groups:
+            for user, connections in group.users.queues.items():
+                for peer, line in connections.queues.items():
+                    if line:
+                        lines.append((Source(user, peer, line[0].method), line))
         return lines
 
     # The room's space
 
     def add(self, waiter: Waiter) -> None:
         self._used_bytes += self._bytes_of(waiter)
+        self.lanes[waiter.method].waiting_calls += 1
         if not self._is_sweep_scheduled:
-            self._schedule_sweep()
+            self._schedule_sweep(SWEEP_SECONDS)
 
     def remove(self, waiter: Waiter) -> None:
         self._used_bytes -= self._bytes_of(waiter)
+        self.lanes[waiter.method].waiting_calls -= 1
 
     def _bytes_of(self, waiter: Waiter) -> int:
         return max(len(waiter.call.request), self._call_bytes_min)
@@ -128,9 +144,9 @@ class WaitingRoom:
 
     # While calls are waiting
 
-    def _schedule_sweep(self) -> None:
+    def _schedule_sweep(self, seconds: float) -> None:
         self._is_sweep_scheduled = True
-        asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
+        asyncio.get_running_loop().call_later(seconds, self._sweep)
 
     def _sweep(self) -> None:
         self._is_sweep_scheduled = False
@@ -140,16 +156,25 @@ class WaitingRoom:
         if not is_cut_off and any(self._shows_overload(source, line[0], now) for source, line in lines):
             self._report_overload()
         seconds_max = self.host.request_timeout if is_cut_off else math.inf
+        interval = self._sweep_interval(lines, now)
+        notice_seconds = NOTICE_SWEEPS * interval
         for _, line in lines:
-            while line and (line[0].waits_in_vain(now, NOTICE_SECONDS) or now - line[0].since >= seconds_max):
+            while line and (line[0].waits_in_vain(now, notice_seconds) or now - line[0].since >= seconds_max):
                 self.refuse(line.popleft(), NO_TURN)
 
-        for lane in list(self.lanes.values()):
-            if lane.users:
-                lane.window.reclaim(before=now - self.host.request_timeout)
-                lane.let_in()
+        for group in list(self._groups):
+            if group.users:
+                for lane in group.lanes.values():
+                    lane.window.reclaim(before=now - self.host.request_timeout)
+                group.let_in()
         if self._used_bytes and not self._is_sweep_scheduled:
-            self._schedule_sweep()
+            self._schedule_sweep(interval)
+
+    def _sweep_interval(self, lines: list[tuple[Source, Line]], now: float) -> float:
+        """A wait for a leader or a disk may end at any moment, so a member that is not busy refuses calls late."""
+        is_busy = any(lane.waiting_calls and lane.window.needed_seconds(now) for lane in self.lanes.values())
+        is_deadline_near = any(line[0].deadline - now < NOTICE_SWEEPS * SWEEP_SECONDS for _, line in lines)
+        return QUICK_SWEEP_SECONDS if is_deadline_near and not is_busy else SWEEP_SECONDS
 
     def _shows_overload(self, source: Source, waiter: Waiter, now: float) -> bool:
         """Whether the call has long waited behind work, and not just for a dead leader or a slow disk."""
@@ -169,9 +194,10 @@ class WaitingRoom:
 class Lane:
     """The calls of one method, on their way to its handler."""
 
-    def __init__(self, room: WaitingRoom, name: str, handler: CallHandler, window: Window) -> None:
+    def __init__(self, room: WaitingRoom, group: "LaneGroup", name: str, handler: CallHandler, window: Window) -> None:
         self.window = window
-        self.users: Turns[Turns[Line]] = Turns(lambda: Turns(Line))
+        self.waiting_calls = 0
+        self._group = group
         self._room = room
         self._host = room.host
         self._handler = handler
@@ -186,28 +212,33 @@ class Lane:
         if not calls:
             return
         now = self._host.clocks.now()
-        weight = CALL_WEIGHT * len(calls)
+        call_weight = self.window.call_weight
+        weight = call_weight * len(calls)
         for call in calls:
             weight += len(call.request)
-        if not self.users.queues and weight <= self.window.free(now):
+        if not self._group.users.queues and weight <= self.window.free(now):
             self._start(calls, weight, now)
             return
 
+        admitted = []
+        free = self.window.free(now)
         for call in self._pass_to_side_lanes(calls):
-            waiter = Waiter(call, self._host.user_of(call), CALL_WEIGHT + len(call.request), now)
-            if waiter.weight <= self._following_weight and not self._has_line(waiter):
+            waiter = Waiter(call, self._name, self._host.user_of(call), call_weight + len(call.request), now)
+            if self._group.has_line(waiter):
+                self._group.add(waiter)
+            elif free > 0 and not self.waiting_calls:
+                free -= waiter.weight
+                self._following_weight = FOLLOWING_SHARE * waiter.weight
+                admitted.append(waiter)
+            elif waiter.weight <= self._following_weight:
                 self._following_weight -= waiter.weight
-                self._start([call], waiter.weight, now)
-                continue
-            connections = self.users.join(waiter.user, waiter.weight)
-            connections.join(call.peer, waiter.weight).append(waiter)
-            self._room.add(waiter)
-        self.let_in()
+                admitted.append(waiter)
+            else:
+                self._group.add(waiter)
+        if admitted:
+            self._start_waiters(admitted, now)
+        self._group.let_in()
         self._room.refuse_if_full()
-
-    def _has_line(self, waiter: Waiter) -> bool:
-        connections = self.users.queues.get(waiter.user)
-        return connections is not None and waiter.call.peer in connections.queues
 
     def _pass_to_side_lanes(self, calls: list[Call]) -> list[Call]:
         """Pass on the calls that must not wait in this lane, and return the others."""
@@ -222,38 +253,67 @@ class Lane:
             self._room.lane(f"{self._name}, {suffix}", self._handler).enter(passed)
         return remaining
 
-    def let_in(self) -> None:
-        """Fill the window. The last call may exceed it, so that no request is too large."""
-        now = self._host.clocks.now()
-        free = self.window.free(now)
-        needed_seconds = self.window.needed_seconds(now)
-        too_late: list[Waiter] = []
+    def start_turns(self, waiters: list[Waiter], now: float) -> None:
+        self._following_weight = FOLLOWING_SHARE * waiters[-1].weight
+        self._start_waiters(waiters, now)
 
-        def screen(waiter: Waiter) -> bool:
-            if waiter.waits_in_vain(now, needed_seconds):
-                too_late.append(waiter)
-                return False
-            return True
-
-        calls = []
-        weight = 0
-        while weight < free and (waiter := self.users.take(screen)):
-            self._room.remove(waiter)
-            calls.append(waiter.call)
-            weight += waiter.weight
-            self._following_weight = FOLLOWING_SHARE * waiter.weight
-        for waiter in too_late:
-            self._room.refuse(waiter, NO_TURN)
-
-        self.window.on_leave = self._let_in_soon if self.users else None
-        if calls:
-            self._start(calls, weight, now)
-
-    def _let_in_soon(self) -> None:
-        """Calls leave in the middle of apply, where no handler may run."""
-        self.window.on_leave = None
-        asyncio.get_running_loop().call_soon(self.let_in)
+    def _start_waiters(self, waiters: list[Waiter], now: float) -> None:
+        self._start([waiter.call for waiter in waiters], sum(waiter.weight for waiter in waiters), now)
 
     def _start(self, calls: list[Call], weight: int, now: float) -> None:
         place = self.window.enter(len(calls), weight, now)
         self._handler([call.holding(place) for call in calls])
+
+
+@final
+class LaneGroup:
+    """Lanes for whose waiting calls each connection has one line."""
+
+    def __init__(self, room: WaitingRoom) -> None:
+        self.lanes: dict[str, Lane] = {}
+        self.users: Turns[Turns[Line]] = Turns(lambda: Turns(Line))
+        self._room = room
+
+    def has_line(self, waiter: Waiter) -> bool:
+        connections = self.users.queues.get(waiter.user)
+        return connections is not None and waiter.call.peer in connections.queues
+
+    def add(self, waiter: Waiter) -> None:
+        connections = self.users.join(waiter.user, waiter.weight)
+        connections.join(waiter.call.peer, waiter.weight).append(waiter)
+        self._room.add(waiter)
+
+    def let_in(self) -> None:
+        """Start calls until a window for which calls wait is full. The last may exceed it, so none is too large."""
+        now = self._room.host.clocks.now()
+        windows = {name: lane.window for name, lane in self.lanes.items() if lane.waiting_calls}
+        free = {name: window.free(now) for name, window in windows.items()}
+        needed_seconds = {name: window.needed_seconds(now) for name, window in windows.items()}
+        too_late: list[Waiter] = []
+
+        def screen(waiter: Waiter) -> bool:
+            if waiter.waits_in_vain(now, needed_seconds[waiter.method]):
+                too_late.append(waiter)
+                return False
+            return True
+
+        admitted = []
+        has_room = all(weight > 0 for weight in free.values())
+        while has_room and (waiter := self.users.take(screen)):
+            self._room.remove(waiter)
+            admitted.append(waiter)
+            free[waiter.method] -= waiter.weight
+            has_room = free[waiter.method] > 0 or not self.lanes[waiter.method].waiting_calls
+        for waiter in too_late:
+            self._room.refuse(waiter, NO_TURN)
+
+        for window in windows.values():
+            window.on_leave = self._let_in_soon if self.users else None
+        for batch in in_batches(admitted):
+            self.lanes[batch[0].method].start_turns(batch, now)
+
+    def _let_in_soon(self) -> None:
+        """Calls leave in the middle of apply, where no handler may run."""
+        for lane in self.lanes.values():
+            lane.window.on_leave = None
+        asyncio.get_running_loop().call_soon(self.let_in)

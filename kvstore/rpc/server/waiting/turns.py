@@ -18,10 +18,11 @@ WAITED_SHARE_MIN: Final = 0.25  # of its time, before a call counts as too late,
 
 @final
 class Waiter:
-    __slots__ = ("call", "deadline", "since", "user", "weight")
+    __slots__ = ("call", "deadline", "method", "since", "user", "weight")
 
-    def __init__(self, call: Call, user: str, weight: int, now: float) -> None:
+    def __init__(self, call: Call, method: str, user: str, weight: int, now: float) -> None:
         self.call = call
+        self.method = method  # the name of its lane
         self.user = user
         self.weight = weight
         self.since = now
@@ -33,6 +34,23 @@ class Waiter:
         has_waited = now - self.since > WAITED_SHARE_MIN * (self.deadline - self.since)
         is_too_late = has_waited and self.deadline - now < needed_seconds
         return is_too_late or self.call.cancelled
+
+
+def in_batches(waiters: list[Waiter]) -> list[list[Waiter]]:
+    """Group the calls into few batches of one method each, which keep the order of each connection's calls."""
+    batches: list[list[Waiter]] = []
+    last_of_method: dict[str, int] = {}  # both hold indexes of `batches`
+    last_of_peer: dict[str, int] = {}
+    for waiter in waiters:
+        peer = waiter.call.peer
+        index = last_of_method.get(waiter.method)
+        if index is None or index < last_of_peer.get(peer, 0):
+            index = len(batches)
+            batches.append([])
+        batches[index].append(waiter)
+        last_of_method[waiter.method] = index
+        last_of_peer[peer] = index
+    return batches
 
 
 # Returns whether a call that has left its line is to be served. If not, the line's next call gets the same turn.
