@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 import stat
 import subprocess
 import sys
@@ -135,8 +136,8 @@ async def test_a_stale_socket_is_replaced_and_a_live_one_is_not(path: Path, tmp_
     with pytest.raises(FileExistsError, match="is not a socket"):
         await AdminSocket(plain, MEMBER, lag).start()
     stale = tmp_path / "stale.sock"
-    server = await asyncio.start_unix_server(lambda reader, writer: None, stale)
-    server.close()
+    with socket.socket(socket.AF_UNIX) as closed:
+        closed.bind(str(stale))
     assert stale.is_socket()
     second = AdminSocket(stale, MEMBER, lag)
     await second.start()

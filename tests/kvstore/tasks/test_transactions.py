@@ -34,7 +34,8 @@ async def app(member):
 
 
 def test_change_has_a_method_for_each_txn_operation():
-    names = {name for name, one in vars(txn).items() if (inspect.getdoc(one) or "").startswith("Build a")}
+    builders = inspect.getmembers(txn, callable)
+    names = {name for name, builder in builders if (inspect.getdoc(builder) or "").startswith("Build a")}
     assert {"put", "increment", "submit", "txn"} <= names <= set(dir(Change))
 
 
