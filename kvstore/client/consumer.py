@@ -17,9 +17,10 @@ from typing import Final, Self, final
 
 from kvstore.client import txn
 from kvstore.client.calls.kept_keys import keeping_keys
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.errors import StaleAttempt, Unavailable
+from kvstore.client.errors import StaleAttempt
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
 from kvstore.client.tasks import Completed, TaskCalls
@@ -178,7 +179,7 @@ class Consumer:
                 if has_effects and _may_be_forgotten(uncertain_since):
                     warn("`done` returns False, but may have committed before an outage of over a minute")
                 return False
-            except Unavailable as error:
+            except OUTAGE_ERRORS as error:
                 self._inbox.raise_if_client_closed()
                 if error.outcome_unknown and uncertain_since is None:
                     uncertain_since = began

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from kvstore.client import Client, errors, txn
 from kvstore.client.calls.kept_keys import keeping_keys
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.types import ExpireResult, TxnResult
 from kvstore.kvctl.copying import TTLS_UNSUPPORTED, Warnings, read_deadlines
 from kvstore.kvctl.failures import explain
@@ -116,7 +117,7 @@ async def with_retries(cluster: str, call: Callable[[], Awaitable[R]]) -> R:
     while True:
         try:
             return await call()
-        except (errors.Unavailable, errors.Overloaded) as error:
+        except (*OUTAGE_ERRORS, errors.Overloaded) as error:
             if isinstance(error, errors.NoSpace):
                 raise
             if not reported:

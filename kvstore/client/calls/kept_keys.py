@@ -1,6 +1,7 @@
 """Lets a retry loop above `Calls` send a write again under its first idempotency key.
 
 With a new key the repeat would be a second write, and the first could still be applied after the loop has returned.
+A loop that outlasts its key goes on with a new one, so its write must be fenced, or else harmless to apply twice.
 """
 
 from collections.abc import Awaitable, Callable

@@ -47,7 +47,7 @@ class KeyedWrite(Write[Q, R]):
     """A write with a generated idempotency key, or with the program's `own_key`. Each attempt has three steps:
 
     1. If in doubt, query whether the cluster supports keys (`_query_and_attempt`).
-    2. Choose the key (`_choose_key_and_attempt`). It stays the same while an earlier attempt may still land.
+    2. Choose the key (`_choose_key_and_attempt`). It never changes once an attempt may have been applied.
     3. The base class sends the request, to a second member too if the first is slow. `_send_once` adds the key.
 
     An attempt with an unknown outcome sets `Write._may_have_been_applied`. From then on, a retry *relies on the key*,
@@ -155,8 +155,6 @@ class KeyedWrite(Write[Q, R]):
         if not self._may_have_been_applied:
             self.may_be_hedged = self._key_source.is_honoured_by_all(self._request)
             self._key = self._choose_key()
-        elif self.is_idempotent and self._key and self._key_source.has_expired(self._key):
-            self._key = self._key_source.key_for(self._request)  # the earlier attempts can no longer land
         return super()._attempt(endpoint)
 
     def _choose_key(self) -> str | None:
@@ -201,15 +199,15 @@ class KeyedWrite(Write[Q, R]):
         """Return the seconds until the next attempt, or None if the error ends the call.
 
         A key allows two retries that a plain write cannot make: after an attempt that may have been applied, and after
-        the cluster has rejected the timestamp in a generated key.
+        the cluster has rejected the timestamp in a generated key with which nothing can have been applied.
         """
         if self._key is None or isinstance(error, RateLimited):
             return super()._plan_retry(error, endpoint)
 
         status = KvError(error.code, error.message)  # comparable with the server's constants
-        if status == KEY_OUT_OF_TIME and not (self._own_key or self._retry_relies_on_key):
+        if status == KEY_OUT_OF_TIME and not self._own_key:
             self._key_source.forget()  # the machine was suspended, or the cluster's time jumped, so query it again
-            return self._start_short_backoff(error, endpoint)
+            return None if self._may_have_been_applied else self._start_short_backoff(error, endpoint)
         if self._may_have_been_applied:
             # These errors are not the write's result, so another attempt may still get its stored response.
             may_reveal_outcome = is_temporary(error) or status in (RESPONSE_DROPPED, NOT_SUPPORTED_FOR_LEARNER)

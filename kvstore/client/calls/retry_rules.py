@@ -4,9 +4,13 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.client.calls.endpoints import EndpointPool, with_jitter
-from kvstore.client.errors import ClientError, NoSpace, Overloaded, RateLimited, Unavailable
+from kvstore.client.errors import ClientError, IdempotencyKeyExpired, NoSpace, Overloaded, RateLimited, Unavailable
 from kvstore.common.idempotency import KEY_OUT_OF_TIME
 from kvstore.errors import Code, KvError, Reason
+
+# A call that meets an outage ends with one of these errors: the second, if the outage has outlasted its key. The
+# cluster cannot recognise a repeat then, so a loop may make one only if a second effect is impossible or harmless.
+OUTAGE_ERRORS: Final = (Unavailable, IdempotencyKeyExpired)
 
 # Error codes that are the final result of a write. Other errors can occur before the member looks up the idempotency
 # key, so they do not rule out that an earlier attempt was applied.

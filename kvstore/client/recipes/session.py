@@ -17,7 +17,8 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from kvstore.client.calls import with_header
-from kvstore.client.errors import CLIENT_CLOSED, ClientError, SessionExpired, Unavailable
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
+from kvstore.client.errors import CLIENT_CLOSED, ClientError, SessionExpired
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.lease import KeepAlive
 from kvstore.client.logs import Logger
@@ -144,7 +145,7 @@ class Session:
         while True:
             try:
                 return await call()
-            except Unavailable:
+            except OUTAGE_ERRORS:
                 if self.is_lost:
                     raise SessionExpired("the session expired while the cluster was unreachable") from None
             await asyncio.sleep(RETRY_SECONDS)

@@ -123,8 +123,8 @@ class AdministrationCalls(TaskCallsBase):
             try:
                 await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
                 return
-            except PreconditionFailed:
-                if not tries_left:
+            except PreconditionFailed as error:
+                if error.outcome_unknown or not tries_left:
                     raise
 
     async def set_schedule(

@@ -1,7 +1,6 @@
 """The calls with which a worker reports on an attempt, which the task's id and a fencing token identify."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 from kvstore.client import tracing
@@ -99,8 +98,11 @@ class ReportingCalls(TaskCallsBase):
             refused = [attempt for attempt, outcome in outcomes if outcome.code]
 
         for id_, token in refused:
-            with suppress(PreconditionFailed):  # the attempt is stale
+            try:
                 await self.complete(id_, token)
+            except PreconditionFailed as error:
+                if error.outcome_unknown:  # otherwise the attempt is stale
+                    raise
 
     async def fail(
         self,

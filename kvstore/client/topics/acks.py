@@ -9,7 +9,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, final
 
-from kvstore.client.errors import ClientError, DataLoss, Overloaded, ResponseDropped, Unavailable
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
+from kvstore.client.errors import ClientError, DataLoss, Overloaded, ResponseDropped
 from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.inbox import Inbox
@@ -80,7 +81,7 @@ class AckBatcher:
         complete = partial(self._tasks.complete_many, batch)
         try:
             await self._inbox.await_acknowledgement(tokens, retry_rate_limited(complete))
-        except (Unavailable, Overloaded, ResponseDropped, DataLoss) as error:
+        except (*OUTAGE_ERRORS, Overloaded, ResponseDropped, DataLoss) as error:
             self._inbox.raise_if_client_closed()
             log.warning("could not acknowledge messages; retrying", reason=error.message)
             await asyncio.sleep(RETRY_SECONDS)

@@ -242,14 +242,16 @@ async def test_key_with_a_wrong_timestamp_is_replaced_if_nothing_was_applied() -
         assert [key[:5] for key in member.keys] == ["@0010", "@0010", "@0020"]
 
 
-async def test_idempotent_write_outlasts_its_key() -> None:
+async def test_idempotent_write_that_outlasts_its_key_raises() -> None:
     async def long_outage(member: Member, *arguments: Any) -> None:
         member.features.log_time_ms *= 2
         await LEADER_CHANGED(member, *arguments)
 
     async with Member(long_outage, fail(KEY_OUT_OF_TIME), answer) as member, connect(member) as client:
-        await client.tasks.submit([Task(name="job")])
-        assert [key[:5] for key in member.keys] == ["@0010", "@0010", "@0020"]
+        error = await error_of(client.tasks.submit([Task(name="job")]))
+        assert isinstance(error, errors.IdempotencyKeyExpired)
+        assert error.outcome_unknown
+        assert len(set(member.keys)) == 1
 
 
 @pytest.mark.parametrize(("level", "retry_writes"), [(2, True), (3, False)])

@@ -132,6 +132,45 @@ async def test_done_that_has_returned_false_does_not_commit_later(client: Client
     assert not (await client.get("effect")).kvs
 
 
+def outlast_next_key(client: Client) -> None:
+    """Make the client's next write end as it does after a long outage."""
+    dispatcher: Any = client._calls._dispatcher
+    call = dispatcher.call
+
+    async def expire(call_class: Any, *arguments: Any, **options: Any) -> Any:
+        if not call_class.is_write:
+            return await call(call_class, *arguments, **options)
+        del dispatcher.call
+        raise errors.IdempotencyKeyExpired("too late", outcome_unknown=True)
+
+    dispatcher.call = expire
+
+
+@pytest.mark.parametrize("join", [Client.consume, Client.subscribe])
+async def test_done_goes_on_after_its_key_has_expired(client: Client, join: Any) -> None:
+    async with join(client, "readers", "message") as messages:
+        await client.put("message", "")
+        async for message in messages:
+            outlast_next_key(client)
+            assert await messages.done(message, [txn.increment("effects")])
+            break
+    assert (await client.get("effects")).value == b"1"
+
+
+async def test_lock_is_released_after_the_key_of_its_release_has_expired(client: Client) -> None:
+    async with client.session() as session:
+        async with client.lock("lock", session=session):
+            outlast_next_key(client)
+        assert not (await client.get("lock", prefix=True)).kvs
+
+
+async def test_pause_of_a_schedule_is_not_repeated_after_its_key_has_expired(client: Client) -> None:
+    await client.tasks.set_schedule("yearly", Task(name="job"), cron="0 0 1 1 *")
+    outlast_next_key(client)
+    with pytest.raises(errors.IdempotencyKeyExpired):
+        await client.tasks.pause_schedule("yearly")
+
+
 async def test_kept_key_is_replaced_when_the_cluster_would_refuse_it() -> None:
     source = KeySource()
 

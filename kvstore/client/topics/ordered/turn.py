@@ -20,12 +20,12 @@ from typing import TypeVar, final
 from kvstore.client import txn
 from kvstore.client.calls.endpoints import wait_for_quota
 from kvstore.client.calls.kept_keys import keeping_keys
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     ClientError,
     RateLimited,
     SessionExpired,
-    Unavailable,
     WatchCanceled,
 )
 from kvstore.client.recipes import lock_queue
@@ -228,6 +228,6 @@ class Turn:
             self.session.raise_if_client_closed()
             try:
                 return await call()
-            except (Unavailable, RateLimited) as error:
+            except (*OUTAGE_ERRORS, RateLimited) as error:
                 failures = count_and_log_failure(failures, self._name, error)
             await asyncio.sleep(RETRY_SECONDS)
