@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 # A connection is probed after this much silence. A broken connection must be replaced well within 10 seconds, which is
 # the default TTL of a lock's lease.
 PROBE_MS: Final = 1000
-# The maximum number of connections to one endpoint. A proxy allows about 100 concurrent calls on a connection, and some
+# The maximum number of connections of one channel. A proxy allows about 100 concurrent calls on a connection, and some
 # calls stay open for a long time.
 CONNECTIONS_MAX: Final = 64
 
@@ -75,7 +75,8 @@ class Client(
     token_file: instead of a user, a file with a token of the cluster's OpenID Connect issuer. It may be replaced at any
         time. The default is the URL's parameter `token-file`, or else the variable KVSTORE_TOKEN_FILE.
     make_channel: a function that returns a channel with the `grpc.aio` interface for an endpoint. `tls` does not apply
-        to such channels.
+        to such channels. It is called again for lease renewals and for workers' streams, which need connections of
+        their own.
     retry_writes: give each write an idempotency key and retry it until the deadline, if the cluster supports that. If
         False, a put, delete or transaction of the program is sent only once, as it is to etcd.
     """

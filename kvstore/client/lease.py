@@ -98,7 +98,7 @@ def _keep_alive_once(endpoint: Endpoint) -> Method[rpc_pb2.LeaseKeepAliveRequest
     """Return LeaseKeepAlive as a unary method, which opens a stream for a single request."""
 
     async def renew(request: rpc_pb2.LeaseKeepAliveRequest, /, **options: Any) -> rpc_pb2.LeaseKeepAliveResponse:
-        call = endpoint.lease.LeaseKeepAlive(iter([request]), **options)
+        call = endpoint.for_renewals.lease.LeaseKeepAlive(iter([request]), **options)
         try:
             response: Any = await call.read()
         finally:

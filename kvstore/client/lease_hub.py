@@ -1,4 +1,4 @@
-"""Sends the renewals of all leases of a client over one stream.
+"""Sends the renewals of all leases of a client over one stream, on a connection that carries no data.
 
 If the stream breaks, or its member has no leader, the client renews all leases on the next member, which forwards
 renewals to the leader. If a response is merely late, the stream is hedged like a call: it stays open, and the leases
@@ -81,7 +81,7 @@ class LeaseHub:
         self._by_lease[renewer.lease].append(renewer)
         renewer.send_renewal()
         if not self._tasks:
-            self._start(Resumption(self._pool, is_urgent=True))
+            self._start(Resumption(self._pool, lambda e: e.for_renewals, is_urgent=True))
 
     def remove(self, renewer: Renewer) -> None:
         same_lease = self._by_lease.get(renewer.lease, [])
@@ -133,7 +133,7 @@ class LeaseHub:
         for lease in self._by_lease:
             renewals.send(lease)
 
-        call = endpoint.lease.LeaseKeepAlive(renewals.requests(), metadata=resumption.metadata)
+        call = endpoint.for_renewals.lease.LeaseKeepAlive(renewals.requests(), metadata=resumption.metadata)
         polling = asyncio.create_task(self._hedge_when_late(resumption, endpoint, renewals))
         self._open_streams.append(renewals)
         try:
@@ -173,6 +173,6 @@ class LeaseHub:
 
         self._pool.failed(slow)
         # The slow stream counts towards the user's quota of streams, so there may be no room for another yet.
-        resumption = Resumption(self._pool, waits_for_quota=True, is_urgent=True)
+        resumption = Resumption(self._pool, lambda e: e.for_renewals, waits_for_quota=True, is_urgent=True)
         resumption.last_failure = Unavailable(f"{slow.url} is not responding to keep-alives")
         self._start(resumption)

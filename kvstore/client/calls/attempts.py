@@ -25,7 +25,7 @@ from math import ceil
 from typing import TYPE_CHECKING, Final, Generic, final
 
 from kvstore.client.calls.context import on_rate_limit
-from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint, LoginTimeout
+from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint, LoginTimeout
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import POLL_SECONDS, Hedge, hedge_delay
 from kvstore.client.calls.in_flight import give_up_place
@@ -114,7 +114,7 @@ class Call(Generic[Q, R]):
             try:
                 if first_attempt is not None:
                     return await self._resume(first_attempt)
-                if not endpoint.is_ready:
+                if not self._connection(endpoint).is_ready:
                     await self._connect(endpoint)
                 return await self._attempt(endpoint)
             except asyncio.CancelledError:
@@ -139,6 +139,10 @@ class Call(Generic[Q, R]):
 
     # Making one attempt
 
+    def _connection(self, endpoint: Endpoint) -> Connection:
+        """Return the connection that the call's method uses."""
+        return endpoint
+
     async def _connect(self, endpoint: Endpoint) -> None:
         seconds_left = self._seconds_left
         login_seconds = seconds_left
@@ -148,7 +152,7 @@ class Call(Generic[Q, R]):
             elapsed = self.timeout - seconds_left
             login_seconds = min(seconds_left / 2, LOGIN_SECONDS / 2 + elapsed)
         dial_seconds = self._time_for_member(min(self._dial_timeout, seconds_left))
-        await endpoint.connect(dial_seconds, login_seconds)
+        await self._connection(endpoint).connect(dial_seconds, login_seconds)
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         if self.may_be_hedged:
@@ -199,7 +203,7 @@ class Call(Generic[Q, R]):
         try:
             if self._pool.credentials is not None:  # a rejected token needs a login, and then the request again
                 send = partial(self._send, endpoint, seconds)
-                response = await endpoint.call_with_login(send, seconds, sent=first_response)
+                response = await self._connection(endpoint).call_with_login(send, seconds, sent=first_response)
             elif first_response is not None:
                 response = await first_response
             else:
@@ -208,7 +212,8 @@ class Call(Generic[Q, R]):
             raise self._on_rpc_error(failure, endpoint) from None
 
         self._pool.succeeded(endpoint)
-        if endpoint.balancer.samples_left:  # the first responses show whether the endpoint is a load balancer
+        # The first responses show whether the endpoint is a load balancer, provided that they share a connection.
+        if endpoint.balancer.samples_left and self._connection(endpoint) is endpoint:
             endpoint.balancer.sample(response)
         return response
 
@@ -236,7 +241,7 @@ class Call(Generic[Q, R]):
         if isinstance(error, Unavailable) or is_refused_by_learner(error, self._pool):
             self._pool.failed(endpoint)
 
-        if not endpoint.is_connected:
+        if not self._connection(endpoint).is_connected:
             return
         is_failed_login = isinstance(error, NotConnected)  # the channel is connected, so only the login can have failed
         counts_as_dialing = is_failed_login and not self.waits_for_login

@@ -35,7 +35,7 @@ class Credentials:
     def __init__(self, user: str, password: str) -> None:
         self._user = user
         self._password = password
-        # One lock for each member, so that a login at an unreachable member does not block logins at the others.
+        # One lock for each channel, so that a login behind data or at an unreachable member blocks no other login.
         self._locks: defaultdict[Any, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._token = ""
         self.is_done = False  # True after a login, or if authentication is off

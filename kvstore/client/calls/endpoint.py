@@ -1,4 +1,4 @@
-"""The connection to one member, and the login on it.
+"""The connections to one member, and the login on them.
 
 A request is passed to a channel only after the channel has connected. This makes write failover safe: if the channel
 never became READY, the request was never sent. After that, only a response reveals the outcome.
@@ -37,36 +37,23 @@ class LoginTimeout(NotConnected):
     """A member has not responded to a login in time."""
 
 
-class Endpoint:
-    """One member: its channel, which is made on first use, and its recent failures.
-
-    on_connect: called whenever a call needs a connection or a login. The client then checks for changes of membership.
-    """
+class Connection:
+    """A channel to one member, which is made on first use."""
 
     def __init__(
         self,
         url: str,
         make_channel: Callable[[str], Any],
-        credentials: Credentials | None = None,
-        on_connect: Callable[[], object] = lambda: None,
+        credentials: Credentials | None,
+        on_connect: Callable[[], object],
+        balancer: Balancer,
     ) -> None:
         self.url = url
+        self.balancer = balancer  # finds out whether the URL is a load balancer
         self._make_channel = make_channel
         self._credentials = credentials
         self._on_connect = on_connect
-
-        self.failures = 0  # consecutive failures
-        self.failing_since = 0.0  # loop time of the first of the consecutive failures
-        self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
-        self.batches_from = 0.0  # loop time at which the batching of puts resumes, after a batch was refused
-
-        self.hedge_budget = HedgeBudget()  # how many slow calls may also be sent to another member
-        self.hang_detector = HangDetector()
-        self.balancer = Balancer(self.probe_quorum, self.hang_detector)  # finds out whether the URL is a load balancer
-
-    async def probe_quorum(self) -> FeaturesResponse:
-        """Make a cheap read that needs a quorum, but no login."""
-        return await self.peers.Features(FeaturesRequest(linearizable=True))
+        self._is_closed = False
 
     @cached_property
     def channel(self) -> "Channel":
@@ -145,13 +132,8 @@ class Endpoint:
     def _has_channel(self) -> bool:
         return "channel" in self.__dict__  # `cached_property` stores it there
 
-    @property
-    def has_live_channel(self) -> bool:
-        """Whether a channel exists and is connected. Unlike `is_connected`, this never makes the channel."""
-        return self._has_channel and self.is_connected
-
     async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
-        """Make the endpoint ready for a call: dial, and log in."""
+        """Make the connection ready for a call: dial, and log in."""
         self._on_connect()
         await self.dial(timeout)
         await self.log_in(login_timeout)
@@ -160,6 +142,8 @@ class Endpoint:
         """Wait until the channel is connected. Raises NotConnected if that fails or takes too long."""
         if self.is_connected:
             return
+        if self._is_closed:
+            raise NotConnected(f"cannot connect to {self.url}")
 
         self.balancer.reconnecting()
         try:
@@ -244,9 +228,54 @@ class Endpoint:
                 if not have_roles_changed or _now() >= deadline:
                     raise
 
+
+class Endpoint(Connection):
+    """One member: its connection for data, two further connections, and its recent failures.
+
+    TCP delivers in order, so on a slow link a renewal or a heartbeat would wait behind the data on its connection.
+    Workers' streams send only small messages, but they receive tasks, so they cannot share with renewals either.
+
+    on_connect: called whenever a call needs a connection or a login. The client then checks for changes of membership.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        make_channel: Callable[[str], Any],
+        credentials: Credentials | None = None,
+        on_connect: Callable[[], object] = lambda: None,
+    ) -> None:
+        self.failures = 0  # consecutive failures
+        self.failing_since = 0.0  # loop time of the first of the consecutive failures
+        self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
+        self.batches_from = 0.0  # loop time at which the batching of puts resumes, after a batch was refused
+
+        self.hedge_budget = HedgeBudget()  # how many slow calls may also be sent to another member
+        self.hang_detector = HangDetector()
+        balancer = Balancer(self.probe_quorum, self.hang_detector)
+
+        super().__init__(url, make_channel, credentials, on_connect, balancer)
+        self.for_renewals = Connection(url, make_channel, credentials, on_connect, balancer)
+        self.for_workers = Connection(url, make_channel, credentials, on_connect, balancer)
+        self._connections = (self, self.for_renewals, self.for_workers)
+
+    async def probe_quorum(self) -> FeaturesResponse:
+        """Make a cheap read that needs a quorum, but no login."""
+        return await self.peers.Features(FeaturesRequest(linearizable=True))
+
+    @property
+    def has_live_channel(self) -> bool:
+        """Whether any of the channels is connected. Unlike `is_connected`, this never makes a channel."""
+        return any(connection._has_channel and connection.is_connected for connection in self._connections)
+
     async def close(self) -> None:
-        if self._has_channel:
-            await self.channel.close(None)  # no grace period
+        channels = [connection.channel for connection in self._connections if connection._has_channel]
+        if not channels:
+            return
+        for connection in self._connections:
+            connection._is_closed = True  # nothing would close a channel that is made later
+        for channel in channels:
+            await channel.close(None)  # no grace period
 
 
 def _now() -> float:

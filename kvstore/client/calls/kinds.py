@@ -1,6 +1,7 @@
 """The kinds of calls that are retried differently from an ordinary read, which is a plain `Call`.
 
 SmallRead   a get of one key             also goes to a second member as soon as it is slow
+Renewal     one renewal of a lease       is a small read on the connection for renewals
 LongPoll    a wait for a task's result   is expected to be slow
 Write       a put to etcd                is never hedged; after an unknown outcome, it is retried only if idempotent
 """
@@ -8,7 +9,7 @@ Write       a put to etcd                is never hedged; after an unknown outco
 from typing import TYPE_CHECKING, final
 
 from kvstore.client.calls.attempts import Call
-from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoint import Connection, Endpoint
 from kvstore.client.calls.methods import Q, R
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import ClientError, DeadlineExceeded, Unavailable
@@ -17,13 +18,20 @@ if TYPE_CHECKING:
     from grpc.aio import AioRpcError
 
 
-@final
 class SmallRead(Call[Q, R]):
     """A read that is cheap to serve."""
 
     is_prompt = True  # a healthy member responds at once
     is_cheap_to_copy = True
     saves_time_for_retry = False  # a second member is tried while the first attempt is still pending
+
+
+@final
+class Renewal(SmallRead[Q, R]):
+    """A single renewal of a lease."""
+
+    def _connection(self, endpoint: Endpoint) -> Connection:
+        return endpoint.for_renewals
 
 
 @final

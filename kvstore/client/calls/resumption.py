@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar, final
 
 from kvstore.client.calls.credentials import TokenFile
-from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint
+from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint
 from kvstore.client.calls.endpoints import EndpointPool, wait_for_quota, with_jitter
 from kvstore.client.calls.polled_reader import PolledReader
 from kvstore.client.calls.retry_rules import is_refused_by_learner, is_temporary
@@ -58,15 +58,24 @@ class _Interruption:
 class Resumption:
     """Chooses the member and the time for a stream's next attempt.
 
+    connection_of: selects the endpoint's connection that the stream uses.
     waits_for_quota: if the user's quota has no room for the first stream, wait instead of raising.
     is_urgent: try the next member at once, instead of waiting for a rate limit.
     """
 
-    def __init__(self, pool: EndpointPool, *, waits_for_quota: bool = False, is_urgent: bool = False) -> None:
+    def __init__(
+        self,
+        pool: EndpointPool,
+        connection_of: Callable[[Endpoint], Connection] = lambda endpoint: endpoint,
+        *,
+        waits_for_quota: bool = False,
+        is_urgent: bool = False,
+    ) -> None:
         self.last_failure: ClientError | None = None
         # Called with the reason once no member has served the stream for a while, and with None when one does again.
         self.on_outage: Callable[[ClientError | None], None] = lambda _: None
         self._pool = pool
+        self._connection_of = connection_of
         self._waits_for_quota = waits_for_quota
         self._is_urgent = is_urgent
 
@@ -107,7 +116,7 @@ class Resumption:
         login_seconds = LOGIN_SECONDS
         if len(self._pool.endpoints) > 1 and not isinstance(self.last_failure, NotConnected):
             login_seconds /= 2
-        await self._endpoint.connect(dial_timeout, login_seconds)
+        await self._connection_of(self._endpoint).connect(dial_timeout, login_seconds)
 
     async def messages(self, call: Any) -> AsyncGenerator[Any, None]:
         """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""

@@ -24,7 +24,7 @@ from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.idempotency import KeySource, Limits, check_key
 from kvstore.client.calls.in_flight import CallsInFlight
 from kvstore.client.calls.keyed_write import KeyedWrite
-from kvstore.client.calls.kinds import LongPoll, SmallRead
+from kvstore.client.calls.kinds import LongPoll, Renewal, SmallRead
 from kvstore.client.calls.methods import Headers, Method, Q, R
 from kvstore.client.calls.put_batches import PutBatcher
 from kvstore.client.calls.stream import Stream
@@ -104,8 +104,8 @@ class Calls:
     def renew(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
-        """Send a lease's renewal, ahead of the calls that wait for their turn."""
-        return self._dispatcher.call(SmallRead, method, request, timeout or self.timeout, is_idempotent=True)
+        """Send a lease's renewal, ahead of the calls that wait for their turn. `method` must use `for_renewals`."""
+        return Renewal(self._pool, method, request, timeout or self.timeout, self._dial_timeout).run()
 
     def long_poll(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None

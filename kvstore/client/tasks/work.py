@@ -32,7 +32,7 @@ class WorkStream:
     def __init__(
         self, pool: EndpointPool, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False
     ) -> None:
-        self.resumption = Resumption(pool, waits_for_quota=True)
+        self.resumption = Resumption(pool, lambda e: e.for_workers, waits_for_quota=True)
         self._registration = pb.TaskWorkRequest(
             worker=worker, queues=queues, capacity=capacity, reports_starts=reports_starts
         )
@@ -110,7 +110,7 @@ class WorkStream:
     async def _follow(self, endpoint: Endpoint) -> AsyncIterator[pb.TaskWorkResponse]:
         outbox = self._outbox = asyncio.Queue()
         outbox.put_nowait(self._registration)
-        call = endpoint.tasks.Work(requests_from(outbox), metadata=self.resumption.metadata)
+        call = endpoint.for_workers.tasks.Work(requests_from(outbox), metadata=self.resumption.metadata)
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:
                 self.resumption.succeeded()
