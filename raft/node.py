@@ -173,7 +173,7 @@ class Node(Copyable):
             self._stopping = True
             self._storage.close()
             raise
-        self._tasks = [loop.create_task(self._drive()), loop.create_task(self._apply())]
+        self._tasks = [loop.create_task(self._drive(self._raw)), loop.create_task(self._apply(self._raw))]
         self._ticker.start(self._raw)
         if config.check_fitness:
             self._monitor.start(self._raw)
@@ -363,8 +363,7 @@ class Node(Copyable):
 
     # The loop
 
-    async def _drive(self) -> None:
-        raw = self._running()
+    async def _drive(self, raw: RawNode) -> None:
         if not self._tasks:  # an eager task starts before `start` has finished
             await asyncio.sleep(0)
         r = raw.raft
@@ -568,9 +567,8 @@ class Node(Copyable):
                 listener(status)
         self._changes.notify(raw, self._applier.index)
 
-    async def _apply(self) -> None:
+    async def _apply(self, raw: RawNode) -> None:
         """Run the apply task."""
-        raw = self._running()
         try:
             await self._monitor.slices.run(self._applier.run(raw, self._on_applied))
         except Exception as error:

@@ -221,6 +221,12 @@ def test_proposal_queue_is_bounded_and_keeps_the_order() -> None:
     assert len(queue) == 1
 
 
+async def test_node_can_be_stopped_before_its_tasks_have_run() -> None:
+    node = Cluster(1, clock=True).build(1).node
+    await node.start()
+    await node.stop()
+
+
 async def test_propose_is_refused_when_the_queue_is_full() -> None:
     async with Cluster(3, clock=True) as cluster:
         node = cluster.members[1].node
