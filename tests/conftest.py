@@ -10,6 +10,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from hypothesis.internal.entropy import deterministic_PRNG
 
 from tests.support.seed import tries_all
 
@@ -26,6 +27,10 @@ UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], 
 settings.register_profile("default", UNTIMED, derandomize=True)
 settings.register_profile("thorough", UNTIMED, derandomize=False, max_examples=2000)  # make test-all
 settings.load_profile("default")
+
+# Let Hypothesis register its generator now. After `gc.freeze`, it may find no reference to the generator, and warn.
+with deterministic_PRNG():
+    pass
 
 # A shell without job control makes its background jobs ignore Ctrl-C. Restore the handler, or every process that a test
 # starts would ignore Ctrl-C too.

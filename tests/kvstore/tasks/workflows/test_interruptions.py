@@ -186,7 +186,8 @@ async def test_failed_compensation_dead_letters_the_run_and_is_what_resuming_ret
         with pytest.raises(TaskFailed, match="AssertionError"):
             await handle.result(SECONDS)
         is_broken = False
-        await handle.retry()
+        with pytest.warns(Warning, match="resumed although it has compensated"):
+            await handle.retry()
         with pytest.raises(TaskCancelled):
             await handle.result(SECONDS)
     assert await counted(app, "refunded") == 1
