@@ -26,6 +26,7 @@ from raft.transport.grpc import GrpcTransport, PeerIdentity
 from raft.transport.memory import MemoryNetwork, MemoryTransport
 from raft.types import Configuration, Entry, EntryKind, Index, NodeId, Role, SnapshotMeta, Term
 from tests.support.clock import StallFreeClock
+from tests.support.ports import free_ports
 
 
 async def until(condition: Callable[[], bool], seconds: float = 30.0) -> None:
@@ -303,7 +304,7 @@ class Cluster:
     def _transport(self, node_id: NodeId) -> Transport:
         if self._kind == "memory":
             return RecordingTransport(self.network, node_id)
-        urls = self._urls.get(node_id) or ["http://127.0.0.1:0"]
+        urls = self._urls.get(node_id) or [f"http://127.0.0.1:{free_ports(1)[0]}"]
         return GrpcTransport(PeerIdentity(7, node_id, 1), urls)
 
     async def stop(self, node_id: NodeId) -> None:

@@ -13,8 +13,8 @@ from kvstore.client.history import nanoseconds
 from kvstore.mvcc.history import log, state
 from kvstore.pb import history_pb2_grpc
 from kvstore.pb.history_pb2 import ReadHistoryRequest, ReadHistoryResponse
-from kvstore.rpc import make_channel
 from tests.kvstore.services.member import RunningMember
+from tests.support.channels import make_channel
 
 MESSAGES = 3
 

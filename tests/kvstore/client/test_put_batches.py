@@ -15,10 +15,10 @@ from kvstore.errors import Code
 from kvstore.mvcc import schema
 from kvstore.pb.keys_pb2 import PutManyRequest
 from kvstore.pb.keys_pb2_grpc import KeysServicer, KeysStub, add_KeysServicer_to_server
-from kvstore.rpc import make_channel
 from tests.kvstore.client.fake import Script, die, hang
 from tests.kvstore.client.keyed_member import LEADER_CHANGED, Member, connect
 from tests.kvstore.services.member import RunningMember
+from tests.support.channels import make_channel
 from tests.support.waiting import until
 
 PUT = "/etcdserverpb.KV/Put"

@@ -14,7 +14,6 @@ import grpc
 import grpc.aio
 
 from kvstore.rpc import (
-    ChannelOptions,
     ChannelTls,
     ServerOptions,
     ServerTls,
@@ -26,6 +25,7 @@ from kvstore.rpc import (
 from kvstore.rpc.server.interface import RpcServer
 from tests.kvstore.rpc.pairs import Pair
 from tests.support.certificates import Certificates
+from tests.support.channels import channel_options
 from tests.support.ports import free_ports
 
 Arguments = list[tuple[str, Any]]
@@ -127,8 +127,7 @@ class Ends:
         return self.channel_to(self.url, **options)
 
     def channel_to(self, url: str, **options: Any) -> Any:
-        options.setdefault("connect_timeout_ms", int(SECONDS * 1000))
-        made = make_channel(url, ChannelOptions(tls=self.channel_tls(), **options), self.pair.client)
+        made = make_channel(url, channel_options(tls=self.channel_tls(), **options), self.pair.client)
         self._channels.append(made)
         return made
 

@@ -4,9 +4,9 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvstore.rpc import ChannelOptions
+from tests.support.channels import channel_options
 
-FAST = ChannelOptions(reconnect_backoff_ms_min=5, reconnect_backoff_ms_max=20)
+FAST = channel_options(reconnect_backoff_ms_min=5, reconnect_backoff_ms_max=20)
 
 
 async def failure(call: object) -> grpc.aio.AioRpcError:

@@ -11,7 +11,6 @@ from cryptography import x509
 from structlog.testing import capture_logs
 
 from kvstore.rpc import (
-    ChannelOptions,
     ChannelTls,
     ServerOptions,
     certificate_address,
@@ -26,6 +25,7 @@ from kvstore.services import health
 from tests.kvstore.rpc import tls_listeners
 from tests.kvstore.rpc.tls_listeners import CHECK, Opened, _Health, ask_grpc, tls_of
 from tests.support.certificates import Certificates
+from tests.support.channels import channel_options
 
 own = tls_listeners.own  # a fixture
 listener = tls_listeners.listener  # a fixture
@@ -200,7 +200,7 @@ async def test_client_rejects_a_server_whose_name_is_not_allowed(own: Certificat
         tls = ChannelTls(
             ca_file=own.ca, cert_file=own.client.cert, key_file=own.client.key, allowed=Allowed(names=names)
         )
-        async with make_channel(url, ChannelOptions(tls=tls), "native") as channel:
+        async with make_channel(url, channel_options(tls=tls), "native") as channel:
             call = channel.unary_unary(CHECK)(b"", timeout=SECONDS)
             if admitted:
                 await call

@@ -19,14 +19,15 @@ from kvstore.rpc.wire.session import Session
 from tests.kvstore.rpc.failed_calls import FAST, failure
 from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent, unary_response
 from tests.support.certificates import Certificates
+from tests.support.channels import channel_options
 from tests.support.clock import skip_ahead
 from tests.support.ports import free_ports
 from tests.support.waiting import WAIT_SECONDS, until
 
 State = grpc.ChannelConnectivity
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
-SMALL_WINDOWS = ChannelOptions(stream_window_bytes=65535, connection_window_bytes=131_072)
-PATIENT = ChannelOptions(reconnect_backoff_ms_min=60_000, reconnect_backoff_ms_max=60_000)
+SMALL_WINDOWS = channel_options(stream_window_bytes=65535, connection_window_bytes=131_072)
+PATIENT = channel_options(reconnect_backoff_ms_min=60_000, reconnect_backoff_ms_max=60_000)
 
 
 def session_of(channel: Channel) -> ClientSession:
@@ -86,7 +87,7 @@ async def test_dial_cancelled_while_connecting_leaves_no_session(monkeypatch: py
 
 
 async def test_reconnect_backoff_grows_up_to_its_maximum() -> None:
-    options = ChannelOptions(reconnect_backoff_ms_min=1_000, reconnect_backoff_ms_max=3_000)
+    options = channel_options(reconnect_backoff_ms_min=1_000, reconnect_backoff_ms_max=3_000)
     async with Channel("127.0.0.1:1", options) as channel:
         connector = channel._connector
         delays = []
@@ -169,7 +170,7 @@ async def test_close_waits_for_open_calls_during_the_grace_period() -> None:
 
 
 async def test_keepalive_detects_a_silent_server_during_a_call() -> None:
-    options = ChannelOptions(keepalive_time_ms=20, keepalive_timeout_ms=20)
+    options = channel_options(keepalive_time_ms=20, keepalive_timeout_ms=20)
     async with (
         scripted(lambda peer, *_: peer.transport.pause_reading()) as server,
         Channel(server.target, options) as channel,
@@ -181,7 +182,7 @@ async def test_keepalive_detects_a_silent_server_during_a_call() -> None:
 
 def test_keepalive_pings_only_during_calls_and_keeps_a_responsive_connection() -> None:
     async def check() -> None:
-        options = ChannelOptions(keepalive_time_ms=1_000_000, keepalive_timeout_ms=1_000_000)
+        options = channel_options(keepalive_time_ms=1_000_000, keepalive_timeout_ms=1_000_000)
         async with scripted(echo) as server, Channel(server.target, options) as channel:
             await channel.unary_unary("/x")(b"")
             [peer], session = server.peers, session_of(channel)
@@ -203,7 +204,7 @@ def test_keepalive_pings_only_during_calls_and_keeps_a_responsive_connection() -
 
 
 async def test_too_many_pings_error_doubles_the_keepalive_interval() -> None:
-    async with scripted(echo) as server, Channel(server.target, ChannelOptions(keepalive_time_ms=60_000)) as channel:
+    async with scripted(echo) as server, Channel(server.target, channel_options(keepalive_time_ms=60_000)) as channel:
         for connections, seconds in ((1, 60), (2, 120), (3, 240)):
             assert await channel.unary_unary("/x")(b"") == b"/x"
             assert len(server.peers) == connections
@@ -352,7 +353,7 @@ async def test_tls_connection_requires_alpn_to_select_http2(tmp_path: Path, prot
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates.server.cert, certificates.server.key)
     context.set_alpn_protocols(protocols)
-    options = ChannelOptions(tls=ChannelTls(ca_file=certificates.ca))
+    options = channel_options(tls=ChannelTls(ca_file=certificates.ca))
     async with scripted(echo, tls=context) as server, Channel(f"https://{server.target}", options) as channel:
         if "h2" in protocols:
             assert await channel.unary_unary("/x")(b"") == b"/x"
@@ -367,7 +368,7 @@ async def test_server_with_an_untrusted_certificate_is_rejected(tmp_path: Path) 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates.server.cert, certificates.server.key)
     context.set_alpn_protocols(["h2"])
-    options = ChannelOptions(tls=ChannelTls(ca_file=certificates.other_ca))
+    options = channel_options(tls=ChannelTls(ca_file=certificates.other_ca))
     async with scripted(echo, tls=context) as server, Channel(f"https://{server.target}", options) as channel:
         error = await failure(channel.unary_unary("/x")(b""))
         assert error.code() is UNAVAILABLE

@@ -17,6 +17,7 @@ from kvstore.rpc.client.nghttp2 import Connection, StreamClosed
 from kvstore.rpc.wire import framing
 from tests.kvstore.rpc.failed_calls import FAST, failure
 from tests.kvstore.rpc.scripted import HEAD, OK, Peer, echo, scripted, silent, unary_response
+from tests.support.channels import channel_options
 
 S = grpc.StatusCode
 Ending = Callable[[Connection, int], object]
@@ -72,7 +73,7 @@ async def test_each_abnormal_response_maps_to_a_grpc_status(ending: Ending, code
         else:
             ending(peer.connection, stream_id)
 
-    async with scripted(script) as server, Channel(server.target, ChannelOptions(receive_bytes_max=1000)) as channel:
+    async with scripted(script) as server, Channel(server.target, channel_options(receive_bytes_max=1000)) as channel:
         error = await failure(channel.unary_unary("/bad")(b""))
         assert error.code() is code
         assert text in error.details()

@@ -13,7 +13,7 @@ from kvstore.errors import GO_DIVERTED
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.rpc import ChannelOptions, ChannelTls, ServerOptions, ServerTls, make_channel, make_server
+from kvstore.rpc import ChannelTls, ServerOptions, ServerTls, make_channel, make_server
 from kvstore.rpc.client import nghttp2
 from kvstore.rpc.server.asgi import REQUEST_SECONDS
 from kvstore.rpc.server.base import Call, Stream
@@ -21,6 +21,7 @@ from kvstore.rpc.server.http1 import Http1Handover
 from kvstore.rpc.tls import client_context
 from kvstore.rpc.wire.deadlines import BUCKET_SECONDS
 from tests.support.certificates import Certificates
+from tests.support.channels import channel_options
 from tests.support.waiting import until
 
 SECONDS = 20.0
@@ -285,7 +286,7 @@ async def test_plaintext_http2_serves_only_grpc(certificates: Certificates) -> N
 async def test_grpc_clients_work_on_a_port_that_also_serves_pages(certificates: Certificates) -> None:
     async with served(certificates) as port:
         tls = ChannelTls(ca_file=certificates.ca)
-        async with make_channel(port.url, ChannelOptions(tls=tls), "native") as channel:
+        async with make_channel(port.url, channel_options(tls=tls), "native") as channel:
             assert await channel.unary_unary("/etcdserverpb.KV/Put")(b"xx") == b"\n\x02\x18\x02"
             with pytest.raises(grpc.aio.AioRpcError):
                 await channel.unary_unary("/etcdserverpb.KV/Nope")(b"")

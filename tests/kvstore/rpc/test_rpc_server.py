@@ -40,9 +40,6 @@ async def test_an_error_keeps_its_code_and_text(front: Front) -> None:
 @pytest.mark.also_tls
 async def test_concurrent_calls_all_get_their_responses(front: Front, ends: Ends) -> None:
     """The calls of one event loop turn reach the handler as one batch. With grpc.aio, a batch has only a few calls."""
-    # Connect first: grpcio's threads send the calls that have waited for a connection one by one, over many turns.
-    await front.connect()
-    front.batches.clear()
     messages = [b"%d" % i for i in range(500)]
     assert await asyncio.gather(*[front.ask(message) for message in messages]) == messages
     assert sorted(message for batch in front.batches for message in batch) == sorted(messages)

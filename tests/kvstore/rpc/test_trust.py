@@ -11,13 +11,14 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvstore.rpc import ChannelOptions, ChannelTls, ServerOptions, make_channel, make_server
+from kvstore.rpc import ChannelTls, ServerOptions, make_channel, make_server
 from kvstore.rpc.http2.frames import PREFACE
 from kvstore.rpc.live_tls import LiveTls
 from kvstore.services import health
 from tests.kvstore.rpc import tls_listeners
 from tests.kvstore.rpc.tls_listeners import CHECK, Opened, ask_grpc, tls_of
 from tests.support.certificates import Authority, Certificates, Pair
+from tests.support.channels import channel_options
 
 listener = tls_listeners.listener  # a fixture
 own = tls_listeners.own  # a fixture
@@ -175,7 +176,7 @@ async def test_channel_disconnects_from_a_server_that_is_no_longer_trusted(
     tls = ChannelTls(
         ca_file=trust(own, own.ca), crl_file=own.revoke(), cert_file=own.client.cert, key_file=own.client.key
     )
-    options = ChannelOptions(tls=tls, connect_timeout_ms=int(SECONDS * 1000))
+    options = channel_options(tls=tls)
     async with make_channel(url, options, "native") as channel, asyncio.timeout(SECONDS):
         await channel.unary_unary(CHECK)(b"")
         distrust(own)

@@ -33,7 +33,7 @@ from kvstore.pb.peer_pb2 import JoinRequest
 from kvstore.pb.rpc_pb2_grpc import KVStub, LeaseStub
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.rpc import FRONTS, make_channel
+from kvstore.rpc import FRONTS
 from kvstore.server.audit import record
 from kvstore.server.audit import stream as stream_module
 from kvstore.server.audit.describe import MESSAGES_MAX, Description
@@ -45,6 +45,7 @@ from kvstore.settings.values import SettingsError
 from tests.kvstore.services import rbac
 from tests.kvstore.services.member import AUTH, RunningMember
 from tests.kvstore.services.rbac_calls import PASSWORD, Simple, came_to
+from tests.support.channels import make_channel
 from tests.support.issuer import SUBJECT, Signer
 from tests.support.ports import free_ports
 from tests.support.waiting import until, wait_for

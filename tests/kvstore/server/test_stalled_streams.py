@@ -14,13 +14,13 @@ from kvstore.client import Client
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.pb import history_pb2, peer_pb2, tasks_pb2, v3election_pb2, v3lock_pb2
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.rpc import make_channel
 from kvstore.rpc.server.local import Origin
 from kvstore.server import open_streams
 from kvstore.server.maintenance import leftovers, local_erasure
 from kvstore.services import downloads
 from tests.kvstore.server.erasing_support import SECRET, finished
 from tests.kvstore.server.live import Live, LiveMember
+from tests.support.channels import make_channel
 from tests.support.descriptors import open_files
 from tests.support.waiting import until
 

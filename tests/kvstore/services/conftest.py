@@ -8,12 +8,12 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.mvcc import schema
-from kvstore.rpc import make_channel
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.server.space.meter import REPORT_SECONDS
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer
 from tests.kvstore.services.topics import Measure
+from tests.support.channels import make_channel
 
 
 @pytest.fixture

@@ -23,7 +23,6 @@ from kvstore.pb.auth_pb2 import Permission, UserAddOptions
 from kvstore.pb.history_pb2 import ReadHistoryRequest
 from kvstore.pb.history_pb2_grpc import HistoryStub
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub, LeaseStub, WatchStub
-from kvstore.rpc import make_channel
 from kvstore.rpc.server.base import Stream
 from kvstore.server import auth as auth_module
 from kvstore.server.auth import callers
@@ -32,6 +31,7 @@ from kvstore.server.passwords import Passwords
 from kvstore.services.reads.long_reads import LONG_READS_MAX
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
+from tests.support.channels import make_channel
 
 SECRETS = ("canary-password", "canary-value", "canary-new-password")
 

@@ -20,12 +20,12 @@ from kvstore.pb.history_pb2 import (
     StateAtRequest,
 )
 from kvstore.pb.peer_pb2 import MemberView
-from kvstore.rpc import make_channel
 from kvstore.services.history import heartbeats
 from kvstore.services.history.follow import follow
 from kvstore.state.cluster.members import Member
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
+from tests.support.channels import make_channel
 
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 

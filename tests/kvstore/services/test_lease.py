@@ -12,12 +12,12 @@ from kvstore import errors
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.rpc_pb2_grpc import KVStub, LeaseStub
-from kvstore.rpc import make_channel
 from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 from tests.kvstore.services.stubs import header, refused
 from tests.kvstore.state.support import State
+from tests.support.channels import make_channel
 
 LONGEST = 9_000_000_000
 

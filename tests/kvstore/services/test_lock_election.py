@@ -19,7 +19,6 @@ from kvstore.pb.v3election_pb2 import CampaignRequest, LeaderRequest
 from kvstore.pb.v3election_pb2_grpc import ElectionStub
 from kvstore.pb.v3lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.v3lock_pb2_grpc import LockStub
-from kvstore.rpc import make_channel
 from kvstore.rpc.server.local import LocalStream, Origin
 from kvstore.services import lock_queue
 from kvstore.services.election import NOT_LEADER
@@ -28,6 +27,7 @@ from kvstore.services.loopback import InnerClient, origin_of
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 from tests.kvstore.services.stubs import refused
+from tests.support.channels import make_channel
 from tests.support.clock import skip_ahead
 from tests.support.waiting import until
 

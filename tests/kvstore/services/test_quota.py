@@ -8,11 +8,11 @@ import pytest
 
 from kvstore.errors import NO_SPACE
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.rpc import make_channel
 from kvstore.server.space.quota import DEFAULT_BYTES, Quota
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
+from tests.support.channels import make_channel
 from tests.support.waiting import until
 
 QUOTA = 100_000

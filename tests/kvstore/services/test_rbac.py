@@ -21,12 +21,13 @@ from kvstore.auth.table import Identity
 from kvstore.errors import (
     PERMISSION_DENIED,
 )
-from kvstore.rpc import FRONTS, make_channel
+from kvstore.rpc import FRONTS
 from tests.compat.conformance.etcd import BIN, wait_healthy
 from tests.kvstore.services import rbac
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.rbac import CALLERS, CASES, Caller, Case, Side, outcome
 from tests.kvstore.services.rbac_calls import NOT_SERVED, PASSWORD, TTL, Proofs, Simple, _error, came_to
+from tests.support.channels import make_channel
 from tests.support.ports import free_ports
 from tests.support.seed import share
 

@@ -10,11 +10,11 @@ from kvstore.client import Client, errors
 from kvstore.errors import NO_SPACE
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
-from kvstore.rpc import make_channel
 from tests.kvstore.client.lossy_channel import LossyChannel
 from tests.kvstore.server.caller import Caller
 from tests.kvstore.server.live import refused
 from tests.kvstore.services.member import RunningMember
+from tests.support.channels import make_channel
 
 
 async def test_retry_refused_by_the_delete_limit_leaves_the_outcome_unknown(tmp_path: Path) -> None:

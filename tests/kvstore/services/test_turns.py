@@ -13,10 +13,10 @@ from kvstore.client import Client
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import FeaturesRequest
 from kvstore.pb.v3lock_pb2 import LockRequest
-from kvstore.rpc import make_channel
 from kvstore.rpc.server.origin import Origin
 from kvstore.rpc.server.waiting.window import Place
 from tests.kvstore.services.member import RunningMember
+from tests.support.channels import make_channel
 from tests.support.waiting import until
 
 PUT = pb.PutRequest(key=b"k")

@@ -11,9 +11,9 @@ from kvstore.mvcc import entry_cost
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2 as tasks
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.rpc import make_channel
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
+from tests.support.channels import make_channel
 
 ALL = pb.RequestOp(request_range=pb.RangeRequest(key=b"k", range_end=b"l"))
 PUT = pb.RequestOp(request_put=pb.PutRequest(key=b"done"))

@@ -12,11 +12,12 @@ from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.gateway.json.memory import next_chunk
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.rpc import ServerOptions, make_channel, make_server
+from kvstore.rpc import ServerOptions, make_server
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from tests.kvstore.rpc import raw
 from tests.kvstore.services import member as fake
 from tests.kvstore.services.stubs import Peer
+from tests.support.channels import make_channel
 from tests.support.waiting import until
 
 SIZE = 100_000

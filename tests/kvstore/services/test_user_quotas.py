@@ -20,7 +20,6 @@ from kvstore.errors import quota_exceeded, retry_after
 from kvstore.kvctl.main import build
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc, v3lock_pb2, v3lock_pb2_grpc
-from kvstore.rpc import make_channel
 from kvstore.rpc.server import rate_limits
 from kvstore.rpc.server.session import ServerSession
 from kvstore.server.user_quotas import UNCOUNTED_STREAMS
@@ -28,6 +27,7 @@ from kvstore.services import lease as lease_service
 from kvstore.state import quota_commands
 from tests.kvstore.server.live import Live, refused
 from tests.kvstore.services.member import RunningMember
+from tests.support.channels import make_channel
 from tests.support.waiting import until
 from tests.support.websocket import WebSocket
 

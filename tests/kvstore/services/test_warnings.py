@@ -24,11 +24,12 @@ from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.rpc import FRONTS, make_channel
+from kvstore.rpc import FRONTS
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.tasks.change import Change
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds, prune, publish, read
+from tests.support.channels import make_channel
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "error::pytest.PytestUnraisableExceptionWarning")
 
