@@ -159,8 +159,8 @@ bench: $(call chosen,bench,$(or $(WHAT),rows)) ## compare with etcd (ROW=put-50)
 
 ##@ Ship
 
-test-release: test-slow test-newest-python ## what CI leaves out, and the promises of three releases
-	for release in 786f80fd 2dfad5a9 62fce67; do $(MAKE) promises RELEASE=$$release || exit; done
+test-release: test-slow test-newest-python ## what CI leaves out, and the promises of four releases
+	for release in 446ef5fa 786f80fd 2dfad5a9 62fce67; do $(MAKE) promises RELEASE=$$release || exit; done
 
 build: $(DEV_READY) ## a wheel with a compiled hot path (C compiler, Python headers)
 	$(BIN)/python -m tools.build_compiled

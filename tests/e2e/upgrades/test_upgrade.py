@@ -8,11 +8,11 @@ import pytest
 
 from kvstore.client import Client, errors
 from tests.e2e.upgrades.clusters import upgrade
-from tests.support.builds import build_of, commit_of
+from tests.support.builds import build_of
 from tests.support.cluster import Cluster, Member
+from tests.support.releases import previous_release
 from tests.support.writer import gap
 
-BEFORE = "786f80fd"  # the previous release, 0.4
 LEASE_SECONDS = 30
 
 
@@ -89,7 +89,7 @@ async def upgrade_all(cluster: Cluster) -> Load:
 @pytest.mark.timeout(600)
 def test_rolling_upgrade_loses_no_write_watch_event_or_lease(make_cluster: Callable[..., Cluster]) -> None:
     try:
-        build = build_of(commit_of(BEFORE))
+        build = build_of(previous_release())
     except OSError as error:
         pytest.skip(f"machine limit: {error}")
     cluster = make_cluster(3)
