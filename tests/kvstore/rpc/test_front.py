@@ -85,6 +85,7 @@ def test_an_unknown_implementation_is_refused() -> None:
 
 UNARY_CALL = """
 import asyncio, sys
+from kvstore.rpc import make_channel
 
 async def main():
     async with make_channel(sys.argv[1], front="native") as channel:
