@@ -35,11 +35,14 @@ async def error_of(call: Any) -> errors.ClientError:
 
 
 @pytest.mark.parametrize("script", [die, LEADER_CHANGED, hang], ids=["killed", "leader changed", "paused"])
-@pytest.mark.usefixtures("quick_hedges")
-async def test_write_fails_over_with_the_same_idempotency_key(script: Script) -> None:
+async def test_write_fails_over_with_the_same_idempotency_key(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 100.0)  # an early hedge could win before the first attempt is sent
     async with Member(script) as first, Member() as second, connect(first, second) as client:
-        await client.put("k", "v")
+        putting = asyncio.create_task(client.put("k", "v", timeout=1000))
         await until(lambda: first.keys, "the first attempt")
+        if script is hang:
+            skip_ahead(100)
+        await putting
         assert (first.arrived[0], first.keys[0]) == (second.arrived[0], second.keys[0])
         assert first.keys[0].startswith("@00100000")
 
