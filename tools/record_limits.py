@@ -91,7 +91,10 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "a lease's TTL | {} s": [checks.LEASE_TTL_MAX],
     # Idempotency keys
     "to {} printable ASCII": [idempotency.KEY_LENGTH_MAX],
-    "at least {} minutes | It is forgotten after at most {}": [GENERATION_MINUTES, 2 * GENERATION_MINUTES],
+    "at least {} minutes of cluster time | It is forgotten after at most {}": [
+        GENERATION_MINUTES,
+        2 * GENERATION_MINUTES,
+    ],
     "a remembered response | {}, from at most {} keys": [
         size(receipts.RESPONSES_BYTES_MAX // receipts.RESPONSE_PARTS),
         entry_cost.SHARE_KEYS,
