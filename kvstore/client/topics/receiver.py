@@ -13,7 +13,8 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple, final
 
-from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired, Unavailable
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
+from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
@@ -74,7 +75,7 @@ class Receiver:
             try:
                 await self.session.open()
                 return
-            except Unavailable:  # the failed call may have granted a lease, which is left to expire
+            except OUTAGE_ERRORS:  # the failed call may have granted a lease, which is left to expire
                 if loop.time() >= deadline or self.session.is_client_closed:
                     raise
             await asyncio.sleep(RETRY_SECONDS)

@@ -9,6 +9,7 @@ from celery._state import get_current_worker_task
 
 from kvstore.client import Client
 from kvstore.client.blocking import LoopThread, loop_thread
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.common import levels
@@ -49,7 +50,7 @@ def _should_wait(client: Client, error: ClientError, is_result: bool) -> bool:
     if isinstance(error, NoSpace):
         # An older cluster keeps no room for the messages of tasks, so all workers of a full queue would wait for ever.
         return is_under_way() and loop_thread().run(_may_keep_room_for_tasks(client))
-    return is_outage(error)
+    return isinstance(error, (*OUTAGE_ERRORS, Overloaded))
 
 
 async def _may_keep_room_for_tasks(client: Client) -> bool:

@@ -14,7 +14,8 @@ from typing import Any, Final, final
 from celery.worker.state import revoked
 
 from kvstore.client import Client
-from kvstore.client.errors import ClientError, NotFound, Overloaded, SessionExpired, StaleAttempt, Unavailable
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
+from kvstore.client.errors import ClientError, NotFound, Overloaded, SessionExpired, StaleAttempt
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
@@ -147,7 +148,7 @@ class Worker:
         while True:
             try:
                 await send()
-            except (Unavailable, Overloaded):
+            except (*OUTAGE_ERRORS, Overloaded):
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             except (StaleAttempt, NotFound):

@@ -20,8 +20,9 @@ from contextlib import nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, final
 
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.durations import Duration, duration_ms
-from kvstore.client.errors import NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
+from kvstore.client.errors import NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
@@ -208,7 +209,7 @@ class Worker:
                 await self._serve(session)
         except (SessionExpired, NotFound):
             log.warning("worker lease expired; its tasks were reassigned")
-        except (Unavailable, Overloaded) as error:
+        except (*OUTAGE_ERRORS, Overloaded) as error:
             self._outage_log.note(error)
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -27,6 +27,7 @@ from kombu.exceptions import OperationalError
 from kvstore.client import Client, SyncClient
 from kvstore.client.errors import (
     DeadlineExceeded,
+    IdempotencyKeyExpired,
     NoSpace,
     Overloaded,
     PermissionDenied,
@@ -377,7 +378,9 @@ def test_own_message_of_a_task_is_new_work(app, client, monkeypatch):
     assert app.AsyncResult("job").successful()
 
 
-@pytest.mark.parametrize("refusal", [DeadlineExceeded("no response"), NoSpace("full"), QuotaExceeded("full")])
+@pytest.mark.parametrize(
+    "refusal", [DeadlineExceeded("no response"), NoSpace("full"), QuotaExceeded("full"), IdempotencyKeyExpired("late")]
+)
 def test_outcomes_of_the_main_process_are_recorded_later(app, client, monkeypatch, refusal):
     monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0.01)
     app.conf.result_backend_transport_options = {"retry_policy": {"max_retries": 0}}

@@ -7,7 +7,8 @@ meanwhile, it continues to wait with a new session.
 import asyncio
 from typing import final
 
-from kvstore.client.errors import NotFound, SessionExpired, Unavailable
+from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
+from kvstore.client.errors import NotFound, SessionExpired
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.ordered.committer import RETRY_SECONDS
@@ -57,7 +58,7 @@ class Candidate:
             try:
                 await self._open_session()
                 break
-            except Unavailable:
+            except OUTAGE_ERRORS:
                 await asyncio.sleep(RETRY_SECONDS)
         if not self.is_entered:  # another thread or task has withdrawn the candidate meanwhile
             await self.session.close()
