@@ -61,7 +61,6 @@ class Trait(Flag):
     ENDLESS = auto()  # This stream waits for events, so an unfit member closes it.
     VITAL = auto()  # It keeps a lease, a worker or a member alive, so it never waits for a turn.
     WAITS = auto()  # It waits for an event, so it holds no place of a working call.
-    BURSTS = auto()  # Its cost follows from its size, so a member lets in many calls before it has measured any.
     UNLIMITED = auto()  # It has no rate limit, because it lifts limits or is a health probe.
     UNCOUNTED = auto()  # The watch quota omits this stream: its watches count instead, or it must never be refused.
     STARTS_JOBS = auto()  # It can start a backup job, which is audited as an administrative act.
@@ -90,13 +89,13 @@ _SERVICES: Final = {
     "etcdserverpb.KV": {
         "Range": Rpc("keys", "read", _I.READ, ["/v3/kv/range"], _T.LEARNER),
         "RangeStream": Rpc("range", "read", _I.READ, [], _T.NONE),
-        "Put": Rpc("keys", "write", _I.KEYED, ["/v3/kv/put"], _T.BURSTS),
+        "Put": Rpc("keys", "write", _I.KEYED, ["/v3/kv/put"], _T.NONE),
         "DeleteRange": Rpc("keys", "write", _I.KEYED, ["/v3/kv/deleterange"], _T.NONE),
         "Txn": Rpc("keys", "write", _I.KEYED, ["/v3/kv/txn"], _T.NONE),
         "Compact": Rpc("root", "write", _I.KEYED, ["/v3/kv/compaction"], _T.NONE),
     },
     "kvstore.v1.Keys": {
-        "Put": Rpc("keys", "write", _I.KEYED, ["/v3/keys/put"], _T.BURSTS),
+        "Put": Rpc("keys", "write", _I.KEYED, ["/v3/keys/put"], _T.NONE),
         "PutMany": Rpc("keys", "write", _I.KEYED_ITEMS, [], _T.NONE),
         "Increment": Rpc("keys", "write", _I.KEYED, ["/v3/keys/increment"], _T.NONE),
         "Expire": Rpc("keys", "write", _I.KEYED, ["/v3/keys/expire"], _T.NONE),
@@ -249,7 +248,6 @@ def with_trait(traits: Trait) -> frozenset[str]:
 
 # The methods whose calls take turns while a member is busy (rpc/server/waiting).
 TAKE_TURNS: Final = RPCS.keys() - with_trait(Trait.VITAL | Trait.WAITS | Trait.ENDLESS)
-TAKE_BURSTS: Final = with_trait(Trait.BURSTS)
 # The writes of keys, messages and tasks, for which a connection has one line. Revoking a lease deletes its keys.
 SHARE_A_LINE: Final = frozenset(
     [path for path, rpc in RPCS.items() if (rpc.access, rpc.audit) == ("keys", "write")]

@@ -1,4 +1,4 @@
-"""Runs whole members in virtual time with a burst of puts, and beside a client with many costly transactions."""
+"""Runs whole members in virtual time beside a greedy client, whose puts take longer to apply than to send."""
 
 import asyncio
 from contextlib import suppress
@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from kvstore.errors import KvError
-from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from kvstore.pb.rpc_pb2 import PutRequest
 from raft.testing.loop import MILLISECOND
 from raft.types import Entry
 from tests.sim.member.member import Member
@@ -47,11 +47,10 @@ async def storm(targets: slice, world: World) -> None:
     stored = []
 
     async def keep_putting(member: Member) -> None:
-        put = RequestOp(request_put=PutRequest(key=b"greedy", value=COSTLY))
-        request = TxnRequest(success=[put]).SerializeToString()
+        request = PutRequest(key=b"greedy", value=COSTLY).SerializeToString()
         while True:
             with suppress(KvError):
-                stored.append(await member.link.call("/etcdserverpb.KV/Txn", request, timeout=60))
+                stored.append(await member.link.call("/etcdserverpb.KV/Put", request, timeout=60))
 
     flooded = members[targets]
     callers = [asyncio.create_task(keep_putting(flooded[number % len(flooded)])) for number in range(CALLERS)]
@@ -64,24 +63,6 @@ async def storm(targets: slice, world: World) -> None:
     assert (bystander.failures, bystander.lost_locks, leader_of(world).term) == ([], 0, term)
     assert len(stored) >= 0.7 * PUTS_PER_SECOND * STORM_SECONDS
     assert [member for member in members if member.server.waiting_room.overloaded_by] == flooded
-
-
-async def burst_on_slow_disks(world: World) -> None:
-    await start_members(world)
-    await raise_feature_level(world)
-    fsync_ns = 200 * MILLISECOND
-    for member in world.members:
-        member.fsync_ns = fsync_ns
-    await asyncio.sleep(3)
-    call = partial(leader_of(world).link.call, timeout=60)
-    puts = [PutRequest(key=b"a%d" % number, value=bytes(256)) for number in range(900)]
-    began = world.loop.now
-    await asyncio.gather(*[call("/etcdserverpb.KV/Put", put.SerializeToString()) for put in puts])
-    assert (world.loop.now - began) // fsync_ns <= 2, "the first put may have an fsync of its own"
-
-
-def test_burst_of_puts_at_an_idle_member_shares_an_fsync() -> None:
-    assert simulate("burst", burst_on_slow_disks, seed=1, size=3, trace=None).violation == ""
 
 
 @pytest.mark.slow

@@ -170,7 +170,7 @@ def test_writes_of_a_connection_begin_in_order_whatever_their_methods(model: Mod
     model.run(200)
     for client, calls in sent.items():
         assert [started._call for started in model.started if started.peer == client] == calls
-    assert not any(lane.waiting_calls or lane.window.used for lane in model.room.lanes.values())
+    assert not any(lane.window.used or lane.group.lines for lane in model.room.lanes.values())
 
 
 @pytest.mark.parametrize(("client", "method"), [("/other", PUT), ("/greedy", "/etcdserverpb.KV/Range")])
@@ -187,26 +187,33 @@ def test_transactions_do_not_enter_through_the_window_of_puts(model: Model) -> N
     model.delay = 1
     for method in (PUT, TXN):
         model.use(method)
-        model.send("/1", 2000)
+        model.send("/1", 200)
     model.run(1.5)
-    assert len(model.started) == 2000 + PLACES
+    assert len(model.started) == 200 + PLACES
 
 
-def test_one_large_value_fills_the_window_that_takes_a_burst(model: Model) -> None:
+@pytest.mark.parametrize(("callers", "size"), [(1, 500_000), (20, 100_000)])
+def test_put_that_waits_behind_its_transactions_holds_up_no_other_puts(model: Model, callers: int, size: int) -> None:
+    model.use(TXN)
+    model.keep_calling("greedy/1", 500)
     model.use(PUT)
-    model.send("/1", 2, bytes(1_000_000))
-    assert len(model.started) == 1
+    model.keep_calling("greedy/1", 1)
+    model.keep_calling("ann/1", callers, bytes(size))
+    model.run(20)
+    assert max(model.latencies["ann/1"]) < callers * 0.3 + 0.5
 
 
-def test_connection_with_mixed_writes_gets_its_share(model: Model) -> None:
+@pytest.mark.parametrize(("flooded", "share_min"), [(WRITES[1:2], 0.47), (WRITES[1:3], 0.15)], ids=["one", "both"])
+def test_connection_that_alternates_two_methods_gets_turns(model: Model, flooded: list[str], share_min: float) -> None:
+    """It keeps its half beside a flood of one method. If both are flooded, it waits for each window in turn."""
     for _ in range(50):
         for method in WRITES[1:3]:
             model.use(method)
-            model.keep_calling(f"greedy/{method}", 5)
+            model.keep_calling(f"greedy/{method}", 5 if method in flooded else 0)
             model.keep_calling("ann/1", 1)
     model.run(3)
     model.run(10)
-    assert len(model.latencies["ann/1"]) == pytest.approx(500, abs=30)
+    assert len(model.latencies["ann/1"]) * model.cost / 10 >= share_min
 
 
 @pytest.mark.parametrize("delay", [0.01, 0.3])

@@ -2,7 +2,7 @@
 
 Each method has a *lane* with a window of its own, because the time of a get says nothing about that of a login.
 Calls wait in the lines of a *lane group*. The lanes of writes form one group, so that a connection's writes stay in
-order. Every other lane is a group by itself.
+order. Every other lane is a group by itself. A line takes its turns in the lane of its oldest call.
 """
 
 import asyncio
@@ -14,13 +14,13 @@ from typing import Final, NamedTuple, final
 
 import structlog
 
-from kvstore.common.rpcs import SHARE_A_LINE, TAKE_BURSTS
+from kvstore.common.rpcs import SHARE_A_LINE
 from kvstore.errors import NOT_APPLIED, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.rpc.server.base import Call, CallHandler
 from kvstore.rpc.server.rate_limits import Sender
 from kvstore.rpc.server.waiting.tickets import Ticket, wake
-from kvstore.rpc.server.waiting.turns import Line, Turns, Waiter, in_batches
-from kvstore.rpc.server.waiting.window import Window, WorkClocks
+from kvstore.rpc.server.waiting.turns import Line, LineHead, Turns, Waiter, in_batches
+from kvstore.rpc.server.waiting.window import CALL_WEIGHT, Window, WorkClocks
 
 log = structlog.get_logger(__name__)
 
@@ -81,7 +81,7 @@ class WaitingRoom:
             if name not in SHARE_A_LINE:
                 group = LaneGroup(self)
                 self._groups.append(group)
-            window = Window(self.host.clocks, calls_max, takes_bursts=name in TAKE_BURSTS)
+            window = Window(self.host.clocks, calls_max)
             self.lanes[name] = group.lanes[name] = Lane(self, group, name, handler, window)
         return self.lanes[name]
 
@@ -93,23 +93,20 @@ class WaitingRoom:
     def lines(self) -> list[tuple[Source, Line]]:
         lines = []
         for group in self._groups:
-            for user, connections in group.users.queues.items():
-                for peer, line in connections.queues.items():
-                    if line:
-                        lines.append((Source(user, peer, line[0].method), line))
+            lines += [(Source(user, peer, line[0].method), line) for (user, peer), line in group.lines.items()]
         return lines
 
     # The room's space
 
     def add(self, waiter: Waiter) -> None:
         self._used_bytes += self._bytes_of(waiter)
-        self.lanes[waiter.method].waiting_calls += 1
+        self.lanes[waiter.method].group.add(waiter)
         if not self._is_sweep_scheduled:
             self._schedule_sweep(SWEEP_SECONDS)
 
     def remove(self, waiter: Waiter) -> None:
         self._used_bytes -= self._bytes_of(waiter)
-        self.lanes[waiter.method].waiting_calls -= 1
+        self.lanes[waiter.method].group.note_departure(waiter)
 
     def _bytes_of(self, waiter: Waiter) -> int:
         return max(len(waiter.call.request), self._call_bytes_min)
@@ -163,7 +160,7 @@ class WaitingRoom:
                 self.refuse(line.popleft(), NO_TURN)
 
         for group in list(self._groups):
-            if group.users:
+            if group.lines:
                 for lane in group.lanes.values():
                     lane.window.reclaim(before=now - self.host.request_timeout)
                 group.let_in()
@@ -172,7 +169,7 @@ class WaitingRoom:
 
     def _sweep_interval(self, lines: list[tuple[Source, Line]], now: float) -> float:
         """A wait for a leader or a disk may end at any moment, so a member that is not busy refuses calls late."""
-        is_busy = any(lane.waiting_calls and lane.window.needed_seconds(now) for lane in self.lanes.values())
+        is_busy = any(self.lanes[source.method].window.needed_seconds(now) for source, _ in lines)
         is_deadline_near = any(line[0].deadline - now < NOTICE_SWEEPS * SWEEP_SECONDS for _, line in lines)
         return QUICK_SWEEP_SECONDS if is_deadline_near and not is_busy else SWEEP_SECONDS
 
@@ -196,8 +193,8 @@ class Lane:
 
     def __init__(self, room: WaitingRoom, group: "LaneGroup", name: str, handler: CallHandler, window: Window) -> None:
         self.window = window
-        self.waiting_calls = 0
-        self._group = group
+        self.group = group
+        self.users: Turns[Turns[LineHead]] = Turns(lambda: Turns(lambda: LineHead(name)))
         self._room = room
         self._host = room.host
         self._handler = handler
@@ -212,32 +209,21 @@ class Lane:
         if not calls:
             return
         now = self._host.clocks.now()
-        call_weight = self.window.call_weight
-        weight = call_weight * len(calls)
+        weight = CALL_WEIGHT * len(calls)
         for call in calls:
             weight += len(call.request)
-        if not self._group.users.queues and weight <= self.window.free(now):
+        if not self.group.lines and weight <= self.window.free(now):
             self._start(calls, weight, now)
             return
 
-        admitted = []
-        free = self.window.free(now)
         for call in self._pass_to_side_lanes(calls):
-            waiter = Waiter(call, self._name, self._host.user_of(call), call_weight + len(call.request), now)
-            if self._group.has_line(waiter):
-                self._group.add(waiter)
-            elif free > 0 and not self.waiting_calls:
-                free -= waiter.weight
-                self._following_weight = FOLLOWING_SHARE * waiter.weight
-                admitted.append(waiter)
-            elif waiter.weight <= self._following_weight:
+            waiter = Waiter(call, self._name, self._host.user_of(call), CALL_WEIGHT + len(call.request), now)
+            if waiter.weight <= self._following_weight and (waiter.user, call.peer) not in self.group.lines:
                 self._following_weight -= waiter.weight
-                admitted.append(waiter)
+                self._start([call], waiter.weight, now)
             else:
-                self._group.add(waiter)
-        if admitted:
-            self._start_waiters(admitted, now)
-        self._group.let_in()
+                self._room.add(waiter)
+        self.group.let_in()
         self._room.refuse_if_full()
 
     def _pass_to_side_lanes(self, calls: list[Call]) -> list[Call]:
@@ -253,11 +239,26 @@ class Lane:
             self._room.lane(f"{self._name}, {suffix}", self._handler).enter(passed)
         return remaining
 
+    def take_turn(self, now: float) -> Waiter | None:
+        """Remove the call whose turn it is from the room, and refuse those before it that are too late."""
+        needed_seconds = self.window.needed_seconds(now)
+        too_late: list[Waiter] = []
+
+        def screen(waiter: Waiter) -> bool:
+            if waiter.waits_in_vain(now, needed_seconds):
+                too_late.append(waiter)
+                return False
+            return True
+
+        waiter = self.users.take(screen)
+        if waiter is not None:
+            self._room.remove(waiter)
+        for late_waiter in too_late:
+            self._room.refuse(late_waiter, NO_TURN)
+        return waiter
+
     def start_turns(self, waiters: list[Waiter], now: float) -> None:
         self._following_weight = FOLLOWING_SHARE * waiters[-1].weight
-        self._start_waiters(waiters, now)
-
-    def _start_waiters(self, waiters: list[Waiter], now: float) -> None:
         self._start([waiter.call for waiter in waiters], sum(waiter.weight for waiter in waiters), now)
 
     def _start(self, calls: list[Call], weight: int, now: float) -> None:
@@ -271,44 +272,43 @@ class LaneGroup:
 
     def __init__(self, room: WaitingRoom) -> None:
         self.lanes: dict[str, Lane] = {}
-        self.users: Turns[Turns[Line]] = Turns(lambda: Turns(Line))
+        self.lines: dict[tuple[str, str], Line] = {}  # by user and peer; none is empty
         self._room = room
 
-    def has_line(self, waiter: Waiter) -> bool:
-        connections = self.users.queues.get(waiter.user)
-        return connections is not None and waiter.call.peer in connections.queues
-
     def add(self, waiter: Waiter) -> None:
-        connections = self.users.join(waiter.user, waiter.weight)
-        connections.join(waiter.call.peer, waiter.weight).append(waiter)
-        self._room.add(waiter)
+        line = self.lines.setdefault((waiter.user, waiter.call.peer), Line())
+        line.append(waiter)
+        if len(line) == 1:
+            self._join_lane(line)
+
+    def note_departure(self, waiter: Waiter) -> None:
+        """Forget the line that this call has left, or move it to the lane of its next call."""
+        source = (waiter.user, waiter.call.peer)
+        line = self.lines.get(source)
+        if not line:
+            self.lines.pop(source, None)
+        elif line[0].method != waiter.method:
+            self._join_lane(line)
+
+    def _join_lane(self, line: Line) -> None:
+        oldest = line[0]
+        connections = self.lanes[oldest.method].users.join(oldest.user, oldest.weight)
+        connections.join(oldest.call.peer, oldest.weight).line = line
 
     def let_in(self) -> None:
-        """Start calls until a window for which calls wait is full. The last may exceed it, so none is too large."""
+        """Fill the windows. The last call may exceed its window, so that no request is too large."""
         now = self._room.host.clocks.now()
-        windows = {name: lane.window for name, lane in self.lanes.items() if lane.waiting_calls}
-        free = {name: window.free(now) for name, window in windows.items()}
-        needed_seconds = {name: window.needed_seconds(now) for name, window in windows.items()}
-        too_late: list[Waiter] = []
-
-        def screen(waiter: Waiter) -> bool:
-            if waiter.waits_in_vain(now, needed_seconds[waiter.method]):
-                too_late.append(waiter)
-                return False
-            return True
-
+        free = {lane: lane.window.free(now) for lane in self.lanes.values()}
         admitted = []
-        has_room = all(weight > 0 for weight in free.values())
-        while has_room and (waiter := self.users.take(screen)):
-            self._room.remove(waiter)
-            admitted.append(waiter)
-            free[waiter.method] -= waiter.weight
-            has_room = free[waiter.method] > 0 or not self.lanes[waiter.method].waiting_calls
-        for waiter in too_late:
-            self._room.refuse(waiter, NO_TURN)
+        # The lanes alternate, so that a line of mixed calls is back in a lane before the others have filled it.
+        while open_lanes := [lane for lane in free if lane.users.queues and free[lane] > 0]:
+            for lane in open_lanes:
+                if waiter := lane.take_turn(now):
+                    admitted.append(waiter)
+                    free[lane] -= waiter.weight
 
-        for window in windows.values():
-            window.on_leave = self._let_in_soon if self.users else None
+        for lane in self.lanes.values():
+            lane.window.on_leave = self._let_in_soon if lane.users.queues else None
         for batch in in_batches(admitted):
             self.lanes[batch[0].method].start_turns(batch, now)
 

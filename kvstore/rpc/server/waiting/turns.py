@@ -57,20 +57,30 @@ def in_batches(waiters: list[Waiter]) -> list[list[Waiter]]:
 Screen = Callable[[Waiter], bool]
 
 
+Line = deque[Waiter]  # the waiting calls of one connection, oldest first
+
+
 @final
-class Line(deque[Waiter]):
-    """The waiting calls of one connection, oldest first."""
+class LineHead:
+    """A line as one lane sees it: the calls at its head, up to the first one of another lane."""
+
+    def __init__(self, method: str) -> None:
+        self.line = Line()
+        self._method = method
+
+    def __bool__(self) -> bool:
+        return bool(self.line) and self.line[0].method == self._method
 
     def take(self, screen: Screen) -> Waiter | None:
         while self:
-            waiter = self.popleft()
+            waiter = self.line.popleft()
             if screen(waiter):
                 return waiter
         return None
 
 
 class _Queue(Protocol):
-    def __len__(self) -> int: ...
+    def __bool__(self) -> bool: ...
     def take(self, screen: Screen) -> Waiter | None: ...
 
 
@@ -88,8 +98,8 @@ class Turns(Generic[Queue]):
         self._due: list[tuple[float, int, str]] = []  # a heap of the share at which each queue has its next turn
         self._tiebreakers = count()
 
-    def __len__(self) -> int:
-        return len(self.queues)
+    def __bool__(self) -> bool:
+        return bool(self.queues)
 
     def join(self, name: str, weight: int) -> Queue:
         """Return the queue to which a call of this weight is to be added."""

@@ -1,6 +1,6 @@
 """Measures how much work of one kind a member finishes promptly, which is how much of it may be in progress.
 
-Work is counted as *weight*: the bytes of the requests, plus a constant for each. What a unit of weight costs is not
+Work is counted as *weight*: the bytes of the requests, plus CALL_WEIGHT for each. What a unit of weight costs is not
 estimated but measured. If a batch of calls takes twice as long as is prompt, the window becomes half of the weight that
 was finished meanwhile (Little's law).
 """
@@ -15,9 +15,6 @@ PROMPT_CPU_SECONDS: Final = 0.1  # what the whole process computes meanwhile
 
 CALL_WEIGHT: Final = 1024
 UNMEASURED: Final = 64 * CALL_WEIGHT  # the window until there is a measurement
-# The same for calls whose cost follows from their size. A thousand small ones fit, but one of 1 MB fills the window.
-BURST_CALL_WEIGHT: Final = CALL_WEIGHT // 2
-BURST_UNMEASURED: Final = 768 * CALL_WEIGHT
 # This is added to each measurement. It makes the windows that compete for the log equal, on all members.
 INCREMENT: Final = 2 * CALL_WEIGHT
 GROWTH_MAX: Final = 8  # a measurement says little about a load that is more than this many times as high
@@ -38,25 +35,23 @@ class WorkClocks(NamedTuple):
 
 @final
 class Window:
-    def __init__(self, clocks: WorkClocks, calls_max: int | None = None, *, takes_bursts: bool = False) -> None:
+    def __init__(self, clocks: WorkClocks, calls_max: int | None = None) -> None:
         """`calls_max` fixes the window, for work that is bounded by its memory and shares the time in slices."""
         self._clocks = clocks
         self._is_fixed = calls_max is not None
-        self._unmeasured = BURST_UNMEASURED if takes_bursts else UNMEASURED
         self._measured_at = 0.0
         self._late_at = -math.inf  # when a late batch has last finished
         self._batch_seconds = 0.0  # what the last batch has taken
         self._places: dict[Place, None] = {}  # oldest first
         self._entered = 0  # all the weight that was ever let in
-        self.call_weight = BURST_CALL_WEIGHT if takes_bursts else CALL_WEIGHT
-        self.size: float = self._unmeasured if calls_max is None else calls_max * CALL_WEIGHT
+        self.size: float = UNMEASURED if calls_max is None else calls_max * CALL_WEIGHT
         self.used = 0
         self.on_leave: Callable[[], None] | None = None
 
     def free(self, now: float) -> float:
         """Return the weight that may enter."""
         if not self.used and not self._is_fixed and now - self._measured_at > VALID_SECONDS:
-            self.size = self._unmeasured
+            self.size = UNMEASURED
         return self.size - self.used
 
     def was_busy(self, since: float) -> bool:
@@ -96,7 +91,7 @@ class Window:
         elif now - self._measured_at > VALID_SECONDS:
             # A prompt batch is no reason to hold calls back, so only an unused part of the window is given up.
             needed = GROWTH_MAX * (finished + self.used)
-            self.size = max(self._unmeasured, min(self.size, needed))
+            self.size = max(UNMEASURED, min(self.size, needed))
             self._measured_at = now
 
     def reclaim(self, before: float) -> None:
