@@ -5,6 +5,7 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, cast, final
+from weakref import WeakValueDictionary
 
 from kvstore.rpc.address import host_of
 from kvstore.rpc.client.session import ClientSession
@@ -14,6 +15,9 @@ from kvstore.rpc.tls import ChannelTls
 # How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
 # sent, and gRPC servers never send close_notify.
 TLS_END_SECONDS: Final = 1.0
+
+# By the ids of the event loop and of the settings. A client opens some channels late, when its files may be gone.
+_loaded: Final[WeakValueDictionary[tuple[int, int], LiveTls]] = WeakValueDictionary()
 
 
 @final
@@ -59,9 +63,11 @@ class DialerTls:
 
     def _load_tls(self, tls: ChannelTls) -> LiveTls:
         """Read the TLS files for a connection attempt. If they have become unusable, keep the last good ones."""
+        key = (id(self._loop), id(tls))
+        self._live_tls = _loaded.get(key)
         if self._live_tls is None:
             try:
-                self._live_tls = LiveTls(tls)
+                self._live_tls = _loaded[key] = LiveTls(tls)
             except (OSError, ValueError) as error:
                 paths = (tls.ca_file, tls.cert_file, tls.key_file, tls.crl_file)
                 files = ", ".join(str(path) for path in paths if path)

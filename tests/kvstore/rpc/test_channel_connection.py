@@ -363,6 +363,19 @@ async def test_tls_connection_requires_alpn_to_select_http2(tmp_path: Path, prot
         assert "ALPN" in error.details()
 
 
+async def test_further_channel_keeps_the_tls_files_that_the_first_has_read(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificates.server.cert, certificates.server.key)
+    context.set_alpn_protocols(["h2"])
+    options = channel_options(tls=ChannelTls(ca_file=certificates.ca))
+    async with scripted(echo, tls=context) as server, Channel(f"https://{server.target}", options) as first:
+        await first.unary_unary("/x")(b"")
+        certificates.ca.unlink()
+        async with Channel(f"https://{server.target}", options) as second:
+            assert await second.unary_unary("/x")(b"") == b"/x"
+
+
 async def test_server_with_an_untrusted_certificate_is_rejected(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
