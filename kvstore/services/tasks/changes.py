@@ -44,8 +44,9 @@ from kvstore.services.tasks.write_requests import prepare_complete, prepare_comp
 from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
-from kvstore.state.tasks.admission.permissions import refuse_reading_task
-from kvstore.state.tasks.reads import read_status
+from kvstore.state.tasks.admission.ids import id_to_read
+from kvstore.state.tasks.admission.permissions import refuse_reading_task, refuse_writing_queue
+from kvstore.state.tasks.reads import read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
 from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
@@ -150,6 +151,7 @@ class ChangeMethod:
         try:
             if self._command_field == "retry":
                 _check_redeliverable(store, who, request.id)
+                _check_has_stopped(self._server, who, request)
             elif self._command_field == "set_queue":
                 check_queue_takes_limits(self._server.tasks.ledger, request)
         except KvError as error:
@@ -217,6 +219,23 @@ def _replaced_schedule(store: MvccStore, schedule: pb.TaskSchedule) -> pb.TaskSc
     if is_of_other_queue and store.auth.enabled:
         return None  # the stored schedule may belong to another team
     return stored
+
+
+def _check_has_stopped(server: KvServer, who: Identity, request: pb.TaskRetryRequest) -> None:
+    """Raise KvError if the task is cancelled, but still holds its key. Apply would ignore the retry without a word."""
+    store = server.store
+    try:
+        task_id = request.id if request.is_exact else id_to_read(store, who, request.id)
+    except KvError:
+        return  # apply looks the id up again, in a state that cannot be stale
+    rows = TaskRows(store)
+    delivery = server.tasks.ledger.read(rows, task_id)
+    if delivery is None or not delivery.task.is_cancelled:
+        return
+    task = read_options(rows, task_id)
+    may_retry = refuse_writing_queue(store.auth, who, task.queue) is None
+    if may_retry and (task.key or task.debounce):
+        raise KvError(Code.FAILED_PRECONDITION, "kvstore: the task is still stopping; retry it once it is cancelled")
 
 
 def _check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.client.errors import PreconditionFailed
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current, workflows
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks import unruly_app
@@ -103,6 +104,21 @@ async def test_next_task_waits_for_a_cancelled_function(index: Index, name: str,
         assert index.written == ["old", "new"]
         assert (await old.info()).state == "cancelled"
         assert not (await app.client.get("page")).kvs
+
+
+@pytest.mark.parametrize("options", [KEY, DEBOUNCE], ids=["key", "debounce"])
+async def test_retry_is_refused_until_the_cancelled_function_has_ended(index: Index, options: dict) -> None:
+    async with index.running("thread", **options) as (_, old):
+        await old.retry()  # a task that runs on needs none
+        await old.cancel()
+        with pytest.raises(PreconditionFailed, match="still stopping"):
+            await old.retry()
+        index.may_end.set()
+        with pytest.raises(TaskCancelled):
+            await old.result(WAIT_SECONDS)
+        await old.retry()
+        await old.result(WAIT_SECONDS)
+        assert index.written == ["old", "old"]
 
 
 async def test_bulk_cancellation_holds_only_the_cancelled_key(index: Index) -> None:
