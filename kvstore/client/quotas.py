@@ -136,7 +136,7 @@ class QuotaCalls:
         return ClusterLimits.of(response.cluster) if response.HasField("cluster") else None
 
     async def lower_cluster_limits(self, *, timeout: float | None = None) -> ClusterLimits:
-        """Lower the cluster's limits to its members' settings, and return them. Requires kvstore, and the root role.
+        """Lower the cluster's limits to its voters' settings, and return them. Requires kvstore, and the root role.
 
         All voters must respond, and the most generous setting counts. The data beyond the new limits is deleted.
         """

@@ -141,7 +141,10 @@ class Session:
             await self._kept.lost()
 
     async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Retry an idempotent call until a member responds. Raises `SessionExpired` if the session is lost first."""
+        """Retry an idempotent call until a member responds. Raises `SessionExpired` if the session is lost first.
+
+        Each try is a new call with a new idempotency key, so a write must be harmless to apply twice.
+        """
         while True:
             try:
                 return await call()
