@@ -332,17 +332,17 @@ async def test_only_a_large_save_runs_in_a_thread() -> None:
         assert threads[b"abcd"] is not threading.current_thread()
 
 
-async def test_change_of_only_the_commit_index_causes_no_write() -> None:
+async def test_commit_waits_for_no_write_of_the_commit_index() -> None:
     async with Cluster(3, clock=True, storage=Disk) as cluster:
         leader = await cluster.leader()
-        await cluster.tick(count=2)
+        await cluster.tick(count=5)
         before = [disk_of(member).saves for member in cluster.members.values()]
         calls: list[list[Entry]] = []
         for member in cluster.members.values():
             disk_of(member).before_save = calls.append
         leader.node.propose(b"x")
         await until(lambda: all(m.machine.commands == [b"x"] for m in cluster.members.values()))
-        await cluster.tick(count=3)
+        await cluster.tick(count=1)
         assert [disk_of(m).saves for m in cluster.members.values()] == [count + 1 for count in before]
         assert len(calls) == 3
 

@@ -146,14 +146,19 @@ async def test_consumer_waits_until_its_watch_quota_has_room(
 ) -> None:
     """This also covers workers, which use the same stream as the consumers of a group."""
     monkeypatch.setattr(endpoints, "QUOTA_RETRY_SECONDS", 0.01)
-    async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
-        await client.set_user_quota("*", max_watches=1)
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url, user="ann", password="secret") as client:
+        # Without a user, each of the client's connections would have the quota to itself.
+        for user in ("root", "ann"):
+            await client.auth.user_add(user, "secret")
+            await client.auth.user_grant_role(user, "root")
+        await client.auth.enable()
+        await client.set_user_quota("ann", max_watches=1)
         await client.publish("orders", "a cat")
         async with client.watch("takes the room"), join(client, "mail", topic="orders") as messages:
             receiving = asyncio.ensure_future(anext(aiter(messages)))
             await until(lambda: receiving.done() or caplog.text.count("1 open watches and streams") > 6)
             assert not receiving.done()
-            await client.set_user_quota("*", max_watches=4)
+            await client.set_user_quota("ann", max_watches=4)
             assert "a cat" in repr(await receiving)
 
 
