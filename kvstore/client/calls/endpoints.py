@@ -15,7 +15,6 @@ endpoint's `balancer` tells whether a load balancer is proven (`is_present`) or 
 
 import asyncio
 import logging
-import random
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property
 from typing import Any, Final
@@ -25,6 +24,7 @@ from kvstore.client.calls.credentials import Credentials
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.sick.hangs import Query
 from kvstore.client.errors import ClientError
+from kvstore.common import jitter
 from kvstore.common.client_urls import parse_endpoints
 from kvstore.rpc.wire.deadlines import Deadlines
 
@@ -137,7 +137,7 @@ class EndpointPool:
 
         endpoint.balancer.restart_sampling()  # check again whether the endpoint is a load balancer
         endpoint.failures = min(endpoint.failures + 1, FAILURES_MAX)
-        endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
+        endpoint.retry_at = _now() + backoff * jitter.uniform(0.5, 1.0)
         self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
 
     def wait_seconds(self, avoid: Collection[Endpoint] = ()) -> float:
@@ -211,7 +211,7 @@ def _backoff_seconds(failures: int, outage_seconds: float) -> float:
 
 def with_jitter(seconds: float) -> float:
     """Add random jitter to a wait, so that calls that were rejected together do not all retry together."""
-    return seconds * random.uniform(1.0, 1.5)
+    return seconds * jitter.uniform(1.0, 1.5)
 
 
 async def wait_for_quota(refusal: ClientError) -> None:

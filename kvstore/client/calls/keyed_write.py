@@ -6,7 +6,6 @@ keys, the call behaves like a plain `Write`.
 """
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, final
@@ -28,6 +27,7 @@ from kvstore.client.errors import (
     Unavailable,
     Unimplemented,
 )
+from kvstore.common import jitter
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, RESPONSE_DROPPED, KvError
 
@@ -220,7 +220,7 @@ class KeyedWrite(Write[Q, R]):
             return None
         if not isinstance(error, Unavailable):  # after `Unavailable`, the base class has already started the backoff
             self._pool.failed(endpoint)
-        return min(self._pool.wait_seconds(self.busy_endpoints), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
+        return min(self._pool.wait_seconds(self.busy_endpoints), RETRY_SECONDS_MAX * jitter.uniform(0.5, 1.0))
 
     def _error_to_raise(self, error: ClientError) -> ClientError:
         """With a key, a final error is the result of all attempts, so the outcome is no longer unknown."""

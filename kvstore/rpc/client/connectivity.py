@@ -10,11 +10,11 @@ Calls wait for the first attempt. In TRANSIENT_FAILURE they fail immediately wit
 they were made with `wait_for_ready`. A draining connection stays open until its last call finishes.
 """
 
-import random
 from enum import Enum, auto
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, final
 
+from kvstore.common import jitter
 from kvstore.rpc.options import ChannelOptions
 
 if TYPE_CHECKING:
@@ -69,4 +69,4 @@ class Backoff:
         shortest = self._options.reconnect_backoff_ms_min / 1000
         longest = self._options.reconnect_backoff_ms_max / 1000
         backoff = min(shortest * BACKOFF_FACTOR**self.failures, longest)
-        return backoff * random.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
+        return backoff * jitter.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)

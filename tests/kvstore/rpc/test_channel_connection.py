@@ -1,6 +1,7 @@
 """Tests the nghttp2 channel's connection: dialling, backoff, flow control and the detection of a lost server."""
 
 import asyncio
+import random
 import ssl
 from pathlib import Path
 
@@ -386,3 +387,10 @@ async def test_server_with_an_untrusted_certificate_is_rejected(tmp_path: Path) 
         error = await failure(channel.unary_unary("/x")(b""))
         assert error.code() is UNAVAILABLE
         assert "certificate" in error.details()
+
+
+async def test_reconnecting_leaves_the_random_numbers_of_the_program_alone() -> None:
+    state = random.getstate()
+    async with Channel(f"127.0.0.1:{free_ports(1)[0]}", channel_options()) as channel:
+        await failure(channel.unary_unary("/x")(b""))
+    assert random.getstate() == state
