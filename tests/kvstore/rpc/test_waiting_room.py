@@ -10,7 +10,7 @@ import pytest
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.origin import LocalCall, Origin
-from kvstore.rpc.server.waiting.room import NO_TURN, Host, WaitingRoom
+from kvstore.rpc.server.waiting.room import NO_TURN, OVERDRAFT_SHARE, Host, WaitingRoom
 from kvstore.rpc.server.waiting.window import CALL_WEIGHT, UNMEASURED, WorkClocks
 from raft.testing.loop import SECOND, SimLoop
 from tests.support.seed import seeds
@@ -189,7 +189,7 @@ def test_transactions_do_not_enter_through_the_window_of_puts(model: Model) -> N
         model.use(method)
         model.send("/1", 200)
     model.run(1.5)
-    assert len(model.started) == 200 + PLACES
+    assert len(model.started) == 200 + PLACES * (1 + OVERDRAFT_SHARE)
 
 
 @pytest.mark.parametrize(("callers", "size"), [(1, 500_000), (20, 100_000)])
@@ -203,9 +203,8 @@ def test_put_that_waits_behind_its_transactions_holds_up_no_other_puts(model: Mo
     assert max(model.latencies["ann/1"]) < callers * 0.3 + 0.5
 
 
-@pytest.mark.parametrize(("flooded", "share_min"), [(WRITES[1:2], 0.47), (WRITES[1:3], 0.15)], ids=["one", "both"])
-def test_connection_that_alternates_two_methods_gets_turns(model: Model, flooded: list[str], share_min: float) -> None:
-    """It keeps its half beside a flood of one method. If both are flooded, it waits for each window in turn."""
+@pytest.mark.parametrize("flooded", [WRITES[1:2], WRITES[1:3]], ids=["one", "both"])
+def test_connection_with_mixed_writes_gets_its_share(model: Model, flooded: list[str]) -> None:
     for _ in range(50):
         for method in WRITES[1:3]:
             model.use(method)
@@ -213,7 +212,7 @@ def test_connection_that_alternates_two_methods_gets_turns(model: Model, flooded
             model.keep_calling("ann/1", 1)
     model.run(3)
     model.run(10)
-    assert len(model.latencies["ann/1"]) * model.cost / 10 >= share_min
+    assert len(model.latencies["ann/1"]) >= 470, "half of the member's time is 500 calls"
 
 
 @pytest.mark.parametrize("delay", [0.01, 0.3])

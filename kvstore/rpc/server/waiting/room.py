@@ -28,6 +28,9 @@ CALLS_MAX: Final = 20_000
 KEPT_SHARE: Final = 15 / 16  # a full room is cleared to this share, so that not each call searches for the largest user
 # A large call fills a window alone. Small calls of this share of its weight may follow it at once, as they add little.
 FOLLOWING_SHARE: Final = 1 / 64
+# A line that changes lanes finds the other window full, and would lose its turns in both. So that window stays open
+# for this share more, while the line waits for it.
+OVERDRAFT_SHARE: Final = 1 / 2
 SWEEP_SECONDS: Final = 0.2
 QUICK_SWEEP_SECONDS: Final = 0.04  # while a call is close to its deadline, and does not wait behind work
 NOTICE_SWEEPS: Final = 1.5  # a call with less time could time out before the next sweep refuses it
@@ -273,6 +276,7 @@ class LaneGroup:
     def __init__(self, room: WaitingRoom) -> None:
         self.lanes: dict[str, Lane] = {}
         self.lines: dict[tuple[str, str], Line] = {}  # by user and peer; none is empty
+        self._moved: dict[Lane, LineHead] = {}  # the last line that has changed to each lane in this `let_in`
         self._room = room
 
     def add(self, waiter: Waiter) -> None:
@@ -288,20 +292,23 @@ class LaneGroup:
         if not line:
             self.lines.pop(source, None)
         elif line[0].method != waiter.method:
-            self._join_lane(line)
+            self._moved[self.lanes[line[0].method]] = self._join_lane(line)
 
-    def _join_lane(self, line: Line) -> None:
+    def _join_lane(self, line: Line) -> LineHead:
         oldest = line[0]
         connections = self.lanes[oldest.method].users.join(oldest.user, oldest.weight)
-        connections.join(oldest.call.peer, oldest.weight).line = line
+        head = connections.join(oldest.call.peer, oldest.weight)
+        head.line = line
+        return head
 
     def let_in(self) -> None:
         """Fill the windows. The last call may exceed its window, so that no request is too large."""
         now = self._room.host.clocks.now()
         free = {lane: lane.window.free(now) for lane in self.lanes.values()}
+        self._moved.clear()
         admitted = []
         # The lanes alternate, so that a line of mixed calls is back in a lane before the others have filled it.
-        while open_lanes := [lane for lane in free if lane.users.queues and free[lane] > 0]:
+        while open_lanes := [lane for lane in free if lane.users.queues and free[lane] + self._overdraft(lane) > 0]:
             for lane in open_lanes:
                 if waiter := lane.take_turn(now):
                     admitted.append(waiter)
@@ -311,6 +318,9 @@ class LaneGroup:
             lane.window.on_leave = self._let_in_soon if lane.users.queues else None
         for batch in in_batches(admitted):
             self.lanes[batch[0].method].start_turns(batch, now)
+
+    def _overdraft(self, lane: Lane) -> float:
+        return OVERDRAFT_SHARE * lane.window.size if self._moved.get(lane) else 0.0
 
     def _let_in_soon(self) -> None:
         """Calls leave in the middle of apply, where no handler may run."""
