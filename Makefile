@@ -21,7 +21,7 @@ COMPILED_TESTS := tests/test_builds.py tests/raft/test_codec.py $(addprefix test
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)
-NEWEST_TESTS := tests/kvstore/rpc/test_trust.py tests/kvstore/contrib/test_django.py $(addprefix tests/e2e/security/test_tls.py::test_, \
+NEWEST_TESTS := tests/raft/test_eager_tasks.py tests/kvstore/rpc/test_trust.py tests/kvstore/contrib/test_django.py $(addprefix tests/e2e/security/test_tls.py::test_, \
 	tls_cluster_serves_clients_with_a_valid_certificate[native] the_ca_is_replaced_without_a_restart[relayed]) \
 	$(addprefix tests/kvstore/tasks/, test_worker.py test_attempts.py test_children.py test_time_limit.py workflows)
 ENGINE ?= docker

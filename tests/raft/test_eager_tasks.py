@@ -12,7 +12,7 @@ from tests.raft.account import Account, balance
 from tests.raft.nodes import Cluster, until
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="not applicable: eager tasks came with Python 3.12")
 
 
 @pytest.fixture(autouse=True)

@@ -8,6 +8,7 @@ There is one nursery per hash seed, because members with the same seed would hid
 build has a nursery of its own.
 """
 
+import atexit
 import ctypes
 import gc
 import importlib
@@ -146,6 +147,13 @@ def _nursery(seed: int, tool: str, build: str) -> "subprocess.Popen[bytes]":
             | {"PYTHONHASHSEED": str(seed + 1)},
         )
     return _nurseries[seed, tool, build]
+
+
+@atexit.register
+def _close_nurseries() -> None:
+    for nursery in _nurseries.values():
+        with nursery:  # closes the pipes, and waits for the exit
+            nursery.kill()
 
 
 # Code that runs in the nursery process
