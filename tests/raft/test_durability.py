@@ -342,7 +342,6 @@ async def test_commit_waits_for_no_write_of_the_commit_index() -> None:
             disk_of(member).before_save = calls.append
         leader.node.propose(b"x")
         await until(lambda: all(m.machine.commands == [b"x"] for m in cluster.members.values()))
-        await cluster.tick(count=1)
         assert [disk_of(m).saves for m in cluster.members.values()] == [count + 1 for count in before]
         assert len(calls) == 3
 

@@ -730,20 +730,28 @@ async def test_commit_index_is_synced_by_itself_only_after_a_tick_without_writes
                 synced_alone.append(hard_state.commit)
             super().save(hard_state, entries, must_sync)
 
+    async def pass_half_a_tick() -> None:
+        """Because of their jitter, two ticks can fall into a whole interval."""
+        for node_id, member in cluster.members.items():
+            cluster.clocks[node_id].now += member.node._ticker.interval_ns // 2
+            member.node.wake()
+        await turns()
+
     cluster = Cluster(size, clock=True)
     cluster.storages |= {node_id: Storage(Configuration(tuple(cluster.ids))) for node_id in cluster.ids}
     async with cluster:
         leader = await cluster.settled()
         await cluster.tick(count=5)
         synced_alone.clear()
-        for count in range(1, 6):
-            await cluster.tick()
+        for count in range(1, 11):
+            await pass_half_a_tick()
             leader.node.propose(b"write")
             await until(everywhere(cluster, [b"write"] * count))
         assert not synced_alone
 
         for _ in range(3):
-            await cluster.tick(count=3)  # ticks have a jitter
+            for _ in range(5):  # two ticks with the most jitter
+                await pass_half_a_tick()
             assert synced_alone == [leader.node.last_index] * size
 
 
