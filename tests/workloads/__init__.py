@@ -1,0 +1,26 @@
+"""Programs as users write them, each with its check. The simulator and fault injection both run them.
+
+To add one, write NAME.py with a subclass of `Workload` (base.py), and add NAME to the list below.
+"""
+
+from importlib import import_module
+from typing import Final
+
+from tests.workloads.base import Workload
+
+NAMES: Final = (
+    "writes",
+    "locks",
+    "watches",
+    "subscriptions",
+    "access",
+    "tasks",
+    "operator",
+    "workflows",
+)
+
+
+def load(name: str, package: str = __name__) -> type[Workload]:
+    classes = [value for value in vars(import_module(f"{package}.{name}")).values() if isinstance(value, type)]
+    [workload] = [one for one in classes if issubclass(one, Workload) and getattr(one, "name", "") == name]
+    return workload
