@@ -343,3 +343,16 @@ def test_waiting_for_a_dead_leader_or_a_slow_disk_is_no_overload(model: Model) -
     model.send("/1", 10 * PLACES)
     model.run(5)
     assert model.room.overloaded_by is None
+
+
+@pytest.mark.parametrize("calls_behind", [0, 1])
+def test_line_outlasts_a_cancelled_call_that_has_forgotten_its_peer(model: Model, calls_behind: int) -> None:
+    model.use(PUT)
+    *_, cancelled = model.send("/1", PLACES + 1)
+    model.use(TXN)
+    behind = model.send("/1", calls_behind)
+    cancelled.answer.cancel()
+    cancelled._origin = Origin()  # as the calls of both RPC servers do
+    model.run(2)
+    assert all(call.answer.done() for call in behind)
+    assert model.room.lines() == []

@@ -221,7 +221,7 @@ class Lane:
 
         for call in self._pass_to_side_lanes(calls):
             waiter = Waiter(call, self._name, self._host.user_of(call), CALL_WEIGHT + len(call.request), now)
-            if waiter.weight <= self._following_weight and (waiter.user, call.peer) not in self.group.lines:
+            if waiter.weight <= self._following_weight and (waiter.user, waiter.peer) not in self.group.lines:
                 self._following_weight -= waiter.weight
                 self._start([call], waiter.weight, now)
             else:
@@ -280,14 +280,14 @@ class LaneGroup:
         self._room = room
 
     def add(self, waiter: Waiter) -> None:
-        line = self.lines.setdefault((waiter.user, waiter.call.peer), Line())
+        line = self.lines.setdefault((waiter.user, waiter.peer), Line())
         line.append(waiter)
         if len(line) == 1:
             self._join_lane(line)
 
     def note_departure(self, waiter: Waiter) -> None:
         """Forget the line that this call has left, or move it to the lane of its next call."""
-        source = (waiter.user, waiter.call.peer)
+        source = (waiter.user, waiter.peer)
         line = self.lines.get(source)
         if not line:
             self.lines.pop(source, None)
@@ -297,7 +297,7 @@ class LaneGroup:
     def _join_lane(self, line: Line) -> LineHead:
         oldest = line[0]
         connections = self.lanes[oldest.method].users.join(oldest.user, oldest.weight)
-        head = connections.join(oldest.call.peer, oldest.weight)
+        head = connections.join(oldest.peer, oldest.weight)
         head.line = line
         return head
 

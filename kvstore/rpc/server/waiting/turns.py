@@ -18,12 +18,13 @@ WAITED_SHARE_MIN: Final = 0.25  # of its time, before a call counts as too late,
 
 @final
 class Waiter:
-    __slots__ = ("call", "deadline", "method", "since", "user", "weight")
+    __slots__ = ("call", "deadline", "method", "peer", "since", "user", "weight")
 
     def __init__(self, call: Call, method: str, user: str, weight: int, now: float) -> None:
         self.call = call
         self.method = method  # the name of its lane
         self.user = user
+        self.peer = call.peer  # a call forgets its peer when it is cancelled
         self.weight = weight
         self.since = now
         time_remaining = call.time_remaining
@@ -42,7 +43,7 @@ def in_batches(waiters: list[Waiter]) -> list[list[Waiter]]:
     last_of_method: dict[str, int] = {}  # both hold indexes of `batches`
     last_of_peer: dict[str, int] = {}
     for waiter in waiters:
-        peer = waiter.call.peer
+        peer = waiter.peer
         index = last_of_method.get(waiter.method)
         if index is None or index < last_of_peer.get(peer, 0):
             index = len(batches)
