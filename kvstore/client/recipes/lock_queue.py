@@ -20,9 +20,9 @@ from typing import Any
 
 from kvstore.client import txn
 from kvstore.client.calls.kept_keys import keeping_keys
-from kvstore.client.errors import CLIENT_CLOSED, ClientError, Compacted, LockTimeout, SessionExpired
+from kvstore.client.errors import CLIENT_CLOSED, ClientError, Compacted, LeaseNotFound, LockTimeout, SessionExpired
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.recipes.session import Session
+from kvstore.client.recipes.session import Session, SessionLeaseNotFound
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, TxnResult, to_bytes
 from kvstore.client.watch import Watch
 
@@ -95,8 +95,10 @@ class Contender:
         self._unsettled_join = join
         try:
             result = await self._session.retry(join)
-        except ClientError:
+        except ClientError as error:
             self._unsettled_join = None
+            if isinstance(error, LeaseNotFound):
+                raise SessionLeaseNotFound(error.message) from None
             raise
         self._unsettled_join = None
         return result

@@ -18,7 +18,7 @@ from typing import Final, Self, TypeVar
 
 from kvstore.client.calls import with_header
 from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
-from kvstore.client.errors import CLIENT_CLOSED, ClientError, SessionExpired
+from kvstore.client.errors import CLIENT_CLOSED, ClientError, LeaseNotFound, NotFound, SessionExpired
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.lease import KeepAlive
 from kvstore.client.logs import Logger
@@ -31,6 +31,10 @@ RETRY_SECONDS: Final = 0.1
 T = TypeVar("T")
 
 log = Logger(__name__)
+
+
+class SessionLeaseNotFound(SessionExpired, LeaseNotFound):
+    """The cluster has reported that a session's lease is gone. Existing programs catch this as `NotFound`."""
 
 
 class Session:
@@ -61,7 +65,10 @@ class Session:
             stack.push_async_callback(self._revoke)
             keep_alive = self.client.lease_keep_alive(self.lease)
             keep_alive._expires_locally = not self._outlasts_outages  # give up after a TTL without a response
-            self._kept = await stack.enter_async_context(keep_alive)
+            try:
+                self._kept = await stack.enter_async_context(keep_alive)
+            except NotFound as error:
+                raise SessionLeaseNotFound(error.message) from None
             self._stack = stack.pop_all()
         return self
 

@@ -54,7 +54,7 @@ class Inbox:
         self.is_start_stored = False  # whether the cluster has confirmed the start of `next`'s last message
 
     async def open(self, timeout: float) -> None:
-        """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
+        """Open a session as soon as a member responds. Raises the last error after `timeout` seconds."""
         await self.receiver.open_session(timeout)
         self._was_ever_opened = True
         self._is_closed = False

@@ -67,7 +67,7 @@ class Receiver:
         self.is_handler_stuck = False
 
     async def open_session(self, timeout: float) -> None:
-        """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
+        """Open a session as soon as a member responds. Raises the last error after `timeout` seconds."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while True:
@@ -75,7 +75,7 @@ class Receiver:
             try:
                 await self.session.open()
                 return
-            except OUTAGE_ERRORS:  # the failed call may have granted a lease, which is left to expire
+            except (*OUTAGE_ERRORS, SessionExpired):  # a failed call may have granted a lease, which is left to expire
                 if loop.time() >= deadline or self.session.is_client_closed:
                     raise
             await asyncio.sleep(RETRY_SECONDS)

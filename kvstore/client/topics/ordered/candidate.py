@@ -8,7 +8,7 @@ import asyncio
 from typing import final
 
 from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
-from kvstore.client.errors import NotFound, SessionExpired
+from kvstore.client.errors import SessionExpired
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.ordered.committer import RETRY_SECONDS
@@ -43,7 +43,7 @@ class Candidate:
             try:
                 await turn.begin()
                 return turn
-            except (SessionExpired, NotFound):
+            except SessionExpired:
                 self.session.raise_if_client_closed()
                 needs_new_session = self.is_entered and await turn.is_lease_lost()
                 if not needs_new_session:
@@ -58,7 +58,7 @@ class Candidate:
             try:
                 await self._open_session()
                 break
-            except OUTAGE_ERRORS:
+            except (*OUTAGE_ERRORS, SessionExpired):
                 await asyncio.sleep(RETRY_SECONDS)
         if not self.is_entered:  # another thread or task has withdrawn the candidate meanwhile
             await self.session.close()
