@@ -18,14 +18,14 @@ from raft.testing.loop import SECOND, Process, SimLoop, Stuck
 from raft.testing.sim.rng import SimRng
 from tests.kvstore.state.support import State, state_hash
 from tests.kvstore.state.workload import a_write
-from tests.sim.member.checks import Truth
+from tests.sim.member.raw.checks import Truth
 from tests.sim.member.cli import chosen, shrink
 from tests.sim.member.engine import MemoryBatch, MemoryEngine, RowsOnDisk
-from tests.sim.member.leases import check_leases
-from tests.sim.member.nemesis import Fault
+from tests.sim.member.raw.leases import check_leases
+from tests.sim.member.faults.nemesis import Fault
 from tests.sim.member.options import SWITCHES
 from tests.sim.member.plan import Plan, run
-from tests.sim.member.records import LeaseLog
+from tests.sim.member.raw.records import LeaseLog
 from tests.sim.member.world import World
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
 from tests.support.seed import FIXED, simulated, tiered

@@ -8,9 +8,9 @@ import pytest
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint, LeaseGrantRequest, LeaseGrantResponse
 from kvstore.state.command import Op
-from tests.sim.member.leases import keep_alive
+from tests.sim.member.raw.leases import keep_alive
 from tests.sim.member.member import Member
-from tests.sim.member.records import LeaseLog
+from tests.sim.member.raw.records import LeaseLog
 from tests.sim.member.world import World
 from tests.sim.scripted_cluster import simulate
 

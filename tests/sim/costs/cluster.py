@@ -24,7 +24,7 @@ from kvstore.settings.config import ServerConfig
 from raft.runtime import Runtime, SeededRng
 from raft.testing.loop import MILLISECOND, Process
 from raft.transport.grpc import GrpcTransport, PeerIdentity
-from tests.sim.client.machine import simulated_machine
+from tests.sim.member.machine import simulated_machine
 from tests.sim.member.clocks import WALL
 from tests.sim.member.environment import Environment
 from tests.sim.member.options import draw

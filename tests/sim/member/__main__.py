@@ -5,4 +5,4 @@ import sys
 from tests.sim.member.cli import main
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:], "python -m tests.sim.member"))
+    sys.exit(main(sys.argv[1:]))

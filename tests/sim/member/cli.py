@@ -1,127 +1,113 @@
-"""The command line for the simulation of whole members.
+"""Simulates the whole product. The exit code is 0 only if there was no violation.
 
-    SEED                    run one seed; --trace prints every event, and --shrink minimises a failure
-    FIRST..LAST             run a range of seeds, and print each failure and then the totals
-
-For each failing seed, the command that replays it is printed. The exit code is 0 only if there was no violation.
+SEED                    run one seed; --trace prints every event, and --shrink minimises a failure
+FIRST..LAST             run a range of seeds, and print each failure and then the totals
 """
 
 import argparse
+from collections.abc import Collection
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from raft.testing.sim.campaign import Totals, line, play
 from raft.testing.sim.shrink import read_numbers, write_numbers
-from tests.sim.member.marks import ALL_MARKS, MARKS
-from tests.sim.member.options import SWITCHES
-from tests.sim.member.plan import SECONDS, Plan, run
+from tests.sim.member.marks import MARKS
+from tests.sim.member.options import draw
+from tests.sim.member.plan import KINDS, SECONDS, WORKLOADS, Plan, run
 
+COMMAND: Final = "python -m tests.sim.member"
 HEAD: Final = f"{'ms':>11} {'':>4} {'event':<14} {'role':>6} {'applied/commit/last rev':<24} detail"
 _TRACE_TAIL: Final = 40
 
 
-COUNTED: Final = {
-    "turns": "of the loop",
-    "requests": "answered",
-    "unknown": "requests of unknown outcome",
-    "watches": "",
-}
+def main(arguments: list[str]) -> int:
+    options = _parser().parse_args(arguments)
 
+    def plan_of(seed: int) -> Plan:
+        plan = Plan.of(seed, options.seconds, options.workloads, options.on, options.off)
+        return replace(plan, skipped=frozenset(options.skip))
 
-def main(arguments: list[str], command: str) -> int:
-    """Run the simulation. `command` is the command that started this program; the printed replay commands use it."""
-    options = _parser(command).parse_args(arguments)
     first, _, last = options.seeds.partition("..")
     if not last:
-        return _one(options, command)
-    plan_of = partial(Plan.of, seconds=options.seconds, all_features=options.all_features)
+        return _one(plan_of(int(first)), options)
     return play(
         range(int(first), int(last) + 1),
         lambda seed: run(plan_of(seed)),
-        Totals(ALL_MARKS if options.all_features else MARKS, COUNTED),
-        lambda seed: _repro(command, plan_of(seed), options.seconds),
+        new_totals(options.workloads),
+        lambda seed: repro(plan_of(seed)),
         verbose=options.verbose,
         stop=options.stop,
     )
 
 
-def _parser(command: str) -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog=command, description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("seeds", nargs="?", default="1..100", help="SEED or FIRST..LAST")
+def new_totals(workloads: Collection[str] = ()) -> Totals:
+    marks = [mark for name in workloads or WORKLOADS for mark in WORKLOADS[name].marks]
+    return Totals(marks if workloads else [*MARKS, *marks], {})
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(COMMAND, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("seeds", help="SEED or FIRST..LAST")
+    parser.add_argument("--workloads", type=partial(_names, WORKLOADS), default=(), help=", ".join(WORKLOADS))
+    parser.add_argument("--on", type=partial(_names, KINDS), default=(), help=f"always have: {', '.join(KINDS)}")
+    parser.add_argument("--off", type=partial(_names, KINDS), default=(), help="never have these")
+    parser.add_argument("--skip", type=read_numbers, default=(), help="leave out the faults with these numbers")
     parser.add_argument("--seconds", type=float, default=SECONDS, help="duration of the faults in virtual time")
-    parser.add_argument("--all-features", action="store_true", help="use every feature, whatever the seed says")
     parser.add_argument("--verbose", action="store_true", help="print a line for every seed")
     parser.add_argument("--stop", action="store_true", help="stop at the first violation")
     parser.add_argument("--trace", action="store_true", help="print every event of one seed")
-    parser.add_argument("--shrink", action="store_true", help="find the fewest faults that still fail")
-    parser.add_argument("--faults", default="", help="run only the faults with these numbers, or none")
-    parser.add_argument("--off", default="", help=f"switch some of these off: {','.join(SWITCHES)}")
+    parser.add_argument("--shrink", action="store_true", help="find the fewest workloads and faults that still fail")
     return parser
 
 
-def _repro(command: str, plan: Plan, seconds: float) -> str:
-    words = [command, str(plan.options.seed), *["--all-features"] * plan.options.all_features]
-    whole = Plan.of(plan.options.seed, seconds)
-    for name in plan.off:
-        whole = whole.without(name)
-    if seconds != SECONDS:
-        words.append(f"--seconds {seconds:g}")
-    if len(plan.faults) < len(whole.faults):
-        words.append(f"--faults {write_numbers([fault.number for fault in plan.faults])}")
-    if plan.off:
-        words.append(f"--off {','.join(plan.off)}")
-    return " ".join(words)
+def _names(known: Collection[str], text: str) -> list[str]:
+    names = text.split(",")
+    if unknown := [name for name in names if name not in known]:
+        raise argparse.ArgumentTypeError(f"{unknown[0]} is not one of {', '.join(known)}")
+    return names
 
 
-def chosen(seed: int, seconds: float, faults: str, off: str, *, all_features: bool = False) -> Plan:
-    plan = Plan.of(seed, seconds, all_features=all_features)
-    for name in off.split(",") if off else []:
-        plan = plan.without(name)
-    return plan.only(read_numbers(faults)) if faults else plan
+def repro(plan: Plan) -> str:
+    """Return the command that runs this plan."""
+    on = plan.kinds - Plan.of(plan.seed, workloads=plan.workloads).kinds
+    off = Plan.of(plan.seed, workloads=plan.workloads, on=on).kinds - plan.kinds
+    if Plan.of(plan.seed, workloads=plan.workloads, on=on, off=off).kinds != plan.kinds:
+        on = plan.kinds
+        off = set(KINDS) - on
+    flags = {
+        "workloads": ",".join(plan.workloads),
+        "on": ",".join(sorted(on)),
+        "off": ",".join(sorted(off)),
+        "skip": plan.skipped and write_numbers(sorted(plan.skipped)),
+        "seconds": plan.seconds != SECONDS and plan.seconds,
+    }
+    return " ".join([COMMAND, str(plan.seed), *(f"--{name} {value}" for name, value in flags.items() if value)])
 
 
-def _one(options: argparse.Namespace, command: str) -> int:
-    plan = chosen(int(options.seeds), options.seconds, options.faults, options.off, all_features=options.all_features)
+def _one(plan: Plan, options: argparse.Namespace) -> int:
+    if options.shrink and not run(plan).ok:
+        plan = shrink(plan)
     trace: list[str] = []
     outcome = run(plan, trace)
-    if options.trace:
-        print("\n".join([HEAD, *trace]))
-    elif not outcome.ok:
-        print("\n".join([HEAD, *trace[-_TRACE_TAIL:]]))
-    totals = Totals(ALL_MARKS if options.all_features else MARKS, COUNTED)
-    totals.add(outcome)
-    print(plan.options)
-    print(totals.report())
-    print(line(outcome))
-    if outcome.ok:
-        return 0
-    print(outcome.violation)
-    seconds = options.seconds
-    if options.shrink:
-        plan, seconds = shrink(plan, seconds)
-        print(f"\nshrunk to {len(plan.faults)} faults in {seconds:g} s, without {', '.join(plan.off) or 'nothing'}")
-        small: list[str] = []
-        print("\n".join([HEAD, *small]) if run(plan, small).ok else "\n".join([HEAD, *small[-_TRACE_TAIL:]]))
-    print(f"repro: {_repro(command, plan, seconds)}")
-    return 1
+    if options.trace or not outcome.ok:
+        print("\n".join([HEAD, *(trace if options.trace else trace[-_TRACE_TAIL:])]))
+    print(draw(plan.seed, plan.kinds))
+    print(line(outcome), outcome.violation, f"repro: {repro(plan)}", sep="\n")
+    return int(not outcome.ok)
 
 
-def shrink(plan: Plan, seconds: float) -> tuple[Plan, float]:
-    """Minimise a failing plan: shorten the run, then drop whole classes of faults, then single faults."""
-    seed = plan.options.seed
-    kept = {fault.number for fault in plan.faults}
-    while seconds > 1:
-        shorter = chosen(seed, seconds * 0.7, "", ",".join(plan.off), all_features=plan.options.all_features).only(kept)
-        if run(shorter).ok:
-            break
-        plan = shorter
-        seconds = seconds * 0.7
-    for name in SWITCHES:
-        smaller = plan.without(name)
-        if smaller.options != plan.options and not run(smaller).ok:
-            plan = smaller
+def shrink(plan: Plan) -> Plan:
+    """Minimise a failing plan: drop workloads, then conditions and kinds of faults, and then single faults."""
+
+    def if_failing(**changes: object) -> Plan:
+        smaller = replace(plan, **changes)
+        return smaller if smaller.workloads and not run(smaller).ok else plan
+
+    for name in plan.workloads:
+        plan = if_failing(workloads=tuple(other for other in plan.workloads if other != name))
+    for kind in sorted(plan.kinds.difference(*(WORKLOADS[name].requires for name in plan.workloads))):
+        plan = if_failing(kinds=plan.kinds - {kind})
     for fault in plan.faults:
-        smaller = plan.only({one.number for one in plan.faults if one is not fault})
-        if not run(smaller).ok:
-            plan = smaller
-    return plan, seconds
+        plan = if_failing(skipped=plan.skipped | {fault.number})
+    return plan

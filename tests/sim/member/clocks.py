@@ -1,8 +1,7 @@
 """Simulated wall clocks, and the check of cluster time against true time.
 
-In some runs every wall clock is off by minutes, and only liveness is checked. In the other runs, one clock is or
-becomes wrong by hours to years, and the rest are correct. In those runs, the timestamps of log entries must stay near
-the true time.
+If one clock is wrong by hours to years and the rest are correct, the timestamps of log entries must stay near the
+true time.
 """
 
 from typing import Final
@@ -14,16 +13,16 @@ from raft.types import Entry, EntryKind
 
 # The true time at the start of a run: six seconds before a new generation of idempotency keys begins.
 WALL: Final = 1_700_000_094 * SECOND
-# The allowed error of cluster time: more than monotonic clocks drift in a run, but less than any `wrong_offset`.
-TOLERANCE: Final = 600 * SECOND
+# The allowed error of cluster time: more than a jump of time and the drift in a run, but less than any `wrong_offset`.
+TOLERANCE: Final = 1800 * SECOND
 
 
 def wrong_offset(rng: SimRng) -> int:
     return rng.choice([-1, 1]) * int(rng.log_uniform(3600, 1000 * 86_400)) * SECOND
 
 
-def check_times(log: dict[int, Entry], applied_at: dict[int, int], until: int) -> list[str]:
-    """Check the timestamps of the entries before index `until`.
+def check_times(log: dict[int, Entry], applied_at: dict[int, int]) -> list[str]:
+    """Check the timestamps of the entries.
 
     No timestamp may be ahead of true time. Once a timestamp was correct, no later one may be behind. The first entries
     may be behind, because two initial members whose clocks differ cannot tell which is right, and use the earlier time.
@@ -31,8 +30,6 @@ def check_times(log: dict[int, Entry], applied_at: dict[int, int], until: int) -
     time = 0
     was_right = False
     for index in sorted(log):
-        if index >= until:
-            return []
         if log[index].kind == EntryKind.COMMAND:
             time = max(time, decode_batch(log[index].data).time)
             error = time - WALL - applied_at[index]

@@ -1,21 +1,38 @@
-"""Environment: the state that all members of one run share.
+"""Environment: the virtual time, the networks and the trace of one run.
 
-It holds the options, the event loop with its virtual time, the network, and the run's trace, coverage marks (marks.py)
-and violations.
+An exception that nobody handles fails the run, in whichever process, and so does a logged error.
 """
 
+import asyncio
+import logging
+import traceback
 import zlib
 from collections import Counter
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
+from unittest.mock import patch
 
-from raft.testing.loop import MILLISECOND, SimLoop
-from tests.sim.member.marks import ALL_MARKS
+import structlog
+from structlog.typing import EventDict
+
+from raft.testing.loop import MILLISECOND, Process, SimLoop, Stuck
+from tests.sim.member.knobs import knobs
+from tests.sim.member.machine import simulated_machine
+from tests.sim.member.marks import MARKS
 from tests.sim.member.network import Network
 from tests.sim.member.options import Options
 from tests.sim.member.tcp import Tcp
 
-_ONLY_SHOWN: Final = frozenset({"client", "log", "raft"})  # these events are part of the trace, but not of the hash
+T = TypeVar("T")
+
+_ONLY_SHOWN: Final = frozenset({"client", "log", "violation"})  # these events are in the trace, but not in the hash
+_LOUD: Final = frozenset({"error", "critical", "exception"})
+
+
+class Violation(AssertionError):
+    pass
 
 
 class Environment:
@@ -23,15 +40,62 @@ class Environment:
         self.options = options
         self.path = path
         self.loop = SimLoop()
+        self.jumped = 0  # the sum of the jumps of time
         self.injected: Counter[str] = Counter()
         self.marks: Counter[str] = Counter()
         self.hash = 0  # a hash of the run's events, to check determinism
         self.tracing = trace is not None
         self._trace = trace
-        self.calm = False  # True once the fault phase is over
+        self.calm = False  # True once the faults are over
         self.complaints: list[str] = []
+        # Parts of errors that may be logged. A member's fatal error is judged when its process exits.
+        self.expected_errors = ["dies"]
         self.network = Network(options, self.loop, self.injected)
         self.tcp = Tcp(options, self.loop)
+
+    def run(self, main: Coroutine[Any, Any, T]) -> T:
+        """Run `main` on the simulated machine, and end all processes. Raises Violation."""
+        with self._logging(), simulated_machine(self.loop, self.tcp, self.options.seed), knobs(self.options):
+            asyncio.set_event_loop(self.loop)
+            try:
+                return self.loop.run_until_complete(self._watch(main))
+            except Stuck as error:
+                raise Violation(str(error)) from error
+            finally:
+                self.note("end", f"after {self.loop.turns} turns")
+                final = self.hash, self.marks.copy()
+                self._trace = None  # the processes' `finally` blocks run now
+                asyncio.set_event_loop(None)
+                with patch("sys.unraisablehook", lambda _: None):
+                    self.loop.bury()
+                self.hash, self.marks = final
+
+    async def _watch(self, main: Coroutine[Any, Any, T]) -> T:
+        loop = self.loop
+        running = loop.root.spawn(main)
+        while not (running.done() or loop.errors or self.complaints):
+            await asyncio.wait([running], timeout=0.25)
+            # The workflow engine looks through all tasks, so those that have finished must not stay alive.
+            loop.every_task = [task for task in loop.every_task if not task.done() or task._log_traceback]
+        for process, context in loop.errors:
+            self._report(process, context["message"], context.get("exception"))
+        if not self.complaints:
+            self.check_tasks_of(*[task.process for task in loop.every_task if task.process.alive])
+        if self.complaints:
+            raise Violation("\n".join(self.complaints))
+        return running.result()
+
+    def check_tasks_of(self, *processes: Process) -> None:
+        """Report what asyncio would report when it collects their tasks."""
+        for task in self.loop.every_task:
+            if task._log_traceback and task.process in processes and not task.process.paused:
+                self._report(task.process, "nobody has retrieved a task's exception", task.exception())
+
+    def _report(self, process: Process, message: str, error: BaseException | None) -> None:
+        if isinstance(error, Violation):
+            self.complain(str(error))
+        else:
+            self.complain(f"{process.name}: {message}: {error!r}\n{''.join(traceback.format_exception(error))}")
 
     def note(self, event: str, detail: str = "", *, member: str = "-", term: str = "-", log: str = "") -> None:
         """Add an event to the trace and the hash. `Member.note` supplies the `member`, `term` and `log` columns."""
@@ -42,10 +106,42 @@ class Environment:
             self._trace.append(line)
 
     def mark(self, name: str) -> None:
-        assert name in ALL_MARKS, f"no such mark: {name}"
+        assert name in MARKS, f"no such mark: {name}"
         self.marks[name] += 1
 
-    def complain(self, text: str) -> None:
-        if len(self.complaints) < 10:
+    def complain(self, *texts: str) -> None:
+        for text in texts[: 10 - len(self.complaints)]:
             self.complaints.append(text)
             self.note("violation", text.splitlines()[0])
+
+    # The processes' logs
+
+    @contextmanager
+    def _logging(self) -> Iterator[None]:
+        def process_event(logger: object, level: str, event: EventDict) -> str:
+            self._log(level, " ".join([str(event.pop("event")), *(f"{key}={value}" for key, value in event.items())]))
+            raise structlog.DropEvent
+
+        handler = logging.Handler()
+        handler.emit = lambda record: self._log(record.levelname.lower(), handler.format(record))
+        before = structlog.get_config() if structlog.is_configured() else None
+        structlog.configure([structlog.processors.format_exc_info, process_event], structlog.BoundLogger)
+        try:
+            with (
+                patch.multiple(logging.getLogger("raft"), propagate=False, handlers=[handler], level=logging.INFO),
+                patch.multiple(logging.getLogger("kvstore"), propagate=False, handlers=[handler]),
+            ):
+                yield
+        finally:
+            structlog.reset_defaults()
+            if before is not None:
+                structlog.configure(**before)
+
+    def _log(self, level: str, text: str) -> None:
+        process = self.loop.current
+        if not process.alive:
+            return
+        if level in _LOUD and not any(expected in text for expected in self.expected_errors):
+            self.complain(f"{process.name} logged an error: {text}")
+        elif self.tracing:
+            self.note("log", text.replace(str(self.path), ""), member=process.name)

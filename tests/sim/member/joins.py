@@ -16,12 +16,14 @@ from kvstore.server.members import admission, auto_join, static_join
 from kvstore.server.members.leader_calls import JOIN, MEMBERS
 from kvstore.settings.config import ServerConfig
 from raft.testing.loop import Process
-from tests.sim.member.world import World
+from tests.sim.member.environment import Environment
+from tests.sim.member.member import Member
 
 
 @final
 class PeerPorts:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Environment, members: dict[str, Member]) -> None:
+        self._members = members
         self._world = world
         self._waiting: dict[str, tuple[Process, str]] = {}  # by URL: a process that is waiting to join, and its ticket
 
@@ -50,7 +52,7 @@ class PeerPorts:
         process, ticket = self._waiting.get(url, (None, ""))
         if method == MEMBERS and process is not None and process.alive and not process.paused:
             return MemberView(ticket=ticket, feature_level=schema.LEVEL_NEWEST).SerializeToString()
-        member = next((one for one in world.by_name.values() if one.url == url), None)
+        member = next((one for one in self._members.values() if one.url == url), None)
         end = world.network.ends.get(member.id) if member is not None else None
         if end is None or not end.process.alive or end.process.paused or end.calls is None:
             raise TIMEOUT_CONNECTION_LOST.fresh()

@@ -1,4 +1,4 @@
-"""python -m tests.sim.member.long_run MINUTES: simulates seed after seed with all features, on all cores.
+"""python -m tests.sim.member.long_run MINUTES: simulates seed after seed, on all cores.
 
 Each outcome is kept in build/sim under a hash of the code. The same command therefore resumes, until the runs together
 have had all cores for MINUTES. That is measured as CPU time, so other work on the machine does not shorten the search.
@@ -14,17 +14,15 @@ import signal
 import sys
 import time
 import traceback
-from collections import Counter
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
-from raft.testing.sim.campaign import INTERRUPTED, Totals, line
+from raft.testing.sim.campaign import INTERRUPTED, line
 from tests.jepsen.report import commit
-from tests.sim.member.cli import COUNTED
-from tests.sim.member.marks import ALL_MARKS
+from tests.sim.member.cli import new_totals, repro
 from tests.sim.member.plan import Outcome, Plan, run
 from tests.sim.mutants.mutant import FOLDERS, ROOT, source_of
 
@@ -36,13 +34,13 @@ TWICE_EVERY: Final = 50  # every 50th seed is run twice, to check that it is det
 
 def simulate(seed: int) -> Outcome:
     """Run one seed. An exception is recorded as a violation, so that it does not abort a run of several hours."""
-    plan = Plan.of(seed, all_features=True)
+    plan = Plan.of(seed)
     try:
         outcome = run(plan)
         if outcome.ok and seed % TWICE_EVERY == 0 and run(plan).hash != outcome.hash:
             return replace(outcome, violation="it does not do the same twice")
     except BaseException as error:
-        return Outcome(seed, 0, 0, 0, 0, 0, 0, 0, 0, Counter(), Counter(), f"{error!r}\n{traceback.format_exc()}")
+        return Outcome(seed, f"{error!r}\n{traceback.format_exc()}")
     return outcome
 
 
@@ -91,12 +89,12 @@ def extend(journal: Journal, seconds: float, jobs: int) -> None:
 
 
 def report(journal: Journal) -> str:
-    totals = Totals(ALL_MARKS, COUNTED)
+    totals = new_totals()
     lines = []
     for outcome in journal.outcomes:
         totals.add(outcome)
         if not outcome.ok:
-            lines += [line(outcome), f"repro: make sim LEVEL=member SEED={outcome.seed} ARGS=--all-features"]
+            lines += [line(outcome), f"repro: {repro(Plan.of(outcome.seed))}"]
     hours = sum(outcome.seconds for outcome in journal.outcomes) / 3600
     summary = f"commit {commit(FOLDERS['member'])}: {hours:.2f} simulated hours in {journal.seconds / 60:.0f} minutes"
     return "\n".join([*lines, totals.report(), summary])

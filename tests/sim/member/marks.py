@@ -5,13 +5,11 @@ from typing import Final
 MARKS: Final = {
     "leader_killed": "the leader was killed",
     "leader_paused": "the leader was paused",
-    "power_cut_all": "every member lost its power at once",
     "died_of_its_disk": "an fsync failed and the member ended itself",
     "power_cut_in_save": "the power went in the middle of a save",
     "stopped": "a member was told to stop and did",
     "transferred": "leadership was handed over",
     "replayed": "a member that started applied entries again",
-    "log_compacted": "the log forgot what the store has durably",
     "unknown_done": "a request of unknown outcome took effect",
     "unknown_not_done": "... or did not",
     "repeated": "a request stood in the log twice and took effect once",
@@ -54,12 +52,6 @@ MARKS: Final = {
     "expired_key_replaced": "a write met a key that had expired, but was not deleted yet",
     "auth_changed": "a user or a role was changed",
     "txn_failed": "a comparison failed",
-}
-ALL_MARKS: Final = MARKS | {  # with --all-features
     "member_joined": "a member was admitted with --join",
-    "message_consumed": "a message of a topic was acknowledged",
-    "pruned_under_faults": "history was pruned before the faults had ended",
-    "pruning_held": "a subscription held history back from pruning",
     "compare_and_set_fast": "an entry with Kubernetes' txns had the form that the fast path takes",
-    "big_delete": "a delete went through a table file",
 }

@@ -1,22 +1,22 @@
 """Member: one simulated member of the cluster, with its data directory and its successive processes.
 
-Each process does what member/app.py does: it opens the data directory, creates KvServer and the services, and starts
-them. The log files, the store's rows, and the peer and client transports are simulated. The process exits when
-`wait_failed` returns.
+Each process opens the data directory and runs the product's `ServingMember`. The log's files, the store's rows and the
+transport between members are simulated.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
-from typing import Any, Final, final
-from unittest.mock import patch
+from typing import Any, Final, NoReturn, final
 
+from kvstore.member.opening import OpenedServer
+from kvstore.member.serving import ServingMember
 from kvstore.mvcc.store import StoreOptions
 from kvstore.server.data.directory import LOCK_FILE, BootstrapError, OpenMember, first_members, open_member
-from kvstore.server.server import KvServer, _watch_limits
-from kvstore.services import Services, register
+from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
 from raft.errors import StorageError
 from raft.runtime import Runtime
@@ -28,20 +28,14 @@ from raft.types import Entry, Role
 from tests.sim.member.clocks import WALL, wrong_offset
 from tests.sim.member.engine import MemoryEngine, RowsOnDisk, frozen_rows_at
 from tests.sim.member.environment import Environment
-from tests.sim.member.front import Link, SimRpc
+from tests.sim.member.link import Link
 from tests.sim.member.network import SimLeaderCalls, SimTransport
 
 _LOG: Final = Path("log")
-SMALL: Final = {
-    "response_bytes_max": 300,
-    "stream_bytes_max": 600,
-    "stream_bytes_resume": 200,
-    "deliveries_max": 3,
-    "recent_bytes_max": 500,
-    "recent_events_max": 5,
-    "catch_up_bytes": 300,
-    "catch_up_revisions": 4,
-}  # limits of the watch hub, small enough to be reached
+
+
+class _Exit(Exception):
+    """Ends a process after a fatal error."""
 
 
 @final
@@ -69,13 +63,13 @@ class Member:
         self.boots = 0
         self.process: Process | None = None  # None while the member is down
         self.server: KvServer | None = None
-        self.link: Link | None = None
-        self.serves = False
+        self.link = Link(self.address)
+        self.before_apply: Callable[[list[Entry]], Awaitable[object]] | None = None  # makes entries costly
         self.fail_next = False  # makes the next save fail
         self.cut_next = 0  # cuts the power after this many disk calls of the next save
         self.fsync_ns = 0  # added to the time of each fsync
         self.slow_until = self.wall_offset = 0
-        self._has_true_wall = options.wrong_clock or options.is_time_steady
+        self._has_true_wall = "skew" not in options.kinds
         walls = options.stream(f"{self.name} wall")
         if number == options.wrong_clock and walls.chance(0.7):
             self.wall_offset = wrong_offset(walls)
@@ -84,7 +78,7 @@ class Member:
         self._files = SimFileSystem(options.stream(f"{self.name} files"))
         self._rows = RowsOnDisk()
         self._open: OpenMember | None = None
-        self._services: Services | None = None
+        self._stopping = asyncio.Event()
         names = [f"m{one}" for one in range(1, options.members + 1)]
         if joins is not None:
             names = [self.name, *[member.name for member in joins]]
@@ -93,22 +87,15 @@ class Member:
             data_dir=self._path,
             listen_peer_urls=(self.url,),
             initial_advertise_peer_urls=(self.url,),
+            listen_client_urls=(f"http://{self.address}",),
             advertise_client_urls=(f"http://{self.address}",),
             initial_cluster=tuple((name, (f"http://{name}:2380",)) for name in names),
             initial_cluster_given=True,
             initial_cluster_state="new" if joins is None else "existing",
             max_learners=2,
-            vote_after=options.vote_after,
-            replace_after=options.replace_after,
-            learner_forwards=options.voters > 0,
             heartbeat_interval=options.heartbeat_ms,
             election_timeout=options.election_ms,
-            pre_vote=options.pre_vote,
-            snapshot_count=options.snapshot_count,
-            snapshot_catchup_entries=options.catchup_entries,
-            snapshot_catchup_bytes=options.catchup_bytes,
-            sync=options.sync,
-            watch_progress_notify_interval=options.progress_seconds,
+            **options.settings,
         )
         # A member that joins learns its id when it starts.
         self.id = next(one.id for one in first_members(self.config) if one.name == self.name) if joins is None else 0
@@ -125,65 +112,52 @@ class Member:
         if env.options.clock_error and not env.calm:
             process.set_rate(1 + env.options.clock_error * (2 * self.rng.random() - 1))
         self.process = process
-        self.link = Link(env, process)
+        self._stopping = asyncio.Event()
         process.call_soon(process.spawn, self._live(process))
 
     async def _live(self, process: Process) -> None:
-        env = self.env
-        try:
-            self._open = await open_member(
-                self.config,
-                self._open_log,
-                StoreOptions(
-                    slice_ns=env.options.slice_steps,
-                    clock=self._slice_clock(),
-                    engine=self._open_rows,
-                    peek=self._peek_rows,
-                    count_walked_min=2,
-                    large_bytes=env.options.large_bytes,
-                ),
-                lambda: self.rng.below(2**62) | 1,
-            )
-            # Some seeds start at feature level 0, as a cluster of an older release does.
-            if env.options.stream("older release").chance(0.3):
-                self._open = replace(self._open, bootstraps_with_features=False)
-            identity = self._open.identity
-            self.id = identity.member_id
-            transport = SimTransport(
-                env.network, process, PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
-            )
-            limits = _watch_limits(self.config)
-            if env.options.small_watches:
-                limits = replace(limits, **SMALL)
-            # The parts of the watch hub keep the limits with which they are created.
-            with patch("kvstore.server.server._watch_limits", lambda _: limits):
-                server = KvServer(
-                    self.config,
-                    self._open,
-                    transport,  # type: ignore[arg-type]
-                    Runtime(clock=process.clock, rng=self.rng),
-                    lambda: WALL + (env.loop.now if self._has_true_wall else process.clock()) + self.wall_offset,
-                    make_leader_calls=lambda server: SimLeaderCalls(server, env.network, transport),
-                )
-            self.server = server
-            self._on_server(self, server)
-            rpc = SimRpc(env)
-            self._services = register(rpc, server)
-            self._services.start()
-            process.spawn(self._watch_failure(process, server))
-            await server.start()
-            assert self.link is not None
-            self.link.rpc = rpc
-            rpc.listen(self.address)
-            self.serves = True
-            self.note("serves", f"applied {server.store.applied_index}")
-        except (StorageError, PowerCut) as error:
-            self._failed(process, error)
-        except BootstrapError as error:
-            self._failed(process, error)
+        def on_fatal(error: BaseException) -> NoReturn:
+            raise _Exit from error
 
-    async def _watch_failure(self, process: Process, server: KvServer) -> None:
-        self._failed(process, await server.wait_failed())
+        try:
+            serving = ServingMember(self.config, await self._open_server(process), "native", on_fatal)
+            await serving.serve(self._stopping, lambda: self.note("ready"))
+            assert not serving.is_corrupt
+            await serving.close()
+        except _Exit as error:
+            self._failed(process, error.__cause__)
+        except (StorageError, PowerCut, BootstrapError) as error:
+            self._failed(process, error)
+        else:
+            self._open = None  # `close` has released it
+            self.env.loop.root.call_soon(self._stopped, process)
+
+    async def _open_server(self, process: Process) -> OpenedServer:
+        env = self.env
+        store_options = StoreOptions(
+            slice_ns=env.options.slice_steps,
+            clock=count().__next__,
+            engine=self._open_rows,
+            peek=self._peek_rows,
+            count_walked_min=2,
+            large_bytes=env.options.large_bytes,
+        )
+        self._open = await open_member(self.config, self._open_log, store_options)
+        if env.options.starts_at_level_0:
+            self._open = replace(self._open, bootstraps_with_features=False)
+        identity = self._open.identity
+        self.id = identity.member_id
+        transport = SimTransport(env.network, process, PeerIdentity(identity.cluster_id, self.id, identity.instance))
+        self.server = KvServer(
+            self.config,
+            self._open,
+            transport,
+            Runtime(clock=process.clock, rng=self.rng),
+            lambda: WALL + (env.loop.now if self._has_true_wall else process.clock()) + self.wall_offset,
+            make_leader_calls=lambda server: SimLeaderCalls(server, env.network, transport),
+        )
+        self._on_server(self, self.server)
+        return OpenedServer(self.server, self._open)
 
     def _failed(self, process: Process, error: BaseException) -> None:
         """Make the process exit after a fatal error. From this moment it sends nothing."""
@@ -207,45 +181,26 @@ class Member:
         self._gone(power)
 
     def _gone(self, power: bool) -> None:
-        assert self.link is not None
         assert self.process is not None
         self.env.network.died(self.process, self.id, power)
-        self.link.died()
         if not power:
             self.env.tcp.reset(self.process)
-        if self._open is not None:
-            with contextlib.suppress(OSError):
-                self._open.release()
-        else:  # killed while opening the data directory; the lock is never released, so remove its file
-            (self._path / LOCK_FILE).unlink(missing_ok=True)
-        self._open = self.server = self.process = self._services = None
-        self.serves = False
+        self.release()
+        self._open = self.server = self.process = self.before_apply = None
         self.fail_next = False
         self.cut_next = 0
 
-    async def stop(self) -> None:
-        """Stop as kvstore/member/app.py does after a SIGTERM. Runs as a task of the process."""
-        server = self.server
-        opened = self._open
-        services = self._services
-        process = self.process
-        assert server is not None
-        assert opened is not None
-        assert services is not None
-        assert self.link is not None
-        await server.hand_over()
-        self.serves = False
-        rpc = self.link.rpc
-        self.link.rpc = None
-        for stream in list(self.link.streams):
-            stream.close()
-        if rpc is not None:  # None after an earlier SIGTERM
-            await rpc.stop(grace=1)
-        await services.stop()
-        await server.stop()
-        opened.store.close()
-        if self.process is process:
-            self.env.loop.at(self.env.loop.now, self._stopped, process, context=self.env.loop.root.context)
+    def release(self) -> None:
+        """Unlock the data directory."""
+        if self._open is not None:
+            with contextlib.suppress(OSError):
+                self._open.release()
+        else:  # if it was killed while opening the directory, the lock is never released, so remove its file
+            (self._path / LOCK_FILE).unlink(missing_ok=True)
+
+    def stop(self) -> None:
+        """Send SIGTERM."""
+        self._stopping.set()
 
     def _stopped(self, process: Process) -> None:
         if self.process is process:
@@ -288,16 +243,12 @@ class Member:
 
     def delay_apply(self, seconds: float) -> None:
         """Make the next apply take this much longer, as a costly entry does. The rest of the member goes on."""
-        assert self.server is not None
-        machine: Any = self.server.node._state_machine
-        apply = machine.apply  # includes the world's observer
 
-        async def delayed(entries: list[Entry]) -> None:
-            machine.apply = apply
+        async def once(entries: list[Entry]) -> None:
+            self.before_apply = None
             await asyncio.sleep(seconds)
-            await apply(entries)
 
-        machine.apply = delayed
+        self.before_apply = once
 
     def _power_gone(self, process: Process) -> None:
         if self.process is process:
@@ -320,16 +271,6 @@ class Member:
     def _thread_delay(self) -> int:
         return self._sync_time() + self.rng.exponential(self.env.options.thread_delay) // 8
 
-    def _slice_clock(self) -> Any:
-        steps = 0
-
-        def clock() -> int:
-            nonlocal steps
-            steps += 1
-            return steps
-
-        return clock
-
     # State that the rest of the simulation reads
 
     def note(self, event: str, detail: str = "") -> None:
@@ -341,6 +282,14 @@ class Member:
             term = f"{raw.role.name[0]} t{raw.term}"
             log = f"{store.applied_index}/{raw.commit_index}/{raw.raft.log.last_index} r{store.current_revision}"
         self.env.note(event, detail, member=self.name, term=term, log=log)
+
+    @property
+    def serves(self) -> bool:
+        return self.env.tcp.is_listening(self.address) and not self._stopping.is_set()
+
+    @property
+    def is_published(self) -> bool:
+        return self.serves and self.server.published.is_set()
 
     @property
     def leads(self) -> bool:

@@ -1,101 +1,123 @@
-"""Plan: the options and faults of one simulation. A seed gives a full plan, and shrinking a failure removes parts."""
+"""Plan: the workloads, faults and settings that a seed draws. Most seeds have only a few (swarm testing)."""
 
-import gc
-import shutil
-import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from raft.testing.loop import SECOND
-from tests.sim.member.nemesis import Fault, draw_faults
-from tests.sim.member.options import Options, draw, with_all_features
-from tests.sim.member.phases import Phases, Violation
-from tests.sim.member.world import World
+from raft.testing.sim.rng import SimRng
+from tests import workloads as programs
+from tests.sim.member import raw
+from tests.sim.member.environment import Violation
+from tests.sim.member.faults.nemesis import MEMBER_FAULTS, PROGRAM_FAULTS, Fault
+from tests.sim.member.options import CONDITIONS, draw
+from tests.sim.member.phases import Phases
+from tests.sim.member.world import new_world
+from tests.workloads.base import Workload
 
-SECONDS: Final = 15.0  # the duration of the fault phase, in virtual time
-# Where the data directories go. Each holds only two small real files: the identity and the lock.
-_MEMORY: Final = Path("/dev/shm")
+SECONDS: Final = 15.0  # the duration of the faults, in virtual time
+WORKLOADS: Final = {
+    name: programs.load(name, one.__name__)
+    for one in (programs, raw)
+    for name in one.NAMES
+    if __import__("importlib.util").util.find_spec(f"{one.__name__}.{name}")
+}
+KINDS: Final = (*CONDITIONS, *MEMBER_FAULTS, *PROGRAM_FAULTS)
+_GENTLE: Final = {"gentle", "users", "pruning", "slow_link", "small_limits", "burst", "compaction", "kill_program"}
 
 
 @dataclass(frozen=True)
 class Plan:
-    options: Options
-    faults: list[Fault]
-    off: tuple[str, ...] = ()
+    seed: int
+    workloads: tuple[str, ...]
+    kinds: frozenset[str]
+    seconds: float = SECONDS
+    skipped: frozenset[int] = frozenset()  # the numbers of the faults that shrinking has removed
 
     @classmethod
-    def of(cls, seed: int, seconds: float = SECONDS, *, all_features: bool = False) -> "Plan":
-        options = with_all_features(draw(seed, seconds)) if all_features else draw(seed, seconds)
-        return cls(options, draw_faults(options))
+    def of(
+        cls,
+        seed: int,
+        seconds: float = SECONDS,
+        workloads: Sequence[str] = (),
+        on: Collection[str] = (),
+        off: Collection[str] = (),
+    ) -> "Plan":
+        """Draw a plan. The arguments override what the seed says."""
+        chosen = [WORKLOADS[name] for name in workloads] or _draw_workloads(seed, set(on))
+        required = {*on, *(kind for workload in chosen for kind in workload.requires)}
+        excluded = {*off, *(kind for workload in chosen for kind in workload.excludes)}
+        kinds = (_draw_kinds(seed) - excluded) | required
+        if "gentle" in kinds and required <= _GENTLE:
+            kinds = (kinds & _GENTLE) | ({"burst", "slow_link"} - excluded)
+        else:
+            kinds.discard("gentle")
+        if "wrong_clock" in kinds:
+            kinds.discard("skew")
+        return cls(seed, tuple(workload.name for workload in chosen), frozenset(kinds - set(off)), seconds)
 
-    def without(self, name: str) -> "Plan":
-        return replace(
-            self,
-            options=self.options.without(name),
-            faults=[fault for fault in self.faults if fault.kind != name],
-            off=(*self.off, name),
-        )
+    @property
+    def faults(self) -> list[Fault]:
+        """Each kind has its own random numbers, so leaving one out does not move the others."""
+        faults = []
+        for position, (kind, count_max) in enumerate((MEMBER_FAULTS | PROGRAM_FAULTS).items()):
+            rng = SimRng(self.seed, f"schedule {kind}")
+            for count in range(rng.between(1, count_max) if kind in self.kinds else 0):
+                faults.append(Fault(self.seconds * rng.random(), 10 * position + count, kind))
+        return sorted(fault for fault in faults if fault.number not in self.skipped)
 
-    def only(self, numbers: set[int]) -> "Plan":
-        return replace(self, faults=[fault for fault in self.faults if fault.number in numbers])
+
+def _draw_workloads(seed: int, required: set[str]) -> list[type[Workload]]:
+    rng = SimRng(seed, "workloads")
+    chosen: list[type[Workload]] = []
+    excluded: set[str] = set()
+    count = rng.choice([1, 1, 1, 2, 2, 3])
+    while len(chosen) < count:
+        workload = WORKLOADS[
+            rng.choice([name for name in rng.choice([programs, programs, raw]).NAMES if name in WORKLOADS] or ["keys"])
+        ]
+        if workload not in chosen and (required | workload.requires).isdisjoint(excluded | workload.excludes):
+            chosen.append(workload)
+            required |= workload.requires
+            excluded |= workload.excludes
+    return chosen
+
+
+def _draw_kinds(seed: int) -> set[str]:
+    rng = SimRng(seed, "kinds")
+    return {
+        *(kind for kind, share in CONDITIONS.items() if rng.chance(share)),
+        *rng.sample(list(MEMBER_FAULTS), rng.choice([1, 2, 3, 4, 7])),
+        *rng.sample(list(PROGRAM_FAULTS), rng.choice([1, 2, 3, 4])),
+    }
 
 
 @dataclass(frozen=True)
 class Outcome:
     seed: int
-    seconds: float  # simulated
-    real_seconds: float
-    turns: int
-    commits: int
-    requests: int
-    unknown: int
-    watches: int
-    hash: int
-    injected: Counter[str]
-    marks: Counter[str]
     violation: str
-    runs: int = 0  # workflow runs
+    seconds: float = 0.0  # simulated, without the jumps of time
+    real_seconds: float = 0.0  # of CPU time
+    commits: int = 0
+    hash: int = 0
+    injected: Counter[str] = field(default_factory=Counter)
+    marks: Counter[str] = field(default_factory=Counter)
 
     @property
     def ok(self) -> bool:
         return not self.violation
 
 
-def run(plan: Plan, trace: list[str] | None = None, phases: Callable[[World, list[Fault]], Phases] = Phases) -> Outcome:
-    begin = time.perf_counter()
-    collects = gc.isenabled()
-    gc.disable()  # garbage collection at arbitrary times would break determinism
-    path = Path(tempfile.mkdtemp(prefix="sim-", dir=_MEMORY if _MEMORY.is_dir() else None))
-    try:
-        world = World(plan.options, path, trace)
-        violation = ""
+def run(plan: Plan, trace: list[str] | None = None) -> Outcome:
+    began = time.process_time()
+    violation = ""
+    with new_world(draw(plan.seed, plan.kinds), trace) as world:
         try:
-            phases(world, plan.faults).run()
+            world.run(Phases(world, [WORKLOADS[name] for name in plan.workloads]).run(plan.faults, plan.seconds))
         except Violation as error:
             violation = str(error)
-        operations = world.history.operations
-        return Outcome(
-            plan.options.seed,
-            world.loop.now / SECOND,
-            time.perf_counter() - begin,
-            world.loop.turns,
-            max(world.log, default=0),
-            sum([1 for one in operations if one.outcome.value == "ok"]),
-            sum([1 for one in operations if one.outcome.value == "unknown"]),
-            len(world.watches),
-            world.hash,
-            world.injected,
-            world.marks,
-            violation,
-            world.runs,
-        )
-    finally:
-        shutil.rmtree(path, ignore_errors=True)
-        del world
-        gc.collect()
-        if collects:
-            gc.enable()
+    seconds = (world.loop.now - world.jumped) / SECOND
+    spent = time.process_time() - began
+    return Outcome(plan.seed, violation, seconds, spent, len(world.log), world.hash, world.injected, world.marks)

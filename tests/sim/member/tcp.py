@@ -1,4 +1,4 @@
-"""Simulated TCP, over which the real client talks to the real RPC servers of the members.
+"""Simulated TCP, over which clients talk to the real RPC servers of the members.
 
 Each direction of a connection delivers its bytes in order. It may be held up, as when packets are lost and sent again,
 and a connection may be reset. A paused process still accepts connections, because its kernel does.
@@ -8,12 +8,15 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable
-from typing import Any, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
 
-from raft.testing.loop import Process, SimLoop
+from raft.testing.loop import SECOND, Process, SimLoop
 from tests.sim.member.options import Options
 
 ProtocolFactory = Callable[[], Any]
+
+_SLOW_BYTES_PER_SECOND: Final = 150_000  # for each connection of a slow link
+_SLOW_PIECE_BYTES: Final = 16_384
 
 
 class _Port(NamedTuple):
@@ -35,6 +38,11 @@ class Tcp:
     def __init__(self, options: Options, loop: SimLoop) -> None:
         self.loop = loop
         self.ends: dict[End, None] = {}  # the open ones
+        self.slow_links: set[Process] = set()
+        self.deaf_until: dict[Process, int] = {}  # nothing arrives at the process before that time
+        self.mute_until: dict[Process, int] = {}  # nothing from the process arrives before that time
+        self.last_arrival = 0  # when all that has been sent so far will have arrived
+        self.grain = options.client_grain
         self._ports: dict[str, _Port] = {}
         self._mean_delay = options.client_delay
         self._rng = options.stream("tcp")
@@ -48,14 +56,19 @@ class Tcp:
             self.reset(self._ports[address].process)
         self._ports[address] = _Port(self.loop.current, accept)
 
+    def is_listening(self, address: str) -> bool:
+        return address in self._ports and self._ports[address].process.alive
+
     async def connect(self, address: str, make_protocol: ProtocolFactory, first_index: int = 0) -> None:
         """Stands in for `kvstore.rpc.address.connect`."""
         await asyncio.sleep(2 * self.delay() / 1e9)
-        port = self._ports.get(address)
-        if port is None or not port.process.alive:
+        if not self.is_listening(address):
             raise ConnectionRefusedError(errno.ECONNREFUSED, address)
+        port = self._ports[address]
         near = End(self, self.loop.current, make_protocol())
+        self.loop.current = port.process  # the acceptor's timers belong to the server
         far = End(self, port.process, port.accept())
+        self.loop.current = near.process
         near.peer = far
         far.peer = near
         near.read()
@@ -65,7 +78,7 @@ class Tcp:
         return [end for end in self.ends if end.process is process]
 
     def reset(self, process: Process) -> None:
-        """Close the connections of a dead process."""
+        """Close the connections of a process."""
         for end in self.ends_of(process):
             end.close()
 
@@ -86,6 +99,9 @@ class End(asyncio.Transport):
         self._unread = b""
         self._has_peer_closed = False
         self._last_arrival = 0  # when the bytes that this end wrote last will arrive
+        self._bytes_under_way = 0
+        self._bytes_under_way_max = 65536
+        self._is_full = False
         tcp.ends[self] = None
 
     def hold_up(self, until: int) -> None:
@@ -93,8 +109,18 @@ class End(asyncio.Transport):
         self._last_arrival = max(self._last_arrival, until)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if self.process.alive and not self.is_closing():
+        if not self.process.alive or self.is_closing():
+            return
+        if self._tcp.slow_links.isdisjoint((self.process, self.peer.process)):
             self._send(bytes(data))
+        else:
+            for start in range(0, len(data), _SLOW_PIECE_BYTES):
+                piece = bytes(data[start : start + _SLOW_PIECE_BYTES])
+                self._send(piece, len(piece) * SECOND // _SLOW_BYTES_PER_SECOND)
+        self._bytes_under_way += len(data)
+        if self._bytes_under_way > self._bytes_under_way_max and not self._is_full:
+            self._is_full = True
+            self._protocol.pause_writing()
 
     def close(self) -> None:
         if not self.is_closing():
@@ -118,22 +144,37 @@ class End(asyncio.Transport):
         self._protocol = protocol
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        pass
+        self._bytes_under_way_max = high or self._bytes_under_way_max
 
     def get_write_buffer_size(self) -> int:
-        return 0
+        return self._bytes_under_way
 
-    def _send(self, data: bytes | None) -> None:
+    def _send(self, data: bytes | None, duration: int = 0) -> None:
         """Send bytes, or None for the end of the connection."""
-        loop = self._tcp.loop
-        self.hold_up(max(loop.now, self.process.busy_until) + self._tcp.delay())
-        loop.at(self._last_arrival, self.peer._arrive, data, context=loop.root.context)
+        tcp = self._tcp
+        self.hold_up(max(tcp.loop.now, self.process.busy_until) + tcp.delay())
+        self.hold_up(max(tcp.mute_until.get(self.process, 0), tcp.deaf_until.get(self.peer.process, 0)))
+        self._last_arrival += duration
+        arrival = -(-self._last_arrival // tcp.grain) * tcp.grain
+        tcp.last_arrival = max(tcp.last_arrival, arrival)
+        tcp.loop.at(arrival, self.peer._arrive, data, context=tcp.loop.root.context)
+
+    def _acknowledge(self, size: int) -> None:
+        self._bytes_under_way -= size
+        if self._is_full and self._bytes_under_way <= self._bytes_under_way_max // 4:
+            self.process.call_soon(self._resume_writing)
+
+    def _resume_writing(self) -> None:
+        if self._is_full and not self.is_closing():
+            self._is_full = False
+            self._protocol.resume_writing()
 
     def _arrive(self, data: bytes | None) -> None:
         if data is None:
             self._has_peer_closed = True
         else:
             self._unread += data
+            self.peer._acknowledge(len(data))
         self.process.call_soon(self.read)
 
     def read(self) -> None:

@@ -4,12 +4,14 @@ These invariants are checked throughout the run: members that apply an index app
 revisions, a term has one leader, nothing is logged as an error, and no member dies without an injected cause.
 """
 
-import sys
-from collections.abc import Callable
-from contextlib import suppress
+import asyncio
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, final
 
+from kvstore.mvcc import schema
 from kvstore.mvcc.leases import LeaseChange
 from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members.autopilot import Plan
@@ -19,10 +21,11 @@ from raft.node import Status
 from raft.testing.loop import SECOND
 from raft.types import Entry, NodeId, Role
 from tests.sim.member.environment import Environment
+from tests.sim.member.joins import PeerPorts
 from tests.sim.member.member import Member
 from tests.sim.member.options import Options
-from tests.sim.member.records import Asked, LeaseLog
-from tests.support.consistency.history import History
+from tests.sim.member.raw.records import Asked, LeaseLog
+from tests.support.consistency.history import LOW, History
 from tests.support.consistency.watches import WatchLog
 
 
@@ -30,23 +33,21 @@ from tests.support.consistency.watches import WatchLog
 class World(Environment):
     def __init__(self, options: Options, path: Path, trace: list[str] | None = None) -> None:
         super().__init__(options, path, trace)
-        self.stopping = False  # when True, clients start no new requests
+        self.directing = asyncio.Lock()  # held by a scripted fault
+        self._healed = asyncio.Event()
+        # What the raw etcd client has done
+        self.think = int(options.stream("think").log_uniform(0.08, 0.4) * SECOND)  # its mean pause between requests
         self.begun = 0
         self.values = 0
-        self.runs = 0  # the workflow runs that have completed correctly (tests/sim/workflows)
         self.newest_revision = 1  # the highest revision that a client has seen
-        self.compacted = 0  # the highest revision for which a compaction was requested
-        self.final_revision: int | None = None
         self.history = History()
         self.watches: list[WatchLog] = []
         self.leases: list[LeaseLog] = []
+        # What the members have done
+        self.is_raw: dict[int, bool] = {}  # by revision: whether it changes a key of the raw client
         self.applied_at: dict[int, int] = {}  # index -> when a member first applied it
-        self.users_added: set[str] = set()  # users whose addition was acknowledged
         self.gone_at: dict[int, int] = {}  # lease -> when it first disappeared on any member
-        self.pending: dict[str, Asked] = {}
         self.log: dict[int, Entry] = {}  # the entries that any member has applied, by index
-        # The first log index at which there were too few voters to outvote a wrong clock
-        self.outvoted_until = sys.maxsize
         self._after: dict[int, tuple[int, int, int]] = {}  # index -> (revision, compact revision, time) after it
         self._leaders: dict[int, NodeId] = {}  # by term
         self.rng = options.stream("world")
@@ -87,6 +88,8 @@ class World(Environment):
         applied = server._sinks.applied
 
         async def observed_apply(entries: list[Entry]) -> None:
+            if member.before_apply is not None:
+                await member.before_apply(entries)
             for entry in entries:
                 known = self.log.setdefault(entry.index, entry)
                 self.applied_at.setdefault(entry.index, self.loop.now)
@@ -99,8 +102,9 @@ class World(Environment):
             now = (store.current_revision, store.compact_revision, store.last_entry_time)
             if self._after.setdefault(index, now) != now:
                 self.complain(f"{member.name} is at {now} after {index}, another at {self._after[index]}")
-            if len(server.peers.voters()) < 3:
-                self.outvoted_until = min(self.outvoted_until, index)
+            for revision in range(len(self.is_raw) + 2, store.current_revision + 1):
+                events = store.engine.scan(schema.event_row(revision, 0), schema.event_row(revision + 1, 0)).rest()
+                self.is_raw[revision] = any(LOW in event for _, event in events)
             self._mark_pipelining(server)
             applied(index, term)
 
@@ -171,7 +175,7 @@ class World(Environment):
                 # A plan cannot know a voter that was added during its poll, so the leader must refuse it.
                 if silent and plan.member not in silent:
                     self.complain(f"{member.name} demotes a reachable member while another is unreachable")
-                if len(left) < len(seen) - 1 and not self.options.changes:
+                if len(left) < len(seen) - 1 and not self.removing and len(self.by_name) == self.options.members:
                     self.complain(f"{member.name} has left {len(left)} of {len(seen)} voters in one step")
 
         server.autopilot._change_voters = observed  # type: ignore[method-assign]
@@ -228,7 +232,23 @@ class World(Environment):
 
     def later(self, span: int, callback: Callable[..., None], *arguments: Any) -> None:
         """Call `callback` after `span` nanoseconds, unless the fault phase is over by then."""
-        self.loop.at(self.loop.now + span, self._unless_calm, callback, arguments)
+        self.loop.at(self.loop.now + span, self._unless_calm, callback, arguments, context=self.loop.root.context)
+
+    async def wait(self, seconds: float) -> None:
+        """Sleep, but only until the faults are over."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._healed.wait(), seconds)
+
+    def heal(self) -> None:
+        self.calm = True
+        self._healed.set()
+        for member in self.members:
+            self.restart(member)
+            member.process.resume()
+            member.fail_next = False
+            member.cut_next = member.slow_until = 0
+        self.network.calm([])
+        self.note("calm")
 
     def _unless_calm(self, callback: Callable[..., None], arguments: tuple[Any, ...]) -> None:
         if not self.calm:
@@ -242,3 +262,22 @@ class World(Environment):
             self.loop.at(self.loop.now + span, self.restart, member, context=self.loop.root.context)
         else:
             self.later(span, self.restart, member)
+
+
+@contextmanager
+def new_world(options: Options, trace: list[str] | None = None) -> Iterator[World]:
+    """Yield a world to `run`. Each data directory holds only a few small real files, such as its identity."""
+    memory = Path("/dev/shm")
+    with tempfile.TemporaryDirectory(prefix="sim-", dir=memory if memory.is_dir() else None) as path:
+        world = World(options, Path(path), trace)
+        try:
+            with PeerPorts(world, world.by_name).installed():
+                yield world
+        finally:
+            for member in world.by_name.values():
+                member.release()
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.05)

@@ -40,7 +40,7 @@ def main(arguments: list[str]) -> int:
             found = Found(*known[key])  # type: ignore[arg-type]
         else:
             found = hunt(mutant, options.last or LAST.get(mutant.level, LAST_OTHERWISE), built)
-            if found.seed and fails_unmutated(mutant.level, found.seed):
+            if found.seed and fails_unmutated(mutant.level, found.seed, mutant.arguments):
                 found = Found(0, found.seconds, f"seed {found.seed} fails without the mutant too: {found.violation}")
             if found.seed:
                 known[key] = list(found)

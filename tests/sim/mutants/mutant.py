@@ -1,8 +1,9 @@
 """Loads a mutant, applies it to a copy of the code, and searches for a seed that detects it.
 
-A mutant's `level` names the simulator that must detect it: "raft" (the default) for Raft alone, "member" for whole
-members, "gossip", "backups", "workflows", "sick", "client" or "front_door". The levels "apply" and "isolation" name
-tests in tests/properties, and "paper" names the tests of the core's rules in tests/raft/paper.
+A mutant's `level` names the simulator that must detect it: "raft" (the default) for Raft alone, "member" for the whole
+product, "gossip", "backups" or "front_door". The levels "apply" and "isolation" name tests in tests/properties.
+`arguments` go to the simulator, and save time by naming the workloads and faults that matter. At the level "test",
+they name the tests of which one must fail. "paper" stands for the tests of the core's rules in tests/raft/paper.
 """
 
 import os
@@ -26,18 +27,17 @@ FOLDER = Path(__file__).parent
 MODULES = {
     "raft": "tests.sim",
     "paper": "pytest",
+    "test": "pytest",
     "apply": "tests.properties.apply",
     "isolation": "tests.properties.isolation",
 }
 FOLDERS = {  # by level: the folders whose code a cached result depends on
     "raft": ["raft"],
     "paper": ["raft", "tests/raft/paper"],
-    "member": ["raft", "kvstore", "tests/sim/member"],
+    "member": ["raft", "kvstore", "tests/sim/member", "tests/workloads"],
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
     "backups": ["raft", "kvstore", "tests/sim/member", "tests/sim/backups"],
-    "workflows": ["raft", "kvstore", "tests/sim/member", "tests/sim/workflows"],
-    "sick": ["raft", "kvstore", "tests/sim/member", "tests/sim/client", "tests/sim/sick"],
-    "client": ["raft", "kvstore", "tests/sim/member", "tests/sim/client"],
+    "test": ["raft", "kvstore", "tests"],
     "front_door": ["raft", "tests/sim/front_door"],
     "apply": ["kvstore", "tests/properties/apply"],
     "isolation": ["kvstore", "tests/properties/isolation"],
@@ -65,6 +65,7 @@ class Mutant:
     level: str
     edits: tuple[Edit, ...]
     digest: str  # the hash of the mutant's TOML file
+    arguments: tuple[str, ...] = ()
 
     @property
     def files(self) -> set[str]:
@@ -96,7 +97,8 @@ def load(path: Path) -> Mutant:
     fields = tomllib.loads(data.decode())
     edits = tuple(Edit(**edit) for edit in fields["edit"])
     level = fields.get("level", "raft")
-    return Mutant(path.stem, fields["scenario"], fields["bug"], level, edits, sha256(data).hexdigest())
+    arguments = ("--noconftest", "tests/raft/paper") if level == "paper" else tuple(fields.get("arguments", "").split())
+    return Mutant(path.stem, fields["scenario"], fields["bug"], level, edits, sha256(data).hexdigest(), arguments)
 
 
 def load_all() -> list[Mutant]:
@@ -118,6 +120,7 @@ def mutated(mutant: Mutant, built: Path | None = None) -> Iterator[Path]:
         shutil.copytree(ROOT / "raft", root / "raft", ignore=ignore)
         if mutant.level != "raft":
             shutil.copytree(ROOT / "kvstore", root / "kvstore", ignore=ignore)
+            shutil.copy(ROOT / "pyproject.toml", root)
             shutil.copytree(ROOT / "tests", root / "tests", ignore=ignore)
             mutant.apply(root)
             yield root
@@ -141,31 +144,30 @@ def simulate(root: Path, *arguments: str, level: str = "raft", mutant: str = "")
     )
 
 
-def failing_paper_test(mutant: Mutant, built: Path | None = None) -> str:
-    """Return the name of the first test in tests/raft/paper that fails with this mutant, or ""."""
+def failing_test(mutant: Mutant, built: Path | None = None) -> str:
+    """Return the name of the first of the mutant's tests that fails with it, or ""."""
     with mutated(mutant, built) as root:
-        result = simulate(root, "-xq", "--noconftest", "tests/raft/paper", level="paper", mutant=mutant.name)
+        result = simulate(root, "-xq", "-m", "", *mutant.arguments, level="test", mutant=mutant.name)
     assert result.returncode in {0, 1}, f"{mutant.name}: {result.stdout}{result.stderr}"
     failed = re.search(r"^FAILED \S+?::(\w+)", result.stdout, re.MULTILINE)
     return failed[1] if failed else ""
 
 
 @cache
-def fails_unmutated(level: str, seed: int) -> bool:
+def fails_unmutated(level: str, seed: int, arguments: tuple[str, ...]) -> bool:
     """Whether the seed fails without a mutant too. A broken simulator would otherwise seem to detect every bug."""
-    if level == "paper":
-        return False  # `make test` runs these tests
-    return simulate(ROOT, str(seed), level=level).returncode != 0
+    first = ("-xq", "-m", "") if MODULES.get(level) == "pytest" else (str(seed),)
+    return simulate(ROOT, *first, *arguments, level=level).returncode != 0
 
 
 def hunt(mutant: Mutant, last: int, built: Path | None = None) -> Found:
     """Return the first seed from 1 to `last` that ends in a violation with this mutant."""
     begin = time.monotonic()
-    if mutant.level == "paper":
-        failed = failing_paper_test(mutant, built)
+    if MODULES.get(mutant.level) == "pytest":
+        failed = failing_test(mutant, built)
         return Found(int(bool(failed)), time.monotonic() - begin, failed)
     with mutated(mutant, built) as root:
-        result = simulate(root, f"1..{last}", "--stop", level=mutant.level, mutant=mutant.name)
+        result = simulate(root, f"1..{last}", "--stop", *mutant.arguments, level=mutant.level, mutant=mutant.name)
     seconds = time.monotonic() - begin
     assert result.returncode in {0, 1}, f"{mutant.name}: {result.stderr}"
     seed = re.search(r"^seed (\d+) .*?hash \w+ (.*)", result.stdout, re.MULTILINE)

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Final
 
 from raft.testing.loop import SECOND
-from tests.sim.client.balancer import BALANCER, start_balancer
-from tests.sim.client.machine import observed_requests
+from tests.sim.member.balancer import BALANCER, start_balancer
+from tests.sim.member.machine import observed_requests
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
 from tests.sim.sick import faults, scenarios

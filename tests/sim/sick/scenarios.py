@@ -20,7 +20,7 @@ from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES
 from raft.fitness.rule import Condition
 from raft.testing.loop import MILLISECOND, SECOND
 from raft.types import Role
-from tests.sim.client.machine import simulated_machine
+from tests.sim.member.machine import simulated_machine
 from tests.sim.member.member import Member
 from tests.sim.member.options import draw
 from tests.sim.member.world import World

@@ -10,16 +10,24 @@ from collections import deque
 from typing import Any, Final, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, KEY_REUSED, timed_key
-from kvstore.errors import Code, KvError
+from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import FeaturesResponse
 from raft.testing.loop import SECOND
-from tests.sim.member.clients import BACKOFF_SECONDS, Client
-from tests.sim.member.records import Asked
+from tests.sim.member.raw.base import RawWorkload
+from tests.sim.member.raw.client import BACKOFF_SECONDS, Client
+from tests.sim.member.raw.records import Asked
 from tests.sim.member.world import World
 from tests.support.consistency.history import KeyState, Outcome
 
 _REMEMBERED: Final = 30  # how many completed writes are kept for resending
+
+
+class Retries(RawWorkload):
+    name = "retries"
+
+    async def run(self) -> None:
+        await asyncio.gather(*(Retrier(self.world, number).run() for number in range(3)))
 
 
 @final
@@ -36,13 +44,13 @@ class Retrier:
     async def run(self) -> None:
         world = self._world
         rng = self._rng
-        while not world.stopping:
-            await asyncio.sleep(rng.exponential(2 * world.options.think) / SECOND)
+        while not world.calm:
+            await asyncio.sleep(rng.exponential(world.think) / SECOND)
             if self._finished and rng.chance(0.4):
                 await self._send_again(rng.choice(list(self._finished)))
                 continue
             answer = await self._call("/kvstore.v1.Peers/Features", b"", "")
-            if isinstance(answer, bytes) and not world.stopping:
+            if isinstance(answer, bytes) and not world.calm:
                 await self._write(FeaturesResponse.FromString(answer).log_time_ms)
 
     async def _write(self, time_ms: int) -> None:
@@ -61,7 +69,7 @@ class Retrier:
             self._check_error(asked, asked.error)
             asked.outcome = Outcome.UNKNOWN  # an earlier attempt may have succeeded
             await asyncio.sleep(BACKOFF_SECONDS)
-            if world.stopping or asked.error == KEY_OUT_OF_TIME:
+            if world.calm or asked.error == KEY_OUT_OF_TIME:
                 return
             asked.member = rng.choice(world.members).name
             asked.error = None
@@ -86,8 +94,6 @@ class Retrier:
     async def _call(self, method: str, request: bytes, key: str) -> bytes | KvError:
         link = self._rng.choice(self._world.members).link
         try:
-            if link is None:
-                return KvError(Code.UNAVAILABLE, "no connection")
             return await link.call(method, request, 1.0, {IDEMPOTENCY_KEY: key})
         except KvError as error:
             return error.fresh()

@@ -10,14 +10,29 @@ from typing import Any, Final, final
 
 from kvstore.pb import rpc_pb2 as pb
 from raft.testing.loop import SECOND
-from tests.sim.member.checks import Truth
-from tests.sim.member.clients import Client
 from tests.sim.member.member import Member
-from tests.sim.member.records import LeaseLog
-from tests.sim.member.world import World
+from tests.sim.member.raw.base import RawWorkload
+from tests.sim.member.raw.checks import Truth
+from tests.sim.member.raw.client import Client
+from tests.sim.member.raw.records import LeaseLog
+from tests.sim.member.world import World, until
 from tests.support.consistency.history import LOW
 
 _TIMEOUT_SECONDS: Final = 2.0  # how long to wait for a keep-alive response
+
+
+class Leases(RawWorkload):
+    name = "leases"
+    excludes = RawWorkload.excludes | {"gentle"}  # it delays the leader's apply
+
+    async def run(self) -> None:
+        await asyncio.gather(*(Holder(self.world, number).run() for number in range(1, 6)))
+
+    async def check(self) -> None:
+        world = self.world
+        await until(lambda: all(log.id in world.gone_at for log in world.leases))
+        truth = Truth(world.log, world.is_raw)
+        world.complain(*check_leases(world.leases, truth, world.applied_at, world.gone_at, world.options.clock_error))
 
 
 @final
@@ -32,7 +47,7 @@ class Holder:
         world = self._world
         rng = self._rng
         count = 0
-        while not world.stopping:
+        while not world.calm:
             count += 1
             await self._hold(1000 * self._number + count)
             await asyncio.sleep(rng.random())
@@ -55,7 +70,7 @@ class Holder:
                 self._client.ask("lease put", rng.choice(world.members), put), "Put", pb.PutResponse
             )
         for _ in range(rng.below(8)):
-            if world.stopping:
+            if world.calm:
                 break
             # Usually renew in time, but sometimes just as the lease expires.
             late = rng.chance(0.25)
@@ -82,25 +97,19 @@ class Holder:
 async def keep_alive(world: World, log: LeaseLog, member: Member) -> int | None:
     """Renew a lease. Return the TTL, or None if there is no response."""
     loop = world.loop
-    if member.link is None:
-        return None
-    answers: list[pb.LeaseKeepAliveResponse] = []
-
-    def receive(messages: list[bytes]) -> None:
-        answers.extend([pb.LeaseKeepAliveResponse.FromString(message) for message in messages])
-
+    answer: asyncio.Future[bytes] = loop.create_future()
     asked = loop.now
-    stream = member.link.open("/etcdserverpb.Lease/LeaseKeepAlive", {}, receive)
+    stream = member.link.open("/etcdserverpb.Lease/LeaseKeepAlive", {}, answer.set_result)
     stream.write(pb.LeaseKeepAliveRequest(ID=log.id).SerializeToString())
-    while not answers and not stream.ended.done() and loop.now < asked + _TIMEOUT_SECONDS * SECOND:
-        await asyncio.sleep(0.01)
+    await asyncio.wait([answer, stream.ended], timeout=_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
     stream.cancel()
-    if not answers:
+    if not answer.done():
         return None
+    ttl = pb.LeaseKeepAliveResponse.FromString(answer.result()).TTL
     if not member.leads:
         world.mark("keep_alive_forwarded")
-    log.alive.append((asked / SECOND, loop.now / SECOND, answers[0].TTL))
-    return int(answers[0].TTL)
+    log.alive.append((asked / SECOND, loop.now / SECOND, ttl))
+    return ttl
 
 
 def check_leases(

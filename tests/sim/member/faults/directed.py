@@ -18,8 +18,8 @@ from raft.messages import AppendEntries, Forward
 from raft.testing.loop import SECOND
 from raft.testing.sim.network import Hold, Link
 from raft.testing.sim.rng import SimRng
-from tests.sim.member.leases import keep_alive
 from tests.sim.member.member import Member
+from tests.sim.member.raw.leases import keep_alive
 from tests.sim.member.world import World
 
 STEP_SECONDS: Final = 0.01  # the polling interval
@@ -101,7 +101,7 @@ async def late_forward(world: World, rng: SimRng) -> None:
 async def bad_moment(world: World, rng: SimRng, learner: Member) -> None:
     if world.calm:
         return
-    seconds = world.options.vote_after + 3
+    seconds = world.options.settings["vote_after"] + 3
     voter = rng.choice([one for one in world.members if not one.leads] or [learner])
     if voter is not learner and voter.process is not None:
         voter.note("bad_moment", "crashes")

@@ -1,7 +1,8 @@
 """Checks that all responses to clients and watchers are consistent with the log that the members have applied.
 
 Truth replays that log through the reference model of the store's tests. It gives the effect and the expected response
-of each request, and the state of every key at every revision. These functions compare it with the actual responses:
+of each request, and the state of every key at every revision. The model has only the raw client's keys, and skips
+the revisions that change none of them. These functions compare it with the actual responses:
 
     check_requests      An acknowledged request took effect once, with that response. A request with an unknown outcome
                         took effect at most once, and a rejected request never.
@@ -15,27 +16,37 @@ from collections import defaultdict
 from contextlib import suppress
 from typing import Any, Final
 
+from grpc.aio import AioRpcError
+
 from kvstore.common.idempotency import RETENTION_MS
-from kvstore.errors import COMPACTED, FUTURE_REVISION, KvError
+from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
 from kvstore.pb import history_pb2, keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.history_pb2_grpc import HistoryStub
 from kvstore.state.apply.run_parser import runs_of
 from kvstore.state.command import decode_batch
+from raft.testing.loop import SECOND
 from raft.types import Entry, EntryKind
 from tests.kvstore.state.model import Keys, Model
 from tests.kvstore.state.ttl_model import TtlModel
-from tests.sim.member.records import Asked
-from tests.support.consistency.checkers import _Answers
-from tests.support.consistency.history import Outcome
+from tests.sim.member.member import Member
+from tests.sim.member.raw.records import Asked
+from tests.sim.member.world import World
+from tests.support.consistency.checkers import Undecided, _Answers, check_linearizable
+from tests.support.consistency.history import HIGH, LOW, Outcome
+from tests.support.consistency.watches import check_watch_logs
 
 _WRITES: Final = ("Put", "DeleteRange", "Compact", "Increment", "Expire", "Submit")
+_SHARED: Final = ("compaction", "lease_grant", "lease_revoke", "keys_expiry")  # these name no key
 KEY_AT: Final = 12  # the offset of the idempotency key in an idempotency tag
 
 
 class Truth:
     """The result of replaying the committed log."""
 
-    def __init__(self, log: dict[int, Entry]) -> None:
+    def __init__(self, log: dict[int, Entry], is_raw: dict[int, bool]) -> None:
+        self._is_raw = is_raw
+        self.compactions: list[tuple[int, int]] = []  # the revision and the log index of each
         self.complaints: list[str] = []
         self.model = TtlModel()
         self.done: dict[str, list[Any]] = defaultdict(list)  # request ID: its result, each time it took effect
@@ -62,6 +73,17 @@ class Truth:
                 self._time = self.model.now = max(self._time, batch.time)
                 for request in batch.requests:
                     self._add(request, seen, log[index])
+        self._skip_foreign_revisions()
+
+    def _skip_foreign_revisions(self) -> None:
+        model = self.model
+        while not self._is_raw.get(model.revision + 1, True):
+            model.past[model.revision + 1] = model.past[model.revision]
+            model.revision += 1
+
+    def is_same_state(self, earlier: int, later: int) -> bool:
+        """A request that changes nothing may have come before the foreign revisions that the model has skipped."""
+        return earlier <= later and not any(revision in self.model.events for revision in range(earlier + 1, later + 1))
 
     def _add(self, request: Any, seen: dict[int, tuple[int, int]], entry: Entry) -> None:
         self.requests += 1
@@ -70,11 +92,14 @@ class Truth:
             self.repeated += 1
             return
         seen[request.member] = identity
+        op = request.WhichOneof("op")
+        if op not in _SHARED and LOW not in request.SerializeToString():
+            return
+        self._skip_foreign_revisions()
         key = request.idempotency_tag[KEY_AT:].decode()
         if key and not self._is_new(key):
             return
         request_id = request.request_id or key or _value_of(request)
-        op = request.WhichOneof("op")
         if op == "lease_grant":
             self._grant(request.lease_grant)
         elif op == "lease_revoke":
@@ -93,7 +118,10 @@ class Truth:
             answer = self.model.apply(getattr(request, op))
         except KvError as error:
             answer = error
-        self.done[request_id].append(answer)
+        if op == "compaction":
+            self.compactions.append((request.compaction.revision, entry.index))
+        if op != "compaction" or request.request_id:  # others compact too
+            self.done[request_id].append(answer)
         if self.model.revision > before:
             self.origin[self.model.revision] = request_id
 
@@ -118,6 +146,7 @@ class Truth:
             self.stale_revokes += 1
             return
         for lease in revoke.ids:
+            self._skip_foreign_revisions()
             with suppress(KvError):
                 self.model.apply(pb.LeaseRevokeRequest(ID=lease))
                 self.lease_ends[lease].append((entry.index, bool(revoke.term)))
@@ -155,7 +184,7 @@ def check_requests(operations: list[Asked], truth: Truth) -> list[str]:
                 complaints.append(f"acknowledged, but not in the log: {asked}")
             elif isinstance(done[-1], KvError) or _bare(done[-1]) != _bare(asked.response):
                 complaints.append(f"answered {asked.response}, the model {done[-1]}: {asked}")
-            elif not isinstance(done[-1], pb.CompactionResponse) and done[-1].header.revision != asked.revision:
+            elif asked.method != "Compact" and not truth.is_same_state(asked.revision, done[-1].header.revision):
                 complaints.append(f"the model says revision {done[-1].header.revision}: {asked}")
     known = {asked.request_id for asked in operations}
     strangers = [request_id for request_id in truth.done if request_id not in known]
@@ -216,7 +245,7 @@ def check_reads(operations: list[Asked], truth: Truth) -> list[str]:
             if other.response.hash != asked.response.hash:
                 complaints.append(f"hashes of {key} differ: {other} {asked}")
     model.compacted = compacted
-    return complaints + _read_errors(operations)
+    return complaints
 
 
 def _txn_at(model: Model, request: pb.TxnRequest, revision: int) -> pb.TxnResponse:
@@ -232,21 +261,20 @@ def _txn_at(model: Model, request: pb.TxnRequest, revision: int) -> pb.TxnRespon
         model.revision = newest
 
 
-def _read_errors(operations: list[Asked]) -> list[str]:
+def check_read_errors(operations: list[Asked], truth: Truth, applied_at: dict[int, int]) -> list[str]:
     """Check read errors.
 
-    "compacted" is valid only if a compaction was requested. "future revision" is valid only if no client has seen the
+    "compacted" is valid only if a compaction was applied. "future revision" is valid only if no client has seen the
     revision yet.
     """
     complaints = []
     answers = _Answers([one for one in operations if one.outcome is Outcome.OK])
-    compactions = [one for one in operations if one.method == "Compact"]
     for asked in operations:
         if asked.method != "Range" or asked.error is None:
             continue
         revision = asked.request.revision
         if asked.error == COMPACTED and not any(
-            one.request.revision > revision and one.invoked <= asked.returned for one in compactions
+            to > revision and applied_at[index] / SECOND <= asked.returned for to, index in truth.compactions
         ):
             complaints.append(f"compacted by nobody: {asked}")
         newest = answers.newest_before(asked.invoked)
@@ -272,11 +300,86 @@ def check_order(operations: list[Asked], truth: Truth) -> list[str]:
     return complaints
 
 
-def history_changes(data: bytes) -> list[history_pb2.Change]:
-    """Decode the changes in the responses of a History/Read stream."""
-    changes: list[history_pb2.Change] = []
-    while data:
-        size = int.from_bytes(data[:4], "big")
-        changes += history_pb2.ReadHistoryResponse.FromString(data[4 : 4 + size]).changes
-        data = data[4 + size :]
-    return changes
+async def check_run(world: World) -> None:
+    """Make all checks. Every member has applied the whole log."""
+    truth = Truth(world.log, world.is_raw)
+    operations: list[Asked] = world.history.operations
+    for member in world.members:
+        _check_store(world, member, truth.model)
+    world.complain(*check_requests(operations, truth), *check_reads(operations, truth), *check_order(operations, truth))
+    world.complain(*check_read_errors(operations, truth, world.applied_at))
+    world.complain(*check_watch_logs(world.watches, truth, truth.model.compacted))
+    world.history.operations = [
+        one for one in operations if not (one.kind == "bad" or (one.outcome is Outcome.UNKNOWN and not one.wrote))
+    ]
+    try:
+        world.complain(*check_linearizable(world.history))
+    except Undecided as undecided:
+        world.complain(f"undecided: {undecided}")
+    _mark_history(world, operations, truth)
+    for member in world.members:
+        if not member.server.is_learner:
+            await _check_history(world, member, truth.model)
+
+
+def _check_store(world: World, member: Member, model: Model) -> None:
+    store = member.server.store
+    revisions = store.current_revision, store.compact_revision
+    if revisions != (model.revision, model.compacted):
+        world.complain(f"{member.name} is at {revisions}, the model at {model.revision, model.compacted}")
+    for key, kv in model.keys.items():
+        if kv_pb2.KeyValue.FromString(store.get_latest(key) or b"") != kv:
+            world.complain(f"{member.name} has {key!r} as {store.get_latest(key)!r}, the model {kv}")
+
+
+async def _check_history(world: World, member: Member, model: Model) -> None:
+    request = history_pb2.ReadHistoryRequest(key=LOW, range_end=HIGH)
+    try:
+        pages = [page async for page in HistoryStub(member.link.channel()).Read(request, wait_for_ready=True)]
+    except AioRpcError as error:
+        # The leadership may move, or pruning may overtake the read.
+        assert error.code().name in ("UNAVAILABLE", "OUT_OF_RANGE", "FAILED_PRECONDITION"), error
+        return
+    kept = range(member.server.store.first_revision, model.revision + 1)
+    events = [kv_pb2.Event(type=one.event.type, kv=one.event.kv) for page in pages for one in page.changes]
+    expected = [event for revision in kept for event in model.events.get(revision, [])]
+    if [event for event in events if event.kv.mod_revision in kept] != expected:
+        world.complain(f"{member.name} has a history of {len(events)} changes, and the model of {len(expected)}")
+
+
+def _mark_history(world: World, operations: list[Asked], truth: Truth) -> None:
+    """Set the coverage marks that can only be derived from the complete history."""
+    errors = {
+        LEADER_CHANGED: "leader_changed",
+        TIMEOUT: "timed_out",
+        COMPACTED: "read_compacted",
+        FUTURE_REVISION: "read_future",
+    }
+    for asked in operations:
+        if asked.error in errors:
+            world.mark(errors[asked.error])  # type: ignore[index]
+        if asked.outcome is Outcome.UNKNOWN and asked.wrote:
+            world.mark("unknown_done" if truth.done.get(asked.request_id) else "unknown_not_done")
+        if asked.outcome is Outcome.FAILED and truth.done.get(asked.request_id):
+            world.mark("refused_in_apply")
+    world.marks["repeated"] += truth.repeated
+    world.marks["key_repeated"] += truth.repeated_keys
+    world.marks["compare_and_set_fast"] += truth.compare_and_sets
+    world.marks["stale_revoke"] += truth.stale_revokes
+    world.marks["expired_key_replaced"] += truth.model.replaced
+    world.marks["lease_expired"] += sum([1 for ends in truth.lease_ends.values() if ends[0][1]])
+    commands = sum([1 for entry in world.log.values() if entry.kind == 0])
+    if truth.requests > commands:
+        world.mark("batched")
+    members: set[str] = set()
+    for log in world.watches:
+        members.add(log.member)
+        for response in log.responses:
+            if response.compact_revision:
+                world.mark("watch_compacted")
+            elif response.fragment:
+                world.mark("watch_fragment")
+            elif not response.events and not response.created and not response.canceled:
+                world.mark("watch_progress")
+    if len(members) > 1:
+        world.mark("watch_resumed")

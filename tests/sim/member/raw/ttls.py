@@ -10,12 +10,15 @@ from kvstore.client import txn
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import KvError
 from kvstore.mvcc.store import EXPIRY_GRACE_NS
+from kvstore.mvcc.ttls import ttl_rows
 from kvstore.pb import keys_pb2, tasks_pb2
 from kvstore.pb import rpc_pb2 as pb
 from raft.testing.loop import SECOND
-from tests.sim.member.clients import BACKOFF_SECONDS, Client
-from tests.sim.member.world import World
-from tests.support.consistency.history import LOW, Outcome
+from tests.sim.member.member import Member
+from tests.sim.member.raw.base import RawWorkload
+from tests.sim.member.raw.client import BACKOFF_SECONDS, Client
+from tests.sim.member.world import World, until
+from tests.support.consistency.history import HIGH, LOW, Outcome
 
 _KEYS: Final = [LOW + b"ttl/%d" % number for number in range(4)]
 _SKEW_SECONDS: Final = 1.0  # the most by which the members' estimates of cluster time may differ
@@ -31,6 +34,20 @@ _METHODS: Final[dict[type, tuple[str, str, type]]] = {
 }
 
 
+class Ttls(RawWorkload):
+    name = "ttls"
+
+    async def run(self) -> None:
+        world = self.world
+        await asyncio.gather(TtlUser(world, 0).write(), TtlUser(world, 1).write(), TtlUser(world, 2).check_bound())
+
+    async def check(self) -> None:
+        def has_expired_all(member: Member) -> bool:
+            return member.serves and not member.server.store.engine.scan(*ttl_rows(LOW, HIGH)).rest()
+
+        await until(lambda: all(map(has_expired_all, self.world.members)))
+
+
 @final
 class TtlUser:
     def __init__(self, world: World, number: int) -> None:
@@ -40,9 +57,9 @@ class TtlUser:
         self._is_time_steady = world.options.is_time_steady
 
     async def write(self) -> None:
-        while not self._world.stopping:
+        while not self._world.calm:
             await self._send(self._request())
-            await asyncio.sleep(self._rng.exponential(3 * self._world.options.think) / SECOND)
+            await asyncio.sleep(self._rng.exponential(self._world.think) / SECOND)
 
     def _request(self) -> Any:
         rng = self._rng
@@ -60,7 +77,7 @@ class TtlUser:
                 txn.put(rng.choice(_KEYS), "0"),
                 txn.put(rng.choice(_KEYS), "0", keep_ttl=True),
                 tasks_pb2.TaskSubmitRequest(
-                    tasks=[{"id": "counted", "queue": "idle"}],
+                    tasks=[{"id": "ttls", "queue": "ttls"}],
                     keys_txn=txn.txn(is_missing, [txn.increment(key, maximum=4), txn.put(other, "1", ttl=ttl)]),
                     skip_duplicates=True,
                 ),
@@ -82,7 +99,7 @@ class TtlUser:
             if has_failed:
                 asked.outcome = Outcome.UNKNOWN  # an earlier attempt may have succeeded
             await asyncio.sleep(BACKOFF_SECONDS)
-            if is_refused or world.stopping or not repeats:
+            if is_refused or world.calm or not repeats:
                 break
             asked.member = rng.choice(world.members).name
             asked.error = None
@@ -92,7 +109,7 @@ class TtlUser:
     async def check_bound(self) -> None:
         world = self._world
         count = 0
-        while self._is_time_steady and not world.stopping:
+        while self._is_time_steady and not world.calm:
             count += 1
             key = LOW + b"ttl/once/%d" % count
             ttl = self._rng.choice([0.1, 1.0])
@@ -101,7 +118,7 @@ class TtlUser:
             seconds = ttl + EXPIRY_GRACE_NS / SECOND + _SKEW_SECONDS
             await asyncio.sleep(seconds / (1 - world.options.clock_error))
             for member in list(world.members):
-                if member.link is not None and await _is_returned(member.link, key):
+                if await _is_returned(member.link, key):
                     world.complain(f"{member.name} has returned {key!r} more than {seconds} s after its put")
 
 

@@ -4,48 +4,49 @@ Authentication stays off, so no request is denied. But the user table is replica
 survive kills, be part of snapshots, and be the same on all members. The log determines its expected final content.
 """
 
-import asyncio
 from collections import defaultdict
-from typing import Any, Final, final
+from typing import Any, Final
 
 from kvstore.mvcc.store import load_auth
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.state.command import decode_batch
-from raft.testing.loop import SECOND
 from raft.types import Entry, EntryKind
-from tests.sim.member.clients import Client
-from tests.sim.member.world import World
+from tests.sim.member.raw.base import RawWorkload
+from tests.sim.member.raw.client import Client
+from tests.sim.member.world import World, until
 
-_EVERY_SECONDS: Final = 0.5  # the mean time between two changes
 _NAMES: Final = 3  # how many user, role and key names exist; few, so that changes hit the same ones
 
 
-@final
-class Administrator:
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._rng = world.options.stream("administrator")
-        self._client = Client(world, 950)
-        self._count = 0
+class Admins(RawWorkload):
+    name = "admins"
 
     async def run(self) -> None:
-        world = self._world
-        while not world.stopping:
-            await asyncio.sleep(self._rng.exponential(_EVERY_SECONDS * SECOND) / SECOND)
-            if not world.stopping:
-                await self._one()
+        self._client = Client(self.world, 950)
+        self._count = 0
+        self._added: set[str] = set()  # users whose addition was acknowledged
+        while not self.world.calm:
+            await self._one()
+            await self.think(1)
+
+    async def check(self) -> None:
+        world = self.world
+        await until(
+            lambda: all(one.serves and one.server.store.applied_index == max(world.log) for one in world.members)
+        )
+        world.complain(*check_users(world, self._added))
 
     async def _one(self) -> None:
-        rng = self._rng
-        user = f"user{rng.below(_NAMES)}"
-        role = f"role{rng.below(_NAMES)}"
+        rng = self.rng
+        user = f"admins-user{rng.below(_NAMES)}"
+        role = f"admins-role{rng.below(_NAMES)}"
         key = f"key{rng.below(_NAMES)}".encode()
         self._count += 1
         request: Any = rng.choice(
             [
                 # A unique name lets the checker match the response with its log entry.
-                pb.AuthUserAddRequest(name=f"new{self._count}", options={"no_password": True}),
+                pb.AuthUserAddRequest(name=f"admins-new{self._count}", options={"no_password": True}),
                 pb.AuthUserAddRequest(name=user, options={"no_password": True}),
                 pb.AuthUserDeleteRequest(name=user),
                 pb.AuthUserGrantRoleRequest(user=user, role=role),
@@ -60,12 +61,12 @@ class Administrator:
         )
         method = type(request).__name__.removeprefix("Auth").removesuffix("Request")
         answer = getattr(pb, type(request).__name__.replace("Request", "Response"))
-        asked = self._client.ask("auth", rng.choice(self._world.members), request)
+        asked = self._client.ask("auth", rng.choice(self.world.members), request)
         asked.stale = True  # exempt from the check of revision order, since auth changes create no revision
         if await self._client.finish(asked, method, answer, service="Auth") is not None:
-            self._world.mark("auth_changed")
+            self.world.mark("auth_changed")
             if method == "UserAdd":
-                self._world.users_added.add(request.name)
+                self._added.add(request.name)
 
 
 class Users:
@@ -82,7 +83,8 @@ class Users:
                     identity = (request.boot, request.sequence)
                     if identity > seen[request.member]:
                         seen[request.member] = identity
-                        self._add(request)
+                        if b"admins-" in request.SerializeToString():  # other workloads have users too
+                            self._add(request)
 
     def _add(self, request: Any) -> None:
         op = request.WhichOneof("op")
@@ -110,20 +112,24 @@ class Users:
             self.roles.get(change.role, {}).pop(change.key, None)
 
 
-def check_users(world: World) -> list[str]:
+def check_users(world: World, added: set[str]) -> list[str]:
     """Check that each member's auth table matches the log, in memory and on disk, and that no added user is lost."""
     truth = Users(world.log)
-    lost = sorted(world.users_added - truth.ever)
+    lost = sorted(added - truth.ever)
     found = [f"the addition of {user} was acknowledged and is not in the log" for user in lost]
     for member in world.members:
         assert member.server is not None
         store = member.server.store
         kept = load_auth(store.engine)
         for what, table in (("shows", store.auth), ("has rows of", kept)):
-            users = {user: set(one.roles) for user, one in table.users.items()}
-            roles = {role: {one.key: one.permType for one in of.keyPermission} for role, of in table.roles.items()}
+            users = {user: set(one.roles) for user, one in _own(table.users)}
+            roles = {role: {one.key: one.permType for one in of.keyPermission} for role, of in _own(table.roles)}
             if (users, roles) != (truth.users, truth.roles):
                 found.append(f"{member.name} {what} {users} and {roles}, the log {truth.users} and {truth.roles}")
         if store.auth.revision != kept.revision:
             found.append(f"{member.name} shows auth revision {store.auth.revision}, its row says {kept.revision}")
     return found
+
+
+def _own(table: dict[str, Any]) -> list[tuple[str, Any]]:
+    return [item for item in table.items() if item[0].startswith("admins-")]

@@ -8,6 +8,7 @@ with --join must be admitted once the faults have stopped.
 """
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, final
 
@@ -15,14 +16,44 @@ from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import SetVotersRequest
 from raft.testing.loop import SECOND
-from tests.sim.member.clients import Client
-from tests.sim.member.directed import bad_moment
+from tests.sim.member.faults.directed import bad_moment
 from tests.sim.member.member import Member
-from tests.sim.member.world import World
+from tests.sim.member.raw.base import RawWorkload
+from tests.sim.member.raw.client import Client
+from tests.sim.member.world import World, until
 from tests.support.consistency.history import Outcome
 
 MEMBERS_MAX: Final = 6
 TIMEOUT: Final = 9.0  # seconds; longer than a member's own request timeout
+
+
+class Membership(RawWorkload):
+    name = "membership"
+    excludes = RawWorkload.excludes | {"gentle", "wrong_clock"}  # fewer than three voters cannot outvote a clock
+
+    async def run(self) -> None:
+        world = self.world
+        operator = Operator(world)
+        changes = self.rng.choice([[operator.run]] * 2 + [[self._want_voters], [operator.run, self._want_voters]])
+        await asyncio.gather(Client(world, 901).run(), *(change() for change in changes))
+        await operator.settle()
+        await until(lambda: all(member.process is None for member in world.leaving))
+
+    async def _want_voters(self) -> None:
+        """Set the desired number of voters, retrying until acknowledged. Often a follower is crashed just before."""
+        world = self.world
+        request = SetVotersRequest(voters=self.rng.choice([1, world.options.members // 2 + 1])).SerializeToString()
+        await world.wait(7 * self.rng.random())
+        lost = self.rng.choice(world.members)
+        if lost.process is not None and not lost.leads and len(world.members) > 2 and not world.calm:
+            lost.note("crash", "for a long time")
+            lost.kill(power=False)
+            world.later(6 * SECOND, world.restart, lost)
+        while not world.calm:
+            with suppress(KvError):
+                await self.rng.choice(world.members).link.call("/kvstore.v1.Peers/SetVoters", request, 3.0)
+                return
+            await asyncio.sleep(0.1)
 
 
 @final
@@ -37,12 +68,15 @@ class Operator:
 
     async def run(self) -> None:
         world = self._world
-        if world.options.vote_after:  # add a learner early, because few additions succeed once faults begin
+        await until(lambda: world.calm or all(member.is_published for member in world.members))
+        if (
+            not world.calm and world.options.settings["vote_after"]
+        ):  # add a learner early, because few additions succeed once faults begin
             await self._list()
             await self._add(learner=True)
-        while not world.stopping:
-            await asyncio.sleep(self._rng.exponential(SECOND / world.options.changes) / SECOND)
-            if not world.stopping:
+        while not world.calm:
+            await world.wait(self._rng.exponential(3 * SECOND) / SECOND)
+            if not world.calm:
                 await self._one()
 
     async def _one(self) -> None:
@@ -52,7 +86,7 @@ class Operator:
             return
         learners = [one for one in listed if one.isLearner]
         voters = [one for one in listed if not one.isLearner]
-        if learners and self._world.options.all_features and rng.chance(0.3):
+        if learners and rng.chance(0.3):
             await self._remove_and_promote(learners[0])
         elif learners and rng.chance(0.7):
             await self._ask("promote", pb.MemberPromoteRequest(ID=learners[0].ID), pb.MemberPromoteResponse)
@@ -99,7 +133,7 @@ class Operator:
     async def _add(self, *, learner: bool) -> None:
         self._number += 1
         member = self._world.make_member(self._number, joins=self._world.members)
-        if learner and self._world.options.all_features and self._rng.chance(0.7):
+        if learner and self._rng.chance(0.4):
             through = self._rng.sample(self._world.members, min(2, len(self._world.members)))
             member.config = replace(member.config, join=tuple(one.url for one in through), learner_forwards=True)
             self._world.join(member)
@@ -111,7 +145,7 @@ class Operator:
             self._world.join(member)
             if response is not None:
                 self._added.add(member.id)
-            if response is not None and learner and self._world.options.vote_after:
+            if response is not None and learner and self._world.options.settings["vote_after"]:
                 await bad_moment(self._world, self._rng, member)
 
     async def _remove(self, victim: pb.Member, via: Member | None = None, timeout: float = TIMEOUT) -> None:
@@ -126,6 +160,7 @@ class Operator:
     async def settle(self) -> None:
         """After the last change, check the member list. Remove from the world any member that is not listed."""
         world = self._world
+        await asyncio.sleep((world.tcp.last_arrival - world.loop.now) / SECOND + 1)  # a change may be held up
         while any(map(self._may_join, world.members)):
             await asyncio.sleep(0.1)
         listed = None
@@ -157,24 +192,3 @@ class Operator:
     def _may_join(self, member: Member) -> bool:
         """Return whether the member has yet to join, and one of its --join addresses still belongs to a member."""
         return not member.id and any(one.id and one.url in member.config.join for one in self._world.members)
-
-
-async def want_voters(world: World) -> None:
-    """Set the desired number of voters, retrying until acknowledged. Often a follower is crashed just before."""
-    rng = world.options.stream("voters")
-    request = SetVotersRequest(voters=world.options.voters).SerializeToString()
-    await asyncio.sleep(rng.random() * world.options.safety / SECOND / 2)
-    lost = rng.choice(world.members)
-    if lost.process is not None and not lost.leads and len(world.members) > 2:
-        lost.note("crash", "for a long time")
-        lost.kill(power=False)
-        world.later(6 * SECOND, world.restart, lost)
-    while not world.stopping:
-        link = rng.choice(world.members).link
-        try:
-            if link is not None:
-                await link.call("/kvstore.v1.Peers/SetVoters", request, 3.0)
-                return
-        except KvError as error:
-            world.note("client", f"wants {world.options.voters} voters: {error.message}")
-        await asyncio.sleep(0.1)

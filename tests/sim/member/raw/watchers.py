@@ -5,13 +5,32 @@ from typing import Final, final
 
 from kvstore.errors import NO_LEADER
 from kvstore.pb import rpc_pb2 as pb
-from raft.testing.loop import MILLISECOND, SECOND
-from tests.sim.member.front import SimStream
+from raft.testing.loop import SECOND
+from tests.sim.member.link import Stream
+from tests.sim.member.raw.base import RawWorkload
+from tests.sim.member.raw.client import Client, compact_now_and_then
 from tests.sim.member.world import World
 from tests.support.consistency.history import HIGH, LOW
 from tests.support.consistency.watches import WatchLog
 
 _RESUME_SECONDS: Final = 0.05
+
+
+class Watchers(RawWorkload):
+    name = "watchers"
+
+    async def run(self) -> None:
+        world = self.world
+        self._watchers = [Watcher(world, number) for number in range(self.rng.between(2, 4))]
+        self._watching = [self.testbed.start("watcher", watcher.run) for watcher in self._watchers]
+        await asyncio.gather(*(Client(world, 100 + n).run() for n in range(4)), compact_now_and_then(world, 199))
+
+    async def check(self) -> None:
+        """Every watcher must get the last event. checks.py compares all that they got with the log."""
+        last = max([revision for revision, is_raw in self.world.is_raw.items() if is_raw], default=0)
+        for watcher in self._watchers:
+            watcher.final_revision = last
+        await asyncio.gather(*self._watching)
 
 
 @final
@@ -21,13 +40,8 @@ class Watcher:
         self._rng = world.options.stream(f"watcher {number}")
         self._logs: dict[int, WatchLog] = {}
         self._next: int = 1  # the revision at which the main watch, which covers all keys, resumes
-        self._stream: SimStream | None = None
+        self.final_revision: int | None = None
         self._main: WatchLog | None = None
-
-    @property
-    def told(self) -> int:
-        """The last revision that the main watch has delivered, across all its streams."""
-        return max(self._next - 1, self._main.told if self._main is not None else 0)
 
     async def run(self) -> None:
         """Keep watching until the final revision is known and the main watch has delivered all events up to it."""
@@ -35,12 +49,12 @@ class Watcher:
         rng = self._rng
         while not self._is_done():
             member = rng.choice(world.members)
-            if member.link is not None and member.serves:
+            if member.serves:
                 await self._watch(member.name)
             await asyncio.sleep(_RESUME_SECONDS)
 
     def _is_done(self) -> bool:
-        final = self._world.final_revision
+        final = self.final_revision
         return final is not None and self._next > final
 
     async def _watch(self, name: str) -> None:
@@ -48,14 +62,12 @@ class Watcher:
         rng = self._rng
         loop = self._world.loop
         link = world.by_name[name].link
-        assert link is not None
         self._logs = {}
         metadata = {"hasleader": "true"} if rng.chance(0.2) else {}
-        self._stream = stream = link.open("/etcdserverpb.Watch/Watch", metadata, self._receive)
-        if rng.chance(0.3) and not world.calm:
-            stream.read_delay = int(rng.log_uniform(1, 300) * MILLISECOND)
+        read_seconds = rng.log_uniform(0.01, 0.3) if rng.chance(0.4) and not world.calm else 0
+        stream = link.open("/etcdserverpb.Watch/Watch", metadata, self._receive, read_seconds)
         start = self._next
-        if world.final_revision is None and rng.chance(0.2):  # sometimes begin in the past or in the future
+        if self.final_revision is None and rng.chance(0.2):  # sometimes begin in the past or in the future
             start = max(1, start + rng.below(40) - 30)
         self._main = self._create(name, stream, 1, start, whole=True)
         for watch_id in range(2, 2 + rng.below(3)):
@@ -74,13 +86,13 @@ class Watcher:
         self._next = max(self._next, self._main.told + 1, self._compacted(self._main))
 
     def _caught_up(self) -> bool:
-        final = self._world.final_revision
+        final = self.final_revision
         return final is not None and self._main is not None and self._main.told >= final
 
     def _compacted(self, log: WatchLog) -> int:
         return max([response.compact_revision for response in log.responses], default=0)
 
-    def _create(self, member: str, stream: SimStream, watch_id: int, start: int, whole: bool) -> WatchLog:
+    def _create(self, member: str, stream: Stream, watch_id: int, start: int, whole: bool) -> WatchLog:
         rng = self._rng
         request = pb.WatchCreateRequest(key=LOW, range_end=HIGH, start_revision=start, watch_id=watch_id)
         request.prev_kv = rng.chance(0.5)
@@ -102,15 +114,14 @@ class Watcher:
         stream.write(pb.WatchRequest(create_request=request).SerializeToString())
         return log
 
-    def _receive(self, messages: list[bytes]) -> None:
-        for message in messages:
-            response = pb.WatchResponse.FromString(message)
-            if response.watch_id == -1 and not response.created:
-                # A progress notification for the whole stream applies to each of its watches.
-                for log in self._logs.values():
-                    if log.responses and not log.responses[-1].canceled:
-                        log.took(response)
-            elif response.watch_id in self._logs:
-                self._logs[response.watch_id].took(response)
-            else:
-                self._world.complain(f"a response for no watch of the stream: {response}")
+    def _receive(self, message: bytes) -> None:
+        response = pb.WatchResponse.FromString(message)
+        if response.watch_id == -1 and not response.created:
+            # A progress notification for the whole stream applies to each of its watches.
+            for log in self._logs.values():
+                if log.responses and not log.responses[-1].canceled:
+                    log.took(response)
+        elif response.watch_id in self._logs:
+            self._logs[response.watch_id].took(response)
+        else:
+            self._world.complain(f"a response for no watch of the stream: {response}")

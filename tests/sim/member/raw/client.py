@@ -1,4 +1,4 @@
-"""Simulated clients, which call the members' services and record the responses.
+"""The raw etcd client, which sends single requests and records the responses.
 
 Each request has an ID (the metadata `request-id`), so the log shows whether and how often it took effect. A key
 consists of a prefix, an epoch and a number. The epoch changes after a fixed number of operations, which keeps each
@@ -6,7 +6,7 @@ key's history short enough for the linearizability check.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, final
 
 from kvstore.errors import NOT_ENOUGH_STARTED, Code, KvError
@@ -15,14 +15,14 @@ from kvstore.services.kv import MAX_STALENESS
 from raft.testing.loop import SECOND
 from raft.testing.sim.rng import SimRng
 from tests.sim.member.member import Member
-from tests.sim.member.records import Asked
+from tests.sim.member.raw.records import Asked
 from tests.sim.member.world import World
 from tests.support.consistency.history import LOW, KeyState, Outcome
 
 NOTHING: Final[Mapping[str, str]] = {}
 KEYS: Final = 4
 EPOCH_OPERATIONS: Final = 250
-BACKOFF_SECONDS: Final = 0.05
+BACKOFF_SECONDS: Final = 0.2
 # A request that fails with one of these codes has certainly had no effect.
 DEFINITE: Final = frozenset(
     {
@@ -65,14 +65,15 @@ class Client:
         world = self._world
         rng = self._rng
         kinds = [kind for kind, weight in _KINDS.items() for _ in range(weight)]
-        while not world.stopping:
+        while not world.calm:
             member = rng.choice(world.members)
             before = len(world.history.operations)
             await self.one(rng.choice(kinds), member)
             newest = world.history.operations[before:]
-            failed = not newest or newest[-1].outcome is not Outcome.OK
-            mean = world.options.think if not failed else int(BACKOFF_SECONDS * SECOND)
-            await asyncio.sleep(rng.exponential(mean) / SECOND)
+            # All clients rush at the same moments, because races need requests that overlap.
+            rushes = world.loop.now % SECOND < SECOND // 10 and newest[-1].outcome is Outcome.OK
+            pause = min(rng.exponential(world.think), SECOND - world.loop.now % SECOND)
+            await asyncio.sleep(pause / SECOND / (20 if rushes else 1))
 
     async def one(self, kind: str, member: Member) -> None:
         world = self._world
@@ -146,7 +147,7 @@ class Client:
     async def _compare(self, member: Member, key: bytes) -> None:
         """Read a key and then compare-and-swap it, which would reveal a lost update."""
         read = await self._range("range", member, pb.RangeRequest(key=key), [key])
-        if read is None or self._world.stopping:
+        if read is None or self._world.calm:
             return
         seen = read.saw[key]
         compare = pb.Compare(key=key, target=pb.Compare.VERSION, version=0)
@@ -177,7 +178,7 @@ class Client:
         world = self._world
         rng = self._rng
         known: dict[bytes, int] = {}  # key: the last mod_revision seen
-        while not world.stopping:
+        while not world.calm:
             key = LOW + b"objects/%d" % rng.below(KEYS)
             put = pb.PutRequest(key=key, value=self.value())
             compare = pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=known.get(key, 0))
@@ -191,7 +192,7 @@ class Client:
                 known[key] = response.header.revision
             elif response is not None and response.responses:
                 known[key] = max([kv.mod_revision for kv in response.responses[0].response_range.kvs], default=0)
-            mean = world.options.think if response is not None else int(BACKOFF_SECONDS * SECOND)
+            mean = world.think if response is not None else int(BACKOFF_SECONDS * SECOND)
             await asyncio.sleep(rng.exponential(mean) / SECOND)
 
     async def _pair(self, member: Member, one: bytes, other: bytes) -> None:
@@ -313,14 +314,10 @@ class Client:
         world = self._world
         member = world.by_name[asked.member]
         asked.method = method
-        world.pending[asked.request_id] = asked
         if timeout is None:
             timeout = self._rng.choice([0.5, 1.0, 1.0, 3.0, 3.0, 9.0])
         try:
-            link = member.link
-            if link is None:
-                raise KvError(Code.UNAVAILABLE, "no connection")
-            data = await link.call(
+            data = await member.link.call(
                 f"/{service}/{method}" if "." in service else f"/etcdserverpb.{service}/{method}",
                 asked.request.SerializeToString(),
                 timeout,
@@ -336,7 +333,6 @@ class Client:
             return None
         finally:
             asked.returned = world.loop.now / SECOND
-            del world.pending[asked.request_id]
             if world.tracing:
                 what = asked.error.message if asked.error is not None else "ok"
                 world.note("client", f"{asked.request_id} {asked.kind} at {asked.member}: {what}")
@@ -351,8 +347,8 @@ async def read_a_little_old(world: World) -> None:
     """Send reads with bounded staleness. The serving member measures the bound with its own clock."""
     client = Client(world, 800)
     rng = world.options.stream("bounded reads")
-    while not world.stopping:
-        await asyncio.sleep(rng.exponential(world.options.think) / SECOND)
+    while not world.calm:
+        await asyncio.sleep(rng.exponential(world.think) / SECOND)
         key = rng.choice(client.epoch_keys())
         milliseconds = rng.choice([1, 30, 300, 3000])
         asked = client.ask("bounded", rng.choice(world.members), pb.RangeRequest(key=key))
@@ -367,16 +363,16 @@ async def read_a_little_old(world: World) -> None:
                 world.mark("read_old")
 
 
-async def compact_now_and_then(world: World, rate: float, finish: Callable[[], bool]) -> None:
+async def compact_now_and_then(world: World, number: int) -> None:
     """Compact to a recent revision at random intervals, as an operator would."""
-    client = Client(world, 0)
-    rng = world.options.stream("compactions")
-    while not finish():
-        await asyncio.sleep(rng.exponential(SECOND / rate) / SECOND)
-        if finish() or world.newest_revision < 3:
+    client = Client(world, number)
+    rng = world.options.stream(f"compactions {number}")
+    mean = rng.choice([SECOND // 3, SECOND, 5 * SECOND])
+    while not world.calm:
+        await world.wait(rng.exponential(mean) / SECOND)
+        if world.calm or world.newest_revision < 3:
             continue
         revision = max(1, world.newest_revision - rng.below(30))
-        world.compacted = max(world.compacted, revision)
         request = pb.CompactionRequest(revision=revision, physical=rng.chance(0.3))
         asked = client.ask("compact", rng.choice(world.members), request)
         await client.finish(asked, "Compact", pb.CompactionResponse, timeout=20.0)

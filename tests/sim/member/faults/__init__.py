@@ -1,0 +1,1 @@
+"""The faults. nemesis.py injects those that a seed has drawn."""
