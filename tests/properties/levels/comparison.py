@@ -1,47 +1,79 @@
-"""Records logs, and compares the states that two builds compute from them."""
+"""Records and saves logs, and compares the states that two builds compute from them.
+
+A log is a tuple of the data of its entries. `logs` is a dict from each log to the name of its test.
+"""
 
 import json
+import lzma
 import os
+import pickle
+import runpy
 import subprocess
 import sys
-from contextlib import closing
-from functools import cache
+import tempfile
 from pathlib import Path
 
+from kvstore.pb.command_pb2 import RequestBatch
+from kvstore.state.command import decode_batch
 from tests.support.builds import ROOT, build_of
 from tests.support.releases import previous_release
 
-STATE_TESTS = "tests/kvstore/state"
+SAVED = Path(__file__).with_name("logs.json.xz")
 
 
-def record(logs, *tests):
-    """Run these tests, and write the logs that they apply into the file `logs`."""
+def record(*tests):
+    """Run these tests, and return the logs that they apply."""
     command = [sys.executable, "-m", "pytest", "-p", "tests.properties.levels.recording", "-m", "not long", *tests]
-    environment = os.environ | {"RECORDED_LOGS": str(logs)}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    with tempfile.NamedTemporaryFile() as file:
+        subprocess.run(command, cwd=ROOT, env=os.environ | {"RECORDED_LOGS": file.name}, check=True)
+        return pickle.load(file)
 
 
-def replays(build, logs, level):
-    """Yield the name and the hashes of each log."""
-    command = [sys.executable, "-B", Path(__file__).with_name("replay.py"), logs, str(level)]
-    with subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(build)}, stdout=subprocess.PIPE) as process:
-        try:
-            yield from map(json.loads, process.stdout)
-            assert process.wait() == 0
-        finally:
-            process.kill()
+def saved_logs():
+    """Return a dict from each saved log to its test and its level."""
+    rows = json.loads(lzma.decompress(SAVED.read_bytes()))
+    return {tuple(map(bytes.fromhex, log)): (test, level) for test, level, log in rows}
 
 
-@cache
-def released_replays(logs, level):
-    return list(replays(build_of(previous_release()), logs, level))
+def save(logs):
+    rows = [(test, level, [data.hex() for data in log]) for log, (test, level) in logs.items()]
+    SAVED.write_bytes(lzma.compress(json.dumps(rows).encode()))
 
 
-def first_difference(build, logs, level):
-    """Return the name of a log from which `build` computes another state than the previous release does, or None."""
-    with closing(replays(build, logs, level)) as results:
-        for (name, released), (_, hashes) in zip(released_replays(logs, level), results, strict=True):
-            if hashes[: len(released)] != released:
-                return name
-    return None
+def released_level():
+    return runpy.run_path(build_of(previous_release()) / "kvstore/common/levels.py")["NEWEST"]
+
+
+def at_level(log, level):
+    """Return variants of the log: one begins at `level`, and one, if the log has an upgrade, rises to it."""
+    entries = []
+    has_upgrade = False
+    for data in log:
+        batch = decode_batch(data)
+        raises = [request.feature_level for request in batch.requests if request.HasField("feature_level")]
+        for request in raises:
+            request.level = min(request.level, level)
+            has_upgrade |= bool(entries)
+        entries.append(batch.SerializeToString() if raises else data)  # the fast paths depend on the exact encoding
+
+    first = RequestBatch(format=batch.format, time=decode_batch(log[0]).time)
+    first.requests.add(member=2**63, boot=1, sequence=1, feature_level={"level": level})
+    from_the_start = (first.SerializeToString(), *entries)
+    return [from_the_start, tuple(entries)] if has_upgrade else [from_the_start]
+
+
+def replays(build, logs):
+    """Return the hashes that `build` computes from each log."""
+    command = [sys.executable, Path(__file__).with_name("replay.py")]
+    environment = os.environ | {"PYTHONPATH": str(build)}
+    return json.loads(subprocess.check_output(command, env=environment, input=pickle.dumps(logs)))
+
+
+def agree(hashes, expected):
+    return hashes[: len(expected)] == expected  # a later build may apply an entry at which the earlier one stops
+
+
+def differences(build, logs):
+    """Return the names of the logs from which `build` computes something else than the previous release does."""
+    results = zip(logs.values(), replays(build, logs), replays(build_of(previous_release()), logs), strict=True)
+    return [name for name, hashes, released in results if not agree(hashes, released)]

@@ -1,0 +1,42 @@
+"""Rewrites kvstore/state as it is imported, so that any comparison of levels can be moved without a new process.
+
+`level >= LEVEL_WRITES` becomes `level >= _moved("FILE FUNCTION LEVEL_WRITES", LEVEL_WRITES)`.
+"""
+
+import builtins
+import re
+from importlib.machinery import SourceFileLoader
+
+from tests.support.builds import ROOT
+
+STATE = ROOT / "kvstore/state"
+BOUND = re.compile(r"(?:(?<=level < )|(?<=level [>=]= ))[\w.]+|[\w.]+(?= <= [\w.]*level\b)")
+
+comparisons: list[str] = []
+shifts: dict[str, int] = {}  # by how much each comparison is moved now
+reached: dict[str, int] = {}  # the bound of each comparison that has been evaluated
+
+
+def moved(comparison, bound):
+    reached[comparison] = bound
+    return bound + shifts.get(comparison, 0)
+
+
+def rewritten(path):
+    def replace(match):
+        function = re.findall(r"def (\w+)", match.string[: match.start()])[-1]
+        name = f"{path.relative_to(STATE)} {function} {match[0]}"
+        while name in comparisons:
+            name += " again"
+        comparisons.append(name)
+        return f"_moved({name!r}, {match[0]})"
+
+    return compile(BOUND.sub(replace, path.read_text()), path, "exec")
+
+
+def install():
+    """Call this before anything imports kvstore.state."""
+    code = {str(path): rewritten(path) for path in sorted(STATE.rglob("*.py"))}
+    get_code = SourceFileLoader.get_code
+    SourceFileLoader.get_code = lambda loader, name: code.get(loader.path) or get_code(loader, name)
+    builtins._moved = moved
