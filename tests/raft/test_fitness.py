@@ -1,4 +1,4 @@
-"""Tests the fitness rule and its meters. tests/sim/sick runs them in whole members."""
+"""Tests the fitness rule and its meters. tests/sim/test_sick.py runs them in whole members."""
 
 import asyncio
 import threading

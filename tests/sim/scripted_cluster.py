@@ -1,17 +1,31 @@
-"""Runs a test's script in a simulated cluster with a preferred leader."""
+"""Runs a test's script in a simulated cluster, which has no faults but those of the script."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
-from pathlib import Path
-
-from structlog.testing import capture_logs
+from typing import Any
 
 from tests.sim.member.member import Member
-from tests.sim.member.options import draw
-from tests.sim.member.world import World
+from tests.sim.member.options import Options
+from tests.sim.member.world import World, new_world
 
-Script = Callable[[World, Member, Member], Awaitable[None]]
+
+def simulate(script: Callable[[World], Awaitable[None]], **options: Any) -> str:
+    """Run the script with these fields of Options. Return the trace, which pytest shows if the test fails."""
+    trace = [str(options)]
+    try:
+        with new_world(Options(**options), trace) as world:
+            world.run(script(world))
+    finally:
+        print(*trace, sep="\n")
+    return "\n".join(trace)
+
+
+async def start(members: list[Member]) -> list[Member]:
+    """Start the members, and return them with the leader first."""
+    for member in members:
+        member.start()
+    await until(lambda: all(member.is_published for member in members))
+    return sorted(members, key=lambda member: not member.leads)
 
 
 async def until(condition: Callable[[], object], seconds: int = 15) -> None:
@@ -20,34 +34,3 @@ async def until(condition: Callable[[], object], seconds: int = 15) -> None:
             return
         await asyncio.sleep(0.1)
     raise AssertionError(f"the condition did not hold within {seconds} simulated seconds")
-
-
-def simulate(path: Path, script: Script, *, autopilot: bool = True, size: int = 3) -> int:
-    """Run the script in a cluster whose leader has priority 0, after the preferred member has joined.
-
-    Return the number of handovers.
-    """
-    calm = {"message_faults": {}, "fault_rates": {}, "clock_error": 0.0, "wrong_clock": 0, "voters": 0}
-    timing = {"heartbeat_ms": 100, "election_ms": 1000, "sync_delay": 1000, "network_delay": 1000}
-    world = World(replace(draw(1, 0), members=size, pre_vote=True, **calm, **timing), path)
-    *others, preferred = world.members
-    preferred.config = replace(preferred.config, leader_priority=5)
-
-    async def main() -> None:
-        for member in others:
-            member.config = replace(member.config, autopilot=autopilot)
-            member.start()
-        await until(lambda: any(member.leads for member in others))
-        preferred.start()
-        await until(lambda: preferred.serves)
-        await script(world, next(member for member in others if member.leads), preferred)
-
-    asyncio.set_event_loop(world.loop)
-    with capture_logs() as logs:
-        try:
-            world.loop.run_until_complete(main())
-            assert not world.complaints
-        finally:
-            asyncio.set_event_loop(None)
-            world.loop.bury()
-    return sum([line["event"] == "autopilot is transferring leadership" for line in logs])

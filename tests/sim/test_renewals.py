@@ -1,18 +1,17 @@
 """Tests lease renewals in a simulated cluster whose leader is slow to apply."""
 
 import asyncio
-from pathlib import Path
 
 import pytest
 
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint, LeaseGrantRequest, LeaseGrantResponse
 from kvstore.state.command import Op
-from tests.sim.member.raw.leases import keep_alive
 from tests.sim.member.member import Member
+from tests.sim.member.raw.leases import keep_alive
 from tests.sim.member.raw.records import LeaseLog
 from tests.sim.member.world import World
-from tests.sim.scripted_cluster import simulate
+from tests.sim.scripted_cluster import simulate, start
 
 TTL = 60
 
@@ -42,12 +41,13 @@ async def change_lease(member: Member, change: str, lease: int) -> int:
 @pytest.mark.parametrize(
     ("change", "ttl"), [("revoke", 0), ("expiry", 0), ("grant", TTL), ("grant with id", TTL), ("checkpoint", TTL)]
 )
-def test_only_the_lease_that_an_unapplied_entry_changes_waits_for_apply(tmp_path: Path, change: str, ttl: int) -> None:
-    async def script(world: World, leader: Member, follower: Member) -> None:
+def test_only_the_lease_that_an_unapplied_entry_changes_waits_for_apply(change: str, ttl: int) -> None:
+    async def script(world: World) -> None:
         def renew(lease: int) -> "list[asyncio.Task[int | None]]":
             log = LeaseLog(lease, TTL, granted=0.0)
             return [asyncio.create_task(keep_alive(world, log, member)) for member in (leader, follower)]
 
+        leader, follower, _ = await start(world.members)
         await asyncio.sleep(3)  # the members finish their own first writes
         bystander = await grant(leader)
         lease = await grant(leader)
@@ -61,4 +61,4 @@ def test_only_the_lease_that_an_unapplied_entry_changes_waits_for_apply(tmp_path
         assert not any(renewal.done() for renewal in changed)
         assert await asyncio.gather(*changed) == [ttl, ttl]
 
-    simulate(tmp_path, script, autopilot=False)
+    simulate(script)

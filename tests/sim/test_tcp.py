@@ -3,7 +3,7 @@
 import asyncio
 
 from raft.testing.loop import SimLoop
-from tests.sim.client.plan import draw_options
+from tests.sim.member.options import Options
 from tests.sim.member.tcp import Tcp
 
 
@@ -32,7 +32,7 @@ class PausingReader(asyncio.Protocol):
 def test_paused_reader_gets_data_and_the_close_only_after_it_resumes():
     async def main():
         reader = PausingReader()
-        tcp = Tcp(draw_options(1, seconds=1), loop)
+        tcp = Tcp(Options(), loop)
         tcp.listen("server", lambda: reader)
         await tcp.connect("server", Sender)
         for expected in [b"first"], [b"first", b"second"], [b"first", b"second", "closed"]:

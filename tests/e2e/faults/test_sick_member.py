@@ -1,4 +1,4 @@
-"""Real members, one of which responds but makes no progress. tests/sim/sick has more faults, and checks the pauses."""
+"""Real members, one of which responds but makes no progress. tests/sim/test_sick.py has more faults."""
 
 from collections.abc import Callable
 

@@ -28,7 +28,7 @@ from tests.properties.apply.followers import Followers, hashes
 from tests.properties.apply.leader import Leader
 from tests.properties.apply.requests import QUEUES, Requests, weight
 from tests.sim.member.environment import Environment
-from tests.sim.member.options import draw
+from tests.sim.member.options import Options
 
 # These limits are in CPU time, and far above what a valid request needs, so that a slow machine causes no finding.
 STEP_SECONDS_MAX = 2.0  # for one callback of the leader's loop; a longer stall would cost it the leadership
@@ -50,7 +50,7 @@ class Run:
         self.store = STORES[seed % len(STORES)]
         self._rng = rng = Random(seed)
         self._folder = folder
-        self._env = Environment(draw(seed, 1), folder, None)
+        self._env = Environment(Options(seed=seed), folder, None)
         self._leader = Leader(self._env, folder / "leader")
         self._requests = Requests(rng)
         self._keys = Random(seed)

@@ -35,7 +35,7 @@ from raft.testing.sim.rng import SimRng
 from raft.transport.grpc import PeerIdentity
 from tests.sim.member.engine import MemoryEngine, RowsOnDisk
 from tests.sim.member.network import Network, SimLeaderCalls, SimTransport
-from tests.sim.member.options import draw
+from tests.sim.member.options import Options
 
 TOKEN_SECONDS: Final = 2  # short, so that most streams outlive their token
 AS_ROOT: Final = Origin(common_name="root")  # logs in with a client certificate, which does not expire as tokens do
@@ -105,7 +105,7 @@ class Member:
             lambda: random.Random(seed).getrandbits(62) | 1,
         )
         identity = opened.identity
-        network = Network(draw(seed, 0), loop, Counter())
+        network = Network(Options(seed=seed), loop, Counter())
         transport = SimTransport(
             network, process, PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
         )

@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
@@ -48,7 +48,7 @@ from tests.sim.backups.cluster import Cluster, Member
 from tests.sim.backups.store import CALLS, LATE_SECONDS
 from tests.sim.backups.threads import InlinePool, Threads
 from tests.sim.member.environment import Environment
-from tests.sim.member.options import draw
+from tests.sim.member.options import Options
 
 SECONDS: Final = 240.0  # how long faults are injected, in virtual time
 MARKS: Final = (
@@ -82,8 +82,8 @@ class Outcome:
 @final
 class World(Environment):
     def __init__(self, seed: int, path: Path, trace: list[str] | None) -> None:
-        network = {"message_faults": {}, "network_delay": 1000, "encoded": False, "piece_bytes": 1 << 20}
-        super().__init__(replace(draw(seed, SECONDS), **network), path, trace)
+        options = Options(seed=seed, network_delay=1000, fifo=seed % 2 == 0, piece_bytes=1 << 20)
+        super().__init__(options, path, trace)
         self.rng = self.options.stream("backups")
         self.threads = Threads(self.loop)
         self.checker = Checker(self, self.threads, self._caller)

@@ -3,7 +3,6 @@
 import asyncio
 import tempfile
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 from unittest.mock import AsyncMock, patch
@@ -24,10 +23,10 @@ from kvstore.settings.config import ServerConfig
 from raft.runtime import Runtime, SeededRng
 from raft.testing.loop import MILLISECOND, Process
 from raft.transport.grpc import GrpcTransport, PeerIdentity
-from tests.sim.member.machine import simulated_machine
 from tests.sim.member.clocks import WALL
 from tests.sim.member.environment import Environment
-from tests.sim.member.options import draw
+from tests.sim.member.machine import simulated_machine
+from tests.sim.member.options import Options
 
 NAMES: Final = ("m1", "m2", "m3")
 SETTLING_SECONDS: Final = 8
@@ -97,9 +96,9 @@ def simulate(scenario: Callable[[Cluster], Awaitable[T]]) -> T:
         patch.object(ColdReads, "note_slow_read", lambda *_: None),
         patch.object(Engine, "note_slow_scan", lambda *_: None),
     ):
-        env = Environment(replace(draw(seed=1, seconds=0), client_delay=MILLISECOND // 5), Path(path), trace=None)
+        env = Environment(Options(client_delay=MILLISECOND // 5, client_grain=1), Path(path), trace=None)
         cluster = Cluster(env)
-        with simulated_machine(env):
+        with simulated_machine(env.loop, env.tcp, seed=1):
             try:
                 env.loop.run_until_complete(cluster.start())
                 assert not env.loop.errors, env.loop.errors
