@@ -6,8 +6,10 @@ and a connection may be reset. A paused process still accepts connections, becau
 
 import asyncio
 import errno
+import math
 import socket
 from collections.abc import Callable
+from itertools import count
 from typing import Any, Final, NamedTuple, final
 
 from raft.testing.loop import SECOND, Process, SimLoop
@@ -44,6 +46,7 @@ class Tcp:
         self.last_arrival = 0  # when all that has been sent so far will have arrived
         self.grain = options.client_grain
         self._ports: dict[str, _Port] = {}
+        self._port_numbers = count(10_000)
         self._mean_delay = options.client_delay
         self._rng = options.stream("tcp")
 
@@ -69,8 +72,8 @@ class Tcp:
         self.loop.current = port.process  # the acceptor's timers belong to the server
         far = End(self, port.process, port.accept())
         self.loop.current = near.process
-        near.peer = far
-        far.peer = near
+        near.connect_to(far, 2379)
+        far.connect_to(near, next(self._port_numbers))
         near.read()
         port.process.call_soon(far.read)
 
@@ -102,7 +105,12 @@ class End(asyncio.Transport):
         self._bytes_under_way = 0
         self._bytes_under_way_max = 65536
         self._is_full = False
+        self.bytes_until_reset = math.inf  # the connection breaks after this end has written so many more
         tcp.ends[self] = None
+
+    def connect_to(self, peer: "End", port: int) -> None:
+        self.peer = peer
+        self._extra["peername"] = peer.process.name, port
 
     def hold_up(self, until: int) -> None:
         """Let nothing that this end writes from now on arrive before `until`."""
@@ -111,6 +119,11 @@ class End(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self.process.alive or self.is_closing():
             return
+        if len(data) > self.bytes_until_reset:
+            self._send(bytes(data[: self.bytes_until_reset]))
+            self.close()
+            return
+        self.bytes_until_reset -= len(data)
         if self._tcp.slow_links.isdisjoint((self.process, self.peer.process)):
             self._send(bytes(data))
         else:

@@ -8,6 +8,7 @@ import asyncio
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, final
 
@@ -15,6 +16,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.leases import LeaseChange
 from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members.autopilot import Plan
+from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from raft.errors import PeerRefused
 from raft.node import Status
@@ -125,6 +127,7 @@ class World(Environment):
         with suppress(AttributeError):  # the methods of a compiled class cannot be replaced
             registry.mark_unsynced = observed_cut  # type: ignore[method-assign]
         self._observe_autopilot(member, server)
+        self._observe_results(member, server)
         server.store.on_swap.append(lambda: self.mark("snapshot_installed"))
         depute = server.catching_up.depute
 
@@ -140,6 +143,21 @@ class World(Environment):
         if member.boots > 1 and server.store.applied_index < max(self.log, default=0):
             self.mark("replayed")
         member.note("starts", f"boot {member.boots}, applied {server.store.applied_index}")
+
+    def _observe_results(self, member: Member, server: KvServer) -> None:
+        """The RPC server would hide a second result."""
+        propose = server.propose
+
+        def once(callbacks: list[Callable[[object], None]], result: object) -> None:
+            assert callbacks, f"{member.name} has a second result for one request: {result!r}"
+            callbacks.pop()(result)
+
+        def observed(proposals: list[Proposal]) -> None:
+            for proposal in proposals:
+                proposal.done = partial(once, [proposal.done])
+            propose(proposals)
+
+        server.propose = observed
 
     def _mark_pipelining(self, server: KvServer) -> None:
         node = server.node
