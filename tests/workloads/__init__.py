@@ -10,6 +10,7 @@ from tests.workloads.base import Workload
 
 NAMES: Final = (
     "writes",
+    "counters",
     "locks",
     "watches",
     "subscriptions",

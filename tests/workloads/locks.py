@@ -1,0 +1,204 @@
+"""A lock has one holder, in the order of arrival, and passes on when its holder dies.
+
+The client's recipes and the Lock and Election RPCs contend for the same locks. A program holds a lock from the return
+of its call until it begins to release it, unless it is told of a loss.
+"""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+from typing import Any, final
+
+from grpc.aio import AioRpcError
+
+from kvstore.client import Client, Lock, Session
+from kvstore.client.errors import Compacted, LockTimeout, NotLeader, SessionExpired
+from kvstore.pb import v3election_pb2 as election_pb
+from kvstore.pb import v3lock_pb2 as lock_pb
+from kvstore.pb.rpc_pb2 import AuthenticateRequest
+from kvstore.pb.rpc_pb2_grpc import AuthStub
+from kvstore.pb.v3election_pb2_grpc import ElectionStub
+from kvstore.pb.v3lock_pb2_grpc import LockStub
+from kvstore.rpc import make_channel
+from tests.workloads.base import OUTAGES, Workload, persistently
+
+
+@final
+class Locks(Workload):
+    name = "locks"
+    marks = ("lock_held", "lock_lost", "lock_timed_out")
+
+    async def run(self) -> None:
+        self.tokens = Counter[str]()  # the highest fencing token of each lock
+        self.arrivals: dict[bytes, int] = {}  # the create revision with which each key was first seen in its queue
+        self.ways = self.rng.sample([Contender.lock, Contender.lock_alone, Contender.elect], 2)
+        self.ways += [Contender.lock_by_rpc, Contender.campaign_by_rpc] * self.rng.choice([0, 1, 3])
+        self._names = ["locks/a", "locks/a1", "locks/b"][: self.rng.between(1, 3)]
+        self._observed = (0, 0)  # the create and mod revisions of the first lock's holder
+        for number in range(3):
+            self.testbed.supervise(f"contender{number}", self._contend)
+        self.testbed.supervise("observer", self._observe)
+
+    async def _contend(self) -> None:
+        client = self.client()
+        await asyncio.gather(*(Contender(self, client, name).run() for name in self._names))
+        await asyncio.Event().wait()  # the client stays open, so that a session that has leaked keeps its key
+
+    async def _observe(self) -> None:
+        election = self.client().election(self._names[0])
+
+        async def follow() -> None:
+            async for kv in election.observe():
+                revisions = (kv.create_revision, kv.mod_revision)
+                self.expect(revisions >= self._observed, f"the observer has seen {kv} after {self._observed}")
+                self._observed = revisions
+
+        await persistently(follow)
+
+    async def check(self) -> None:
+        client = self.client()
+
+        async def queued() -> object:
+            return (await client.get("locks/", prefix=True)).kvs
+
+        async def unobserved() -> object:
+            return self._observed[0] < lock.revision and "the observer has not seen the last holder"
+
+        await self.until_none(queued)
+        async with client.lock(self._names[0]) as lock:
+            await self.until_none(unobserved)
+
+
+@final
+class Contender:
+    def __init__(self, workload: Locks, client: Client, name: str) -> None:
+        self._workload = workload
+        self._testbed = workload.testbed
+        self._rng = workload.rng
+        self._expect = workload.expect
+        self._client = client
+        self._name = name
+        self._ttl = self._rng.choice([5 if self._testbed.is_gentle else 3, 10])
+        self._settings = self._testbed.client_settings(workload.name)
+        self._channels = [make_channel(endpoint) for endpoint in self._settings["endpoints"]]
+        self._metadata: list[tuple[str, str]] = []
+
+    async def run(self) -> None:
+        while not self._testbed.is_stopping:
+            try:
+                async with self._client.session(self._ttl) as session:
+                    with suppress(*OUTAGES):
+                        await self._workload.think(2)
+                        await self._rng.choice(self._workload.ways)(self, session)
+                    if session.is_lost:
+                        raise SessionExpired("the session is lost")
+            except (SessionExpired, NotLeader) as error:
+                self._expect(not self._testbed.is_gentle, f"a session was lost without a cause: {error!r}")
+            except OUTAGES:
+                await asyncio.sleep(0.5)
+
+    async def _hold(self, holder: Session | Lock, key: bytes, token: int = 0, acquired_at: int = 0) -> None:
+        """Hold the lock for a while. Not every call returns its fencing token, and the revision of its acquisition."""
+        tokens = self._workload.tokens
+        self._testbed.note(f"{key!r} holds with the token {token}")
+        self._workload.mark("lock_held")
+        tokens[self._name] = max(tokens[self._name], token)
+        with suppress(Compacted):
+            token = await self._check_queue(holder, key, token, acquired_at)
+        for _ in range(self._rng.choice([1, 2, 5, 30])):
+            if 0 < token < tokens[self._name]:
+                await self._expect_loss(holder, f"{key!r} holds with {token}, and another with {tokens[self._name]}")
+            await asyncio.sleep(0.1)
+        await self._check_queue(holder, key, token)
+        self._testbed.note(f"{key!r} releases")
+
+    async def _check_queue(self, holder: Session | Lock, key: bytes, token: int, revision: int = 0) -> int:
+        """Check that the holder's key is the oldest, and return its fencing token."""
+        read = partial(self._client.get, f"{self._name}/", prefix=True, revision=revision)
+        reading = asyncio.ensure_future(persistently(read))
+        # A holder that is cut off must learn of its loss without a response.
+        while (await asyncio.wait([reading], timeout=0.1))[1]:
+            if 0 < token < self._workload.tokens[self._name]:
+                await self._expect_loss(holder, f"{key!r} holds beside a later holder")
+        queue = {kv.key: kv.create_revision for kv in reading.result().kvs}
+        self._workload.arrivals = queue | self._workload.arrivals
+        if key in queue or revision:
+            token = token or queue.get(key, 0)
+            is_oldest = token == queue.get(key) == min(queue.values(), default=0)
+            self._expect(is_oldest, f"{key!r} holds with the token {token}, but the queue is {queue}")
+        else:
+            lease = await self._client.lease_time_to_live(int(key.rpartition(b"/")[2], 16))
+            self._expect(lease.ttl <= 0, f"{key!r} was deleted while it held its lock")
+            await self._expect_loss(holder, f"{key!r} has expired")
+        return token
+
+    async def _expect_loss(self, holder: Session | Lock, event: str) -> None:
+        await asyncio.sleep(0.01)  # after a pause, the client's timers must have their turn
+        self._expect(holder.is_lost or "drift" in self._testbed.faults, f"{event}, but `is_lost` is false")
+        self._expect(not self._testbed.is_gentle, f"{event} without a cause")
+        self._workload.mark("lock_lost")
+
+    async def _check_release(self, session: Session) -> None:
+        kvs = (await self._client.get(f"{self._name}/{session.lease:x}")).kvs
+        self._expect(not kvs or session.is_lost, f"a contender has left {kvs} in the queue")
+
+    async def lock_alone(self, _: Session) -> None:
+        async with self._client.lock(self._name, ttl=self._ttl) as lock:
+            arrival = self._workload.arrivals.get(lock.key, lock.revision)
+            self._expect(arrival == lock.revision, f"{lock.key!r} has lost its position {arrival} in the queue")
+            await self._hold(lock, lock.key, lock.revision, lock.header.revision)
+
+    # These recipes use their session twice, so that the cleanup after one call can meet the next call's key.
+
+    async def lock(self, session: Session) -> None:
+        for timeout in (self._rng.choice([0, 0.5, None]), None):
+            try:
+                async with self._client.lock(self._name, session=session, timeout=timeout) as lock:
+                    await self._hold(lock, lock.key, lock.revision, lock.header.revision)
+            except LockTimeout:
+                self._workload.mark("lock_timed_out")
+            await self._check_release(session)
+
+    async def elect(self, session: Session) -> None:
+        for timeout in (self._rng.choice([0.002, 0.5, None]), None):
+            with suppress(TimeoutError):
+                async with self._client.election(self._name, session=session) as election:
+                    await asyncio.wait_for(election.campaign("candidate"), timeout)
+                    await self._hold(session, election.key, election.revision)
+                    is_replaced = election.revision < self._workload.tokens[self._name]
+                    await election.proclaim("leaving")
+                    self._expect(not is_replaced, f"{election.key!r} has proclaimed after a later leader's election")
+            await self._check_release(session)
+
+    # The RPCs use their session once, because an Unlock of unknown outcome may delete its key at any later time.
+
+    async def lock_by_rpc(self, session: Session) -> None:
+        request = lock_pb.LockRequest(name=self._name.encode(), lease=session.lease)
+        response = await self._repeat(session, LockStub, "Lock", request)
+        await self._hold(session, response.key, acquired_at=response.header.revision)
+        await self._repeat(session, LockStub, "Unlock", lock_pb.UnlockRequest(key=response.key))
+
+    async def campaign_by_rpc(self, session: Session) -> None:
+        request = election_pb.CampaignRequest(name=self._name.encode(), lease=session.lease, value=b"candidate")
+        leader = (await self._repeat(session, ElectionStub, "Campaign", request)).leader
+        await self._hold(session, leader.key, leader.rev)
+        await self._repeat(session, ElectionStub, "Proclaim", election_pb.ProclaimRequest(leader=leader, value=b"bye"))
+        await self._repeat(session, ElectionStub, "Resign", election_pb.ResignRequest(leader=leader))
+
+    async def _repeat(self, session: Session, stub: Any, method: str, request: Any) -> Any:
+        """Send a request to one member after another, until one of them responds."""
+        while not session.is_lost:
+            channel = self._rng.choice(self._channels)
+            timeout = self._rng.choice([0.3, 1, 10])
+            try:
+                if self._settings.get("user") and not self._metadata:
+                    login = AuthenticateRequest(name=self._settings["user"], password=self._settings["password"])
+                    self._metadata = [("token", (await AuthStub(channel).Authenticate(login, timeout=timeout)).token)]
+                return await getattr(stub(channel), method)(request, timeout=timeout, metadata=self._metadata)
+            except AioRpcError as error:
+                self._testbed.note(f"{method} of {session.lease:x} fails: {error.details()}")
+                if "auth" in str(error.details()):
+                    self._metadata = []
+            await self._workload.think(0.2)
+        raise SessionExpired("the session is lost")
