@@ -65,7 +65,8 @@ class Subscriptions(Workload):
         self._plans = ["done", *rng.sample(["ack", "ack", "fail", "compare", "twice", "task", "leave"], 2)]
         limited = rng.choice([*TOPICS, TOPICS[-1]])
         self._may_drop = self._source.get("topic") == limited
-        keeps_dead_letters = not self._may_drop and "wrong_clock" not in self.testbed.faults
+        is_limited = PREFIXES[TOPICS.index(limited)] in self._prefixes
+        keeps_dead_letters = not is_limited and "wrong_clock" not in self.testbed.faults
         self._has_poison = keeps_dead_letters and rng.chance(0.6)
         self._rare_plans = [rng.choice(POISONS) if self._has_poison else "slow" for _ in range(4)]
 
