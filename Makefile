@@ -180,26 +180,17 @@ more: list-more ## list the targets that are rarely needed
 
 sim-seeds: $(DEV_READY) ## sim: (default) seeds FIRST..FIRST+N-1, or SEED=n (LEVEL=member or gossip; ARGS=--shrink)
 	$(BIN)/python -m tests.sim$(SIM_LEVEL) $(SEEDS) $(ARGS)
-sim-long: $(DEV_READY) ## sim: whole members with all features, on all cores for MINUTES in all; resumes
+sim-long: $(DEV_READY) ## sim: the whole product with new seeds, on all cores for MINUTES in all; resumes
 	$(BIN)/python -m tests.sim.member.long_run $(MINUTES) $(ARGS)
 sim-backups: N = 50
 sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)
 	$(BIN)/python -m tests.sim.backups $(SEEDS) $(ARGS)
-sim-workflows: N = 100
-sim-workflows: $(DEV_READY) ## sim: 100 workflow runs for each seed, with failing workers and members (FIRST, N, SEED; ARGS=--trace)
-	$(BIN)/python -m tests.sim.workflows $(SEEDS) $(ARGS)
 sim-programs: N = 5000
 sim-programs: $(DEV_READY) ## sim: generated workflows against plain asyncio (FIRST, N; ARGS=careless)
 	$(BIN)/python -m tests.properties.workflows $(FIRST) $(N) $(ARGS)
 sim-front-door: N = 100
 sim-front-door: $(DEV_READY) ## sim: raft.Member with crashes, partitions and lost disks (FIRST, N, SEED)
 	$(BIN)/python -m tests.sim.front_door $(SEEDS) $(ARGS)
-sim-client: N = 20
-sim-client: $(DEV_READY) ## sim: the real client against faulty members, with checks of what it saw (FIRST, N, SEED; ARGS=--trace)
-	$(BIN)/python -m tests.sim.client $(SEEDS) $(ARGS)
-sim-sick: N = 200
-sim-sick: $(DEV_READY) ## sim: slow, hung and cut-off members, whose clients must be served meanwhile (FIRST, N, SEED)
-	$(BIN)/python -m tests.sim.sick $(SEEDS) $(ARGS)
 sim-failover: N = 400
 sim-failover: $(DEV_READY) ## sim: how long N exits of the leader stop writes, by cluster size and network delay
 	$(BIN)/python -m tests.sim.failover $(N)

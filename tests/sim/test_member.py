@@ -1,147 +1,192 @@
-"""Runs some seeds of the simulation of whole members, and tests the simulator itself."""
+"""Runs each workload and each fault in the simulator of the whole product, and tests that simulator."""
 
 import asyncio
 import gc
-import os
-import subprocess
-import sys
-from collections.abc import Iterator
+import logging
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from pathlib import Path
-from random import Random
+from unittest.mock import patch
 
 import pytest
 
-from kvstore.mvcc.store import MvccStore, StoreOptions
-from kvstore.pb import rpc_pb2 as pb
-from raft.testing.loop import SECOND, Process, SimLoop, Stuck
-from raft.testing.sim.rng import SimRng
-from tests.kvstore.state.support import State, state_hash
-from tests.kvstore.state.workload import a_write
+from kvstore.common.rpcs import RPCS, Idempotency
+from kvstore.rpc.client.connector import Connector
+from raft.testing.loop import SECOND
+from tests import workloads
+from tests.sim.member import cli
+from tests.sim.member.options import Options
+from tests.sim.member.phases import Phases
+from tests.sim.member.plan import KINDS, WORKLOADS, Outcome, Plan, run
 from tests.sim.member.raw.checks import Truth
-from tests.sim.member.cli import chosen, shrink
-from tests.sim.member.engine import MemoryBatch, MemoryEngine, RowsOnDisk
 from tests.sim.member.raw.leases import check_leases
-from tests.sim.member.faults.nemesis import Fault
-from tests.sim.member.options import SWITCHES
-from tests.sim.member.plan import Plan, run
 from tests.sim.member.raw.records import LeaseLog
-from tests.sim.member.world import World
-from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
-from tests.support.seed import FIXED, simulated, tiered
+from tests.sim.member.world import World, new_world
+from tests.support.seed import seeds
+from tests.workloads.base import Workload
 
-# Seeds differ in their kinds of faults and their options. So CI runs these in addition to the first.
-FURTHER_SEEDS = (2, 3, 4, 16)
+# The writes that no workload sends
+OMITTED = (
+    "/etcdserverpb.Cluster/MemberUpdate",
+    *(f"/etcdserverpb.Maintenance/{name}" for name in ("Alarm", "Defragment", "MoveLeader", "Downgrade")),
+    *(f"/kvstore.v1.Peers/{name}" for name in ("Invite", "Repair", "CorrectTime")),
+    "/etcdserverpb.Auth/AuthDisable",
+    "/kvstore.v1.History/Erase",  # it needs RocksDB
+)
+
+
+def covering_plans(first_seed: int) -> list[Plan]:
+    """Return a plan for each workload. Together they have every condition and every kind of fault."""
+    for seed in range(100 * first_seed, 100 * first_seed + 1000):
+        plans = [Plan.of(seed + number, 10, [name]) for number, name in enumerate(WORKLOADS)]
+        if set(KINDS) == {kind for plan in plans for kind in plan.kinds}:
+            return plans
+    raise AssertionError("some kind is hardly ever drawn")
+
+
+def new_process() -> ProcessPoolExecutor:
+    """A run replaces the process's random numbers, of which a thread left by another test would take some."""
+    return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+
+
+@pytest.fixture(scope="module")
+def process():
+    with new_process() as process:
+        yield process
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        pytest.param(plan, marks=() if plan.workloads == ("workflows",) else pytest.mark.slow)
+        for seed in seeds("MEMBER_SEED")
+        for plan in covering_plans(seed)
+    ],
+    ids=lambda plan: f"{plan.workloads[0]}-{plan.seed}",
+)
+def test_workload_has_no_violation(plan: Plan, process) -> None:
+    outcome = process.submit(run, plan).result()
+    assert outcome.ok, f"{outcome.violation}\nrepro: {cli.repro(plan)}"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", simulated("MEMBER_SEED", FURTHER_SEEDS, in_a_row=8))
-def test_seed_has_no_violation(seed: int) -> None:
-    outcome = run(Plan.of(seed))
-    assert outcome.ok, f"{outcome.violation}\nrepro: make sim LEVEL=member SEED={seed}"
-    assert seed != FIXED or outcome.commits > 50, "hardly anything was committed: the history shows nothing"
+def test_all_programs_together_do_the_same_in_two_processes(process, monkeypatch) -> None:
+    plan = Plan(4, workloads.NAMES, frozenset({"users", "crash", "kill_program"}), seconds=2)
+    first = process.submit(run, plan).result()
+    monkeypatch.setenv("PYTHONHASHSEED", "3")
+    with new_process() as other:
+        traced = other.submit(run, plan, []).result()
+    assert first.ok, first.violation
+    assert first.commits > 50
+    assert first.hash == traced.hash
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", tiered([4, 5]))
-def test_big_deletes_through_table_files_cause_no_violation(seed: int) -> None:
-    plan = Plan.of(seed, seconds=4)
-    outcome = run(replace(plan, options=replace(plan.options, big_deletes=True)))
-    assert outcome.ok, outcome.violation
-    assert outcome.marks["big_delete"]
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_workloads_send_every_writing_rpc() -> None:
+    """A new writing RPC needs a story in tests/workloads/writes.py."""
+    assert set(OMITTED) <= set(RPCS)
+    unsent = {path for path, rpc in RPCS.items() if rpc.idempotency is not Idempotency.READ and path not in OMITTED}
+    start_call = Connector._start_call
+
+    def start_and_note(connector, stream) -> None:
+        unsent.discard(stream.method.path)
+        start_call(connector, stream)
+
+    with patch.object(Connector, "_start_call", start_and_note):
+        for seed in range(1, 16):
+            for name in ("writes", "locks", "subscriptions", "membership"):
+                assert not unsent or run(Plan.of(seed, workloads=[name])).ok
+    assert not unsent
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("one_way_us", "is_pipelined"), [(200, False), (15_000, True)])
 def test_entries_and_read_rounds_are_pipelined_only_on_a_slow_network(one_way_us: int, is_pipelined: bool) -> None:
-    plan = Plan.of(5, seconds=2).only(set())
-    network = {"members": 3, "network_delay": one_way_us, "fifo": True, "message_faults": {}}
-    timing = {"heartbeat_ms": 50, "election_ms": 500, "sync_delay": 100_000, "sync": "inline"}
-    outcome = run(replace(plan, options=replace(plan.options, **network, **timing)))  # type: ignore[arg-type]
-    assert outcome.ok, outcome.violation
-    assert [outcome.marks[mark] > 0 for mark in ("entries_pipelined", "reads_pipelined")] == [is_pipelined] * 2
+    with new_world(Options(network_delay=one_way_us, sync_delay=100_000, settings={"sync": "inline"})) as world:
+        world.think = SECOND // 50
+        world.run(Phases(world, [WORKLOADS["keys"]]).run([], seconds=2))
+    assert [world.marks[mark] > 0 for mark in ("entries_pipelined", "reads_pipelined")] == [is_pipelined] * 2
+
+
+# The simulator
+
+
+async def crash() -> None:
+    raise KeyError("planted")
+
+
+async def crash_unseen() -> None:
+    task = asyncio.create_task(crash())
+    await asyncio.wait([task])
+    await asyncio.Event().wait()
+
+
+async def log_an_error() -> None:
+    logging.getLogger("kvstore.tasks").error("planted")
+
+
+def run_alone(workload: type[Workload]) -> None:
+    with new_world(Options(members=1)) as world:
+        world.run(Phases(world, [workload]).run([], seconds=1))
+
+
+@pytest.mark.parametrize("program", [crash, crash_unseen, log_an_error])
+def test_error_in_a_supervised_program_fails_the_run(program) -> None:
+    class Faulty(Workload):
+        name = "faulty"
+
+        async def run(self) -> None:
+            self.testbed.supervise("worker", program)
+
+    with pytest.raises(AssertionError, match=r"worker.*planted"):
+        run_alone(Faulty)
+
+
+def test_work_that_never_finishes_fails_the_run() -> None:
+    class Endless(Workload):
+        name = "endless"
+
+        async def check(self) -> None:
+            await self.until_none(lambda: asyncio.sleep(0, "order 7"))
+
+    with pytest.raises(AssertionError, match=r"no liveness.*\nendless awaits order 7"):
+        run_alone(Endless)
+
+
+def count_worlds_after(plan: Plan) -> int:
+    for _ in range(3):
+        assert run(plan).ok
+    for _ in range(2):
+        gc.collect()
+    return sum(type(one) is World for one in gc.get_objects())
 
 
 @pytest.mark.slow
-def test_members_that_prune_a_topic_at_different_times_have_the_same_state() -> None:
-    outcome = run(Plan.of(36, all_features=True))
-    assert outcome.ok, outcome.violation
-
-
-@pytest.mark.slow
-def test_all_features_mode_exercises_each_feature() -> None:
-    outcome = run(Plan.of(5, seconds=3, all_features=True).only(set()))
-    assert outcome.ok, outcome.violation
-    used = ("member_joined", "message_consumed", "pruned_under_faults", "compare_and_set_fast", "auth_changed")
-    assert [mark for mark in used if not outcome.marks[mark]] == []
-
-
 @pytest.mark.plain_only("mypyc keeps the error of a coroutine that is closed")
-def test_finished_run_is_garbage_collected() -> None:
-    """A run must not raise an error object that outlives it, because the traceback would keep its World alive."""
-    assert run(Plan.of(4, seconds=4)).ok
-    gc.collect()
-    assert not [one for one in gc.get_objects() if type(one) is World]
+def test_finished_runs_do_not_pile_up_in_memory(process) -> None:
+    assert process.submit(count_worlds_after, Plan(4, ("keys", "workflows"), frozenset({"crash"}), 1)).result() <= 1
 
 
-@pytest.mark.parametrize("seed", tiered([4, 5, 6, 7]))
-def test_member_that_stops_as_the_fault_phase_ends_is_restarted(seed: int) -> None:
-    plan = Plan.of(seed, seconds=2)
-    last_moment = plan.options.safety + SECOND // 10 - 1000  # in nanoseconds; the phase's end is polled every 0.1 s
-    outcome = run(replace(plan, faults=[Fault(last_moment, 1, "stop")]))
-    assert outcome.ok, outcome.violation
-    assert outcome.marks["stopped"]
+def test_printed_command_gives_the_same_plan(monkeypatch) -> None:
+    monkeypatch.setattr(cli, "_one", lambda plan, options: plan)
+    for whole in map(Plan.of, range(30)):
+        smaller = [replace(whole, kinds=whole.kinds - {kind}, skipped=frozenset({1, 12})) for kind in whole.kinds]
+        for plan in (whole, replace(whole, workloads=whole.workloads[:1], seconds=3.5), *smaller):
+            assert cli.main(cli.repro(plan).removeprefix(cli.COMMAND).split()) == plan
 
 
-@pytest.mark.slow
-def test_simulation_is_deterministic_within_and_across_processes() -> None:
-    traces: list[list[str]] = [[], []]
-    outcomes = [run(Plan.of(5, seconds=4), trace) for trace in traces]
-    assert traces[0] == traces[1]
-    result = subprocess.run(
-        [sys.executable, "-m", "tests.sim.member", "5..5", "--seconds", "4", "--verbose"],
-        cwd=ROOT,
-        env={**os.environ, "PYTHONHASHSEED": "3"},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    assert f"hash {outcomes[0].hash:016x}" in result.stdout
-
-
-def test_switching_off_one_kind_of_fault_leaves_the_others_unchanged() -> None:
-    plan = Plan.of(9)
-    for name in SWITCHES:
-        assert plan.without(name).faults == [fault for fault in plan.faults if fault.kind != name]
-    assert chosen(9, 15.0, "1,3", "loss") == plan.without("loss").only({1, 3})
-
-
-@pytest.mark.slow
-def test_simulation_finds_a_known_bug() -> None:
-    """The mutant makes a slow watch skip events."""
-    [mutant] = [mutant for mutant in load_all() if mutant.name.startswith("S-53_slow")]
-    with mutated(mutant) as root:
-        found = simulate(root, "1..20", "--stop", level="member")
-        assert found.returncode == 1, found.stdout
-        assert "violations   1" in found.stdout
-
-
-def test_shrinking_keeps_only_what_the_failure_needs(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = Plan.of(9)
+def test_shrinking_keeps_only_what_the_failure_needs(monkeypatch) -> None:
+    plan = Plan.of(9, workloads=["keys", "tasks"], on=["crash", "pause", "clog"])
     needed = plan.faults[2]
-
-    class Failed:
-        def __init__(self, ok: bool) -> None:
-            self.ok = ok
-
-    monkeypatch.setattr("tests.sim.member.cli.run", lambda plan: Failed(needed not in plan.faults))
-    small, _ = shrink(plan, 15.0)
-    assert small.faults == [needed]
+    monkeypatch.setattr(cli, "run", lambda plan: Outcome(9, "x" * (needed in plan.faults and "keys" in plan.workloads)))
+    small = cli.shrink(plan)
+    assert (small.workloads, small.kinds, small.faults) == (("keys",), {needed.kind}, [needed])
 
 
 def test_lease_that_expires_too_early_is_reported() -> None:
     """The check also works if the lease disappeared without a log entry."""
-    truth = Truth({})
+    truth = Truth({}, {})
     truth.granted.add(7)
     lease = LeaseLog(7, 3, granted=0.0, alive=[(2.0, 2.1, 3)])
     assert check_leases([lease], truth, {}, {7: 4 * SECOND}, 0.0) == [
@@ -150,173 +195,3 @@ def test_lease_that_expires_too_early_is_reported() -> None:
     ]
     truth.lease_ends[7] = [(9, True)]
     assert check_leases([lease], truth, {9: 5 * SECOND}, {7: 5 * SECOND}, 0.0) == []
-
-
-# The loop
-
-
-@pytest.fixture
-def loop() -> Iterator[SimLoop]:
-    made = SimLoop()
-    yield made
-    made.bury()
-
-
-def test_virtual_time_jumps_and_a_killed_process_runs_no_more_code(loop: SimLoop) -> None:
-    process = Process(loop, "one")
-    done = []
-
-    async def work() -> None:
-        try:
-            done.append(loop.time())
-            await asyncio.sleep(10)
-            done.append(loop.time())
-            await asyncio.sleep(10)
-        finally:
-            done.append(-1.0)
-
-    async def main() -> None:
-        process.spawn(work())
-        await asyncio.sleep(15)
-        process.kill()
-        await asyncio.sleep(1000)
-
-    loop.run_until_complete(main())
-    assert done == [0.0, 10.0]
-    assert loop.now == 1015 * SECOND
-
-
-def test_paused_process_runs_only_after_it_is_resumed(loop: SimLoop) -> None:
-    process = Process(loop, "one")
-    done = []
-
-    async def work() -> None:
-        await asyncio.sleep(1)
-        done.append(loop.time())
-
-    async def main() -> None:
-        process.spawn(work())
-        process.pause()
-        await asyncio.sleep(5)
-        assert done == []
-        process.resume()
-        await asyncio.sleep(1)
-
-    loop.run_until_complete(main())
-    assert done == [6.0]  # the task was paused before its sleep began
-
-
-def test_clocks_run_at_their_own_rates_and_blocking_work_takes_time(loop: SimLoop) -> None:
-    process = Process(loop, "fast")
-    done = []
-    process.set_rate(2.0)
-
-    async def work() -> None:
-        await asyncio.sleep(2)
-        done.append(loop.now)
-        process.be_busy(3 * SECOND)
-        await asyncio.sleep(0)
-        done.append(loop.now)
-
-    async def main() -> None:
-        await process.spawn(work())
-
-    loop.run_until_complete(main())
-    assert done == [1 * SECOND, 4 * SECOND]
-
-
-@pytest.mark.parametrize("rate", [0.5, 1.0, 2.0])
-def test_clock_of_a_busy_process_does_not_jump_when_its_rate_changes(loop: SimLoop, rate: float) -> None:
-    process = Process(loop, "busy")
-    process.be_busy(3 * SECOND)
-    process.set_rate(rate)
-    assert process.clock() == 3 * SECOND
-
-
-def test_work_in_a_thread_takes_the_simulated_delay(loop: SimLoop) -> None:
-    process = Process(loop, "one")
-    process.thread_delay = lambda: 2 * SECOND
-
-    async def main() -> None:
-        assert await process.spawn(asyncio.to_thread(lambda: loop.now)) == 1 * SECOND
-        assert loop.now == 2 * SECOND
-
-    loop.run_until_complete(main())
-
-
-def test_livelock_is_detected(loop: SimLoop) -> None:
-    async def spin() -> None:
-        while True:
-            await asyncio.sleep(0)
-
-    with pytest.raises(Stuck, match="goes on and on"):
-        loop.run_until_complete(spin())
-
-
-def test_deadlock_is_detected(loop: SimLoop) -> None:
-    async def wait() -> None:
-        await loop.create_future()
-
-    with pytest.raises(Stuck, match="nothing is left"):
-        loop.run_until_complete(wait())
-
-
-# The engine
-
-
-def batch(*puts: bytes) -> MemoryBatch:
-    made = MemoryBatch()
-    for key in puts:
-        made.put(key, b"v" + key)
-    return made
-
-
-def test_crash_keeps_a_prefix_of_the_unflushed_batches(tmp_path: Path, loop: SimLoop) -> None:
-    found = set()
-    for seed in range(30):
-        rows = RowsOnDisk()
-        engine = MemoryEngine(tmp_path / str(seed), rows.at(tmp_path / str(seed)), loop.root)
-        engine.write(batch(b"a"))
-        loop.run_until_complete(engine.flush()) if seed == 0 else engine._flush()
-        engine.write(batch(b"b"))
-        engine.write(batch(b"c"))
-        rows.crash(SimRng(seed, "crash"))
-        again = MemoryEngine(tmp_path / str(seed), rows.at(tmp_path / str(seed)), loop.root)
-        found.add(tuple(key for key in (b"a", b"b", b"c") if again.get(key) is not None))
-    assert found == {(b"a",), (b"a", b"b"), (b"a", b"b", b"c")}
-
-
-def test_iterator_does_not_see_later_writes(tmp_path: Path, loop: SimLoop) -> None:
-    engine = MemoryEngine(tmp_path / "s", RowsOnDisk().at(tmp_path / "s"), loop.root)
-    engine.write(batch(b"a", b"b", b"c"))
-    scan = engine.scan(b"a", b"z")
-    change = MemoryBatch()
-    change.delete_range(b"a", b"c")
-    engine.write(change)
-    assert [key for key, _ in scan.rows(10)] == [b"a", b"b", b"c"]
-    assert [key for key, _ in engine.scan(b"a", b"z").rows(10)] == [b"c"]
-
-
-def test_store_reaches_the_same_state_on_the_memory_engine_and_on_rocksdb(tmp_path: Path, loop: SimLoop) -> None:
-    """The simulated members' rows are those that RocksDB would have."""
-    rows = RowsOnDisk()
-    options = StoreOptions(engine=lambda path: MemoryEngine(path, rows.at(path), loop.root))  # type: ignore[arg-type,return-value]
-    memory = State(tmp_path / "memory", options=options)
-    rocks = State(tmp_path / "rocks")
-
-    async def feed(state: State) -> None:
-        rng = Random(7)
-        for _ in range(60):
-            store = state.store
-            await state.apply(*[a_write(rng, store.current_revision, store.compact_revision) for _ in range(3)])
-        await state.apply(pb.PutRequest(key=b"last", value=b"v"))
-
-    asyncio.run(feed(memory))
-    asyncio.run(feed(rocks))
-    assert memory.store.current_revision > 20
-    assert state_hash(memory.store) == state_hash(rocks.store)
-    loop.run_until_complete(memory.store.flush())
-    memory.close()
-    rocks.close()
-    again = MvccStore.open(tmp_path / "memory", options)
-    assert again.current_revision == memory.store.current_revision

@@ -143,5 +143,7 @@ class Environment:
             return
         if level in _LOUD and not any(expected in text for expected in self.expected_errors):
             self.complain(f"{process.name} logged an error: {text}")
+        elif "gentle" in self.options.kinds and "worker lease expired" in text:
+            self.complain(f"{process.name} has lost its lease without a cause")
         elif self.tracing:
             self.note("log", text.replace(str(self.path), ""), member=process.name)

@@ -12,7 +12,7 @@ from raft.testing.sim.rng import SimRng
 
 # What holds throughout a run, each with the share of the seeds that have it
 CONDITIONS: Final = {
-    "gentle": 0.12,  # nothing happens that may cost a program its lease
+    "gentle": 0.15,  # nothing happens that may cost a program its lease
     "users": 0.3,
     "pruning": 0.3,  # no compacted history is kept
     "slow_link": 0.2,  # the programs' connections carry little

@@ -337,9 +337,9 @@ async def _check_history(world: World, member: Member, model: Model) -> None:
     try:
         pages = [page async for page in HistoryStub(member.link.channel()).Read(request, wait_for_ready=True)]
     except AioRpcError as error:
-        # The leadership may move, or pruning may overtake the read.
-        assert error.code().name in ("UNAVAILABLE", "OUT_OF_RANGE", "FAILED_PRECONDITION"), error
-        return
+        if error.code().name in ("UNAVAILABLE", "OUT_OF_RANGE"):  # the leadership moved, or pruning overtook the read
+            return
+        raise
     kept = range(member.server.store.first_revision, model.revision + 1)
     events = [kv_pb2.Event(type=one.event.type, kv=one.event.kv) for page in pages for one in page.changes]
     expected = [event for revision in kept for event in model.events.get(revision, [])]
