@@ -47,8 +47,8 @@ async def check_becomes_true(condition: Callable[[], bool], seconds: float) -> N
 
 def test_idle_cluster_meets_its_deadlines() -> None:
     async def scenario(cluster: Cluster) -> None:
-        server = cluster.members[cluster.leader].server
-        async with Client(f"{cluster.leader.name}:2379") as client:
+        server = cluster.leader.server
+        async with Client(cluster.leader.address) as client:
             for seconds in (0.2, 3.4, 3.4):
                 await client.put("key", "value", ttl=seconds)
                 await check_becomes_true(lambda: server.store.get_latest(b"key") is None, seconds)
@@ -67,9 +67,10 @@ def test_idle_cluster_meets_its_deadlines() -> None:
 @pytest.mark.plain_only("compiled methods cannot be patched")
 def test_leader_survives_an_error_in_the_search_for_timers() -> None:
     async def scenario(cluster: Cluster) -> None:
-        server = cluster.members[cluster.leader].server
-        async with Client(f"{cluster.leader.name}:2379") as client:
+        server = cluster.leader.server
+        async with Client(cluster.leader.address) as client:
             await client.tasks.submit([Task(queue="q", delay_ms=5000)])
+            cluster.expected_errors.append("ZeroDivisionError")
             with patch.object(Ledger, "unblocked_queues", autospec=True) as search:
                 search.side_effect = lambda _, now: [] if now <= server.log_time() else 1 / 0
                 await asyncio.sleep(2)
@@ -81,9 +82,9 @@ def test_leader_survives_an_error_in_the_search_for_timers() -> None:
 def test_fitness_polls_keep_their_pace_under_reads_and_return_to_the_heartbeats() -> None:
     async def scenario(cluster: Cluster) -> None:
         polls: list[list[float]] = [[] for _ in cluster.members]
-        for times, (server, _) in zip(polls, cluster.members.values(), strict=True):
-            server.node.on_fitness.append(lambda _, times=times: times.append(cluster.env.loop.time()))
-        async with Client(f"{cluster.leader.name}:2379") as client:
+        for times, member in zip(polls, cluster.members, strict=True):
+            member.server.node.on_fitness.append(lambda _, times=times: times.append(cluster.loop.time()))
+        async with Client(cluster.leader.address) as client:
             for _ in range(100):
                 await client.get("key")  # its read round is a heartbeat
                 await asyncio.sleep(0.03)

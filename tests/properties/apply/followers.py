@@ -11,7 +11,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.erasing import erase_rows
 from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.server.state_machine import read_configuration
 from kvstore.state.applier import Applier
 from kvstore.state.tasks.ledger.assignment import Ledger
@@ -21,7 +21,6 @@ from raft.types import Entry
 from tests.kvstore.state.recount import assert_exact
 from tests.kvstore.state.support import Sinks, state_hash
 from tests.kvstore.state.task_index import assert_index_matches
-from tests.properties.apply.leader import store_options
 
 ROWS = {
     "users": schema.AUTH,
@@ -110,6 +109,11 @@ class Followers:
                 await LeaseSweeper(erratic.store).run()
             elif choice < 0.5:
                 await erase_rows(erratic.store)
+
+
+def store_options(steps: int) -> StoreOptions:
+    """Return store options that yield after `steps` steps rather than by the clock, so that seeds replay exactly."""
+    return StoreOptions(slice_ns=steps, clock=count().__next__)
 
 
 async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:

@@ -1,7 +1,7 @@
 """Runs one seed. The leader gets rounds of requests, the two followers catch up, and the three stores are compared."""
 
 import asyncio
-import secrets
+import gc
 import time
 import traceback
 from collections import Counter
@@ -27,8 +27,7 @@ from raft.testing import loop as simulated
 from tests.properties.apply.followers import Followers, hashes
 from tests.properties.apply.leader import Leader
 from tests.properties.apply.requests import QUEUES, Requests, weight
-from tests.sim.member.environment import Environment
-from tests.sim.member.options import Options
+from tests.sim.member.machine import simulated_machine
 
 # These limits are in CPU time, and far above what a valid request needs, so that a slow machine causes no finding.
 STEP_SECONDS_MAX = 2.0  # for one callback of the leader's loop; a longer stall would cost it the leadership
@@ -50,8 +49,7 @@ class Run:
         self.store = STORES[seed % len(STORES)]
         self._rng = rng = Random(seed)
         self._folder = folder
-        self._env = Environment(Options(seed=seed), folder, None)
-        self._leader = Leader(self._env, folder / "leader")
+        self._leader = Leader(seed, folder)
         self._requests = Requests(rng)
         self._keys = Random(seed)
         self._open: list[asyncio.Task[None]] = []
@@ -62,8 +60,6 @@ class Run:
         # Raise the limit on loop turns at one simulated time, because the erratic follower may yield after every row.
         # The CPU limit still catches a hang.
         simulated.TURNS_MAX = 10**8
-        drawn = Random(seed)  # seeds the IDs and tokens that the member generates
-        secrets.token_bytes, secrets.randbits = drawn.randbytes, drawn.getrandbits
         structlog.configure(processors=[self._logged], wrapper_class=structlog.BoundLogger)
 
     def _logged(self, _: object, level: str, event: dict) -> dict:
@@ -84,9 +80,21 @@ class Run:
 
     def play(self, steps: int) -> None:
         """Run `steps` rounds of requests. Raise Finding, or any exception that apply raised."""
+        env = self._leader.env
+        # An error stops the loop at once, since a member that has died would leave the test waiting.
+        env.loop.set_exception_handler(self._on_error)
+        with simulated_machine(env.loop, env.tcp, env.options.seed):
+            gc.enable()  # the limit on memory is one of the checks
+            self._play(steps)
+
+    def _on_error(self, loop: simulated.SimLoop, error: dict) -> None:
+        loop.errors.append((loop.current, error))
+        loop.stop()
+
+    def _play(self, steps: int) -> None:
         rng = self._rng
         leader = self._leader
-        self._run(leader.start())
+        self._run(leader.boot())
         self._run(self._prepare())
         followers = Followers(self._folder, leader.server.store, rng)
         methods = [_method(path) for path in leader.methods.paths() if not path.startswith("/grpc.")]
@@ -110,17 +118,14 @@ class Run:
 
     def _run(self, work: object, *, is_leader: bool = True) -> None:
         """Run `work` on the loop, and raise a Finding for anything that went wrong meanwhile."""
-        loop = self._env.loop
+        loop = self._leader.env.loop
         self._is_timed = is_leader
         try:
             loop.run_until_complete(work)
         finally:
-            failure = getattr(self._leader, "failure", None)
-            if failure is not None and failure.done():
-                raise Finding(f"the leader stopped: {failure.result()!r}") from failure.result()
+            for _, error in loop.errors:
+                raise Finding(f"{error.get('exception')!r}: {error['message']}") from error.get("exception")
         loop.every_task[:] = [task for task in loop.every_task if not task.done()]
-        for _, error in loop.errors:
-            raise Finding(f"{error['message']}: {error.get('exception')!r}") from error.get("exception")
         if self.step_seconds > STEP_SECONDS_MAX:
             raise Finding(f"one step held the leader's event loop for {self.step_seconds:.1f} s")
         if self._problems:

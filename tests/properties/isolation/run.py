@@ -4,28 +4,24 @@ import random
 import tempfile
 import zlib
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-import structlog
-from structlog.testing import capture_logs
-
 from kvstore import errors
 from kvstore.pb import rpc_pb2 as rpc
 from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.rpc.server.local import Origin
-from raft.testing.loop import SECOND, SimLoop, Stuck
+from raft.testing.loop import SECOND
 from tests.properties.isolation import admin_requests, key_requests, reads, task_requests, workflow_requests
 from tests.properties.isolation.member import AS_ROOT, PATHS, Exchange, Member
 from tests.properties.isolation.model import User
 from tests.properties.isolation.obligations import GRACE_SECONDS, Obligations
 from tests.properties.isolation.world import Attempt, Call, Finding, Request, State, World
 from tests.properties.isolation.writes import Writes
+from tests.sim.member.environment import Violation
 
 STEPS: Final = 500
 OPEN_CALLS_MAX: Final = 25
@@ -58,52 +54,20 @@ def uncalled(outcomes: list[Outcome]) -> list[str]:
 
 def run(seed: int, steps: int = STEPS) -> Outcome:
     outcome = Outcome(seed)
-    loop = SimLoop()
-    with tempfile.TemporaryDirectory(prefix="isolation-") as folder, _patched(seed), _logged_errors() as logged:
-        member = Member(loop, Path(folder), seed, uses_jwt=seed % 4 == 0)
-        try:
-            world = World(member, random.Random(seed), has_workflows=seed % 4 == 3)
-            loop.run_until_complete(Steps(world, outcome, logged).run(steps))
-        except (Finding, Stuck) as finding:
-            outcome.finding = " ".join(str(finding).split())
-        finally:
-            with capture_logs():  # hides Python 3.11's errors about async generators that are still running
-                loop.bury()
-            member.release()
-    return outcome
-
-
-@contextmanager
-def _patched(seed: int) -> Iterator[None]:
-    """Seed the member's tokens and task IDs, so that a seed replays. Also turn off the batch linger.
-
-    Without the linger a call takes no virtual time, so its effects are not mixed with those of timers.
-    """
-    rng = random.Random(f"secrets {seed}")
     with (
-        patch("kvstore.services.tasks.new_tasks.new_id", lambda: rng.randbytes(16).hex()),
-        patch("secrets.randbits", rng.getrandbits),
-        patch("secrets.token_bytes", rng.randbytes),
+        tempfile.TemporaryDirectory(prefix="isolation-") as folder,
+        # Without the batch linger a call takes no virtual time, so its effects are not mixed with those of timers.
         patch("kvstore.server.requests.linger.WAIT_SECONDS", 0),
     ):
-        yield
-
-
-@contextmanager
-def _logged_errors() -> Iterator[list[str]]:
-    logged: list[str] = []
-
-    def collect(_: Any, level: str, event: Any) -> Any:
-        if level in ("error", "critical", "exception"):
-            logged.append(str(structlog.processors.format_exc_info(None, level, event)))
-        raise structlog.DropEvent
-
-    previous = structlog.get_config()
-    structlog.configure(processors=[collect], cache_logger_on_first_use=False)
-    try:
-        yield logged
-    finally:
-        structlog.configure(**previous)
+        member = Member(Path(folder), seed, uses_jwt=seed % 4 == 0)
+        try:
+            world = World(member, random.Random(seed), has_workflows=seed % 4 == 3)
+            member.env.run(Steps(world, outcome).run(steps))
+        except Violation as finding:
+            outcome.finding = " ".join(str(finding).split())
+        finally:
+            member.release()
+    return outcome
 
 
 def _is_denial(error: errors.KvError | None) -> bool:
@@ -114,11 +78,10 @@ def _is_denial(error: errors.KvError | None) -> bool:
 
 
 class Steps:
-    def __init__(self, world: World, outcome: Outcome, logged: list[str]) -> None:
+    def __init__(self, world: World, outcome: Outcome) -> None:
         self._world = world
         self._member = world.member
         self._outcome = outcome
-        self._logged = logged
         self._writes = Writes(world)
         self._obligations = Obligations(world)
         self._logins: dict[User, Origin] = {}  # logins that are certainly still valid
@@ -158,7 +121,7 @@ class Steps:
 
     async def _start(self) -> None:
         member = self._member
-        await member.start()
+        await member.boot()
         await member.call("Auth/UserAdd", rpc.AuthUserAddRequest(name="root", password="root"))
         await member.call("Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root"))
         await member.call("Auth/AuthEnable", rpc.AuthEnableRequest())
@@ -272,8 +235,6 @@ class Steps:
         received = {call: call.exchange.take_responses() for call in world.calls}
         ended = [call for call in world.calls if not call.exchange.is_open]
         world.calls = [call for call in world.calls if call.exchange.is_open]
-        if self._logged or member.loop.errors:
-            raise Finding(f"the member reported an error: {[*self._logged, *member.loop.errors][0]}")
         if self._read_at != member.server.store.applied_index:
             self._read_at = member.server.store.applied_index
             world.state = await State.read(member)

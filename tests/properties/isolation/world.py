@@ -12,6 +12,7 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from tests.properties.isolation.member import Exchange, Member
 from tests.properties.isolation.model import SUBSCRIPTION_QUEUES, Role, Span, User, prefix
+from tests.sim.member.environment import Violation
 
 MARKER: Final = re.compile(rb"<secret \d+>")
 AREAS: Final = (b"a/", b"b/", b"c/", b"kvstore/topics/news/")
@@ -23,7 +24,7 @@ EVERY_KEY: Final = (b"\0", b"\0")
 T = TypeVar("T")
 
 
-class Finding(Exception):
+class Finding(Violation):
     """The member has broken a rule of the model."""
 
 

@@ -243,7 +243,7 @@ class Checker:
 
     def _try(self, source: str, target: Target = LATEST, timeline: str = "") -> State | str:
         """Restore from the files as they are at this moment. Return the state, or the error message on failure."""
-        config = Cluster(self._env, self.store, "probe", 1).members[0].config
+        config = ServerConfig(data_dir=self._env.path / "probe")
         try:
             return self._threads.frozen(lambda: self.restore(config, source, target, timeline)[0])
         except (RestoreError, BackupError) as error:

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -11,24 +10,20 @@ from typing import Any, Final, NamedTuple, final
 
 from kvstore.backup.complete.lineage import Lineage
 from kvstore.errors import KvError
-from kvstore.mvcc.store import MvccStore, StoreOptions
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.directory import BootstrapError, OpenMember, open_member
-from kvstore.server.recovery.bootstrap import check_backups
+from kvstore.server.data.directory import BootstrapError
 from kvstore.server.server import KvServer
-from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import Op
-from raft.runtime import Runtime
-from raft.testing.loop import MILLISECOND, SECOND, Process
-from raft.transport.grpc import PeerIdentity
+from raft.testing.loop import SECOND, Process
 from tests.sim.backups.store import FOLDER, Store
-from tests.sim.member.clocks import WALL
+from tests.sim.member import member as simulated
 from tests.sim.member.environment import Environment
-from tests.sim.member.network import Network, SimLeaderCalls, SimTransport
+from tests.sim.member.network import Network
 
 RETENTION: Final = 60.0  # seconds
 
@@ -61,15 +56,14 @@ class State:
 
 @final
 class Cluster:
-    def __init__(self, env: Environment, store: Store, name: str, size: int, **settings: object) -> None:
+    def __init__(self, env: Environment, store: Store, name: str, **settings: object) -> None:
         self.env = env
         self.store = store
         self.name = name
-        self.size = size
-        self._settings = settings
+        self.settings = settings
         self.rng = env.options.stream(name)
         self.network = Network(env.options, env.loop, env.injected)
-        self.members = [Member(self, f"m{number}", size, settings) for number in range(1, size + 1)]
+        self.members = [Member(self, number) for number in range(1, env.options.members + 1)]
         self.client = Process(env.loop, name)
         self.created = self.now
         self.lost = math.inf  # the time at which the cluster was lost
@@ -100,7 +94,7 @@ class Cluster:
         return max(self.whole[0], min(self.lost, self.now) - RETENTION) <= moment <= self.whole[1]
 
     def serving(self) -> "list[Member]":
-        return [one for one in self.members if one.server and one.server.published.is_set() and not one.process.paused]
+        return [one for one in self.members if one.is_published and not one.process.paused]
 
     def leader(self) -> "Member | None":
         return next((one for one in self.serving() if one.server.leads), None)
@@ -123,9 +117,7 @@ class Cluster:
         """Add a learner, promote it, and remove another member, which may be the leader."""
         self.is_changing = True
         old = self.rng.choice(present := [one for one in self.members if not one.is_removed])
-        new = Member(self, f"m{len(self.members) + 1}", self.size, self._settings)
-        peers = tuple((one.config.name, one.config.listen_peer_urls) for one in [*present, new])
-        new.config = replace(new.config, initial_cluster=peers, initial_cluster_state="existing")
+        new = Member(self, len(self.members) + 1, present)
         await self._change(MemberChange.ADD, new, lambda row: row is not None)
         self.members.append(new)
         # The share may be missing from the start, which only the cluster's history can tell the new member.
@@ -136,7 +128,7 @@ class Cluster:
         old.is_leaving = True
         await self._change(MemberChange.REMOVE, old, lambda row: row is None)
         old.is_removed = True
-        old.kill()
+        old.crash()
         self.is_changing = False
         self.env.marks["member_replaced"] += 1
 
@@ -161,22 +153,24 @@ class Cluster:
         self.lost = self.now
         self.client.kill()
         for member in self.members:
-            member.kill()
+            member.crash()
 
 
 @final
-class Member:
-    def __init__(self, cluster: Cluster, name: str, size: int, settings: dict[str, object]) -> None:
+class Member(simulated.Member):
+    """All clusters have the same peer URLs and member IDs, as after a real disaster, so each has its own network."""
+
+    def __init__(self, cluster: Cluster, number: int, joins: "list[Member] | None" = None) -> None:
+        super().__init__(cluster.env, number, joins, Member._observe, Member._ended, has_real_disk=True)
         self.cluster = cluster
-        self.name = f"{cluster.name}.{name}"
+        self.network = cluster.network
+        self.rng = cluster.rng
+        self.name = f"{cluster.name}.{self.name}"
+        self.address = f"{self.name}:2379"
         self.folder = cluster.env.path / self.name
-        self.process = Process(cluster.env.loop, self.name)
-        self.process.kill()
-        self.server: KvServer | None = None
         self.origin: State | None = None
         self.job = ""  # the member's current or most recent backup job
-        self._opened: OpenMember | None = None
-        self._lives = 0
+        self._down_seconds = 0.0  # after a graceful stop
         self.is_leaving = self.is_removed = False
         self.is_mounted = True
         self._mount = self.folder / "mount"
@@ -184,19 +178,16 @@ class Member:
             (share / FOLDER).mkdir(parents=True, exist_ok=True)
             self.folder.mkdir(exist_ok=True)
             self._mount.symlink_to(share)
-        self.config = ServerConfig(
-            name=name,
-            data_dir=self.folder / "0",
-            listen_peer_urls=(f"http://{name}:2380",),
-            initial_advertise_peer_urls=(f"http://{name}:2380",),
-            initial_cluster=tuple((f"m{one}", (f"http://m{one}:2380",)) for one in range(1, size + 1)),
-            initial_cluster_given=True,
-            heartbeat_interval=200,
+        self.config = replace(
+            self.config,
+            data_dir=self.folder / "data",
+            listen_client_urls=(f"http://{self.address}",),
+            advertise_client_urls=(f"http://{self.address}",),
             log_segment_bytes=4096,
             backup_url=cluster.store.url_through(self._mount),
             backup_dir=self.folder / "backups",
             backup_log_retention=RETENTION,
-            **settings,
+            **cluster.settings,
         )
 
     def unmount(self, seconds: float) -> None:
@@ -214,81 +205,37 @@ class Member:
         mount(self.folder / "mount point")
         env.loop.call_later(seconds, mount, self.cluster.store.share, context=env.loop.root.context)
 
-    def start(self) -> None:
-        if not self.process.alive and not self.is_removed and self.cluster.lost == math.inf:
-            self.process = Process(self.cluster.env.loop, self.name)
-            self.process.thread_delay = lambda: 2 * MILLISECOND
-            self.process.spawn(self._live())
+    def start_after(self, seconds: float) -> None:
+        def start() -> None:
+            if self.process is None and not self.is_removed and self.cluster.lost == math.inf:
+                self.start()
 
-    async def _live(self) -> None:
-        cluster = self.cluster
-        env = self.cluster.env
-        process = self.process
-        try:
-            options = StoreOptions(clock=lambda: 0)
-            self._opened = opened = await open_member(self.config, None, options, before_bootstrap=check_backups)
-        except BootstrapError as error:
-            env.note("log", str(error), member=self.name)
-            env.marks["bootstrap_refused"] += 1
-            self.restart(5)
-            return
-        self.origin = self.origin or State.of(opened.store)
-        own = opened.identity
-        transport = SimTransport(cluster.network, process, PeerIdentity(own.cluster_id, own.member_id, own.instance))
-        server = KvServer(
-            self.config,
-            opened,
-            transport,
-            Runtime(clock=process.clock, rng=cluster.rng),
-            lambda: WALL + env.loop.now,
-            make_leader_calls=lambda server: SimLeaderCalls(server, cluster.network, transport),
-        )
+        self.env.loop.call_later(seconds, start, context=self.env.loop.root.context)
+
+    def stop_for(self, seconds: float) -> None:
+        self._down_seconds = seconds
+        self.stop()
+
+    def crash(self) -> None:
+        if self.process is not None:
+            self.kill(power=False)
+
+    def _ended(self, how: str, error: BaseException | None) -> None:
+        # Members that restore independently at bootstrap may get different states, and must then refuse each other.
+        is_refused = self.config.backup_on_bootstrap == "restore" and "refuses us" in str(error)
+        if isinstance(error, BootstrapError):
+            self.note("log", str(error))
+            self.env.marks["bootstrap_refused"] += 1
+        elif error and not self.is_leaving and not is_refused:
+            self.env.complain(f"{self.name} has exited: {error!r}")
+        self.crash()
+        self.start_after(5 if error else self._down_seconds)
+
+    def _observe(self, server: KvServer) -> None:
+        self.origin = self.origin or State.of(server.store)
         server.store.on_swap.append(self._skipped_entries)
-        await server.start()
-        self.server = server
-        error = await server.wait_failed()
-        # Members that restore independently at bootstrap may get different states, and must then refuse each other. An
-        # exit for that reason is not a violation.
-        if not self.is_leaving and (self.config.backup_on_bootstrap != "restore" or "refuses us" not in str(error)):
-            env.complain(f"{self.name} has exited: {error!r}")
-        self.restart(5)
 
     def _skipped_entries(self) -> None:
         """Record a gap in the shipped log: a member that installed a snapshot cannot ship the entries before it."""
         self.cluster.env.marks["snapshot_installed"] += 1
         self.cluster.whole = (math.inf, 0.0)
-
-    async def stop(self, seconds: float) -> None:
-        """Stop the member gracefully, as SIGTERM does, and restart it after `seconds`."""
-        server = self.server
-        self.server = None
-        await server.hand_over()
-        await server.stop()
-        self.restart(seconds)
-
-    def restart(self, seconds: float) -> None:
-        loop = self.cluster.env.loop
-        self.kill()
-        loop.call_later(seconds, self.start, context=loop.root.context)
-
-    def kill(self) -> None:
-        """Kill the process. It restarts on a copy of its data, because closing the store flushes it, unlike a kill."""
-        if not self.process.alive:
-            return
-        self.process.kill()
-        self._lives += 1
-        old = self.config.data_dir
-        self.config = replace(self.config, data_dir=self.folder / str(self._lives))
-        if self.cluster.lost == math.inf and old.exists():
-            shutil.copytree(old, self.config.data_dir, copy_function=_copy_if_present)
-        if opened := self._opened:
-            self.cluster.network.died(self.process, opened.identity.member_id, power=False)
-            opened.storage.close()
-            opened.store.close()
-            opened.release()
-        self.server = self._opened = None
-
-
-def _copy_if_present(source: str, target: str) -> None:
-    with suppress(FileNotFoundError):  # RocksDB's threads delete obsolete files
-        shutil.copy(source, target)

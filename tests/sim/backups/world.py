@@ -1,24 +1,19 @@
 """Runs one seed: clusters are bootstrapped, disturbed by faults and lost, and at the end they must recover."""
 
 import asyncio
-import gc
-import logging
 import math
 import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
 from unittest.mock import patch
 
-import structlog
-from structlog.testing import capture_logs
-
-from kvstore.backup.complete import bucket, timeline, verify
+from kvstore.backup.complete import bucket, verify
 from kvstore.backup.complete.codec import BackupError
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.mvcc.engine import Engine
@@ -43,11 +38,13 @@ from kvstore.server.recovery import (
 from kvstore.server.recovery.point_in_time import Target
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.services.tasks import backup_job, backup_retention
+from raft.testing.loop import MILLISECOND, Process
+from raft.testing.sim.rng import SimRng
 from tests.sim.backups.checks import AUDIT, KEEP, LATEST, PROMISE, Checker
 from tests.sim.backups.cluster import Cluster, Member
 from tests.sim.backups.store import CALLS, LATE_SECONDS
 from tests.sim.backups.threads import InlinePool, Threads
-from tests.sim.member.environment import Environment
+from tests.sim.member.environment import Environment, Violation
 from tests.sim.member.options import Options
 
 SECONDS: Final = 240.0  # how long faults are injected, in virtual time
@@ -58,6 +55,14 @@ MARKS: Final = (
     *("share", "member_replaced", "corrupt_reported", "corrupt_deleted", "time_beyond_log", "clone_of_idle_cluster"),
 )
 _JOB_STEPS: Final = 11  # the calls of `in_daemon_thread` in one backup job
+_OPTIONS: Final = Options(
+    heartbeat_ms=200,
+    network_delay=1000,
+    piece_bytes=1 << 20,
+    slice_steps=10**9,
+    sync_delay=0,
+    thread_delay=16 * MILLISECOND,
+)
 _MEMORY: Final = Path("/dev/shm")
 
 
@@ -82,16 +87,19 @@ class Outcome:
 @final
 class World(Environment):
     def __init__(self, seed: int, path: Path, trace: list[str] | None) -> None:
-        options = Options(seed=seed, network_delay=1000, fifo=seed % 2 == 0, piece_bytes=1 << 20)
-        super().__init__(options, path, trace)
-        self.rng = self.options.stream("backups")
+        self.rng = SimRng(seed, "member backups")
+        self._size = self.rng.choice([1, 3])
+        super().__init__(replace(_OPTIONS, seed=seed, members=self._size, fifo=seed % 2 == 0), path, trace)
+        self.expected_errors.append("EMPTY cluster")
         self.threads = Threads(self.loop)
         self.checker = Checker(self, self.threads, self._caller)
         self.operations = 0
-        self._size = self.rng.choice([1, 3])
         self._keys: list[str] = []
-        self._waiting: dict[str, Any] = {}  # by member name: the process that waits for its peers before it restores
+        self._waiting: set[Process] = set()  # those that wait for their peers before they restore
         self._steps_left: dict[Member, int] = {}  # steps until the member's backup job is made to fail
+
+    def members(self) -> list[Member]:
+        return [member for cluster in self.checker.clusters for member in cluster.members]
 
     def running(self) -> list[Cluster]:
         return [cluster for cluster in self.checker.clusters if cluster.lost == math.inf]
@@ -107,7 +115,7 @@ class World(Environment):
         # Each seed omits some kinds of faults, because one kind could hide the effects of another.
         faults = [one for one in weights.items() if rng.chance(0.7)]
         mean_seconds = rng.choice([40, 80, 160])
-        works = [self._watch(), self._repeat(12, checker.probe_anything), self._replace_clusters()]
+        works = [self._note_promises(), self._repeat(12, checker.probe_anything), self._replace_clusters()]
         works += [self._repeat(mean_seconds / weight, fault) for fault, weight in faults]
         if rng.chance(0.5):
             checker.on_base = self._disturb_after_base
@@ -118,11 +126,10 @@ class World(Environment):
         await self._wait_until(
             lambda: max(SECONDS, checker.store.troubled_until(*CALLS)) + LATE_SECONDS + PROMISE + AUDIT
         )
-        if not self.complaints and not self.loop.errors:
-            checker.check_end()
+        checker.check_end()
 
     async def _wait_until(self, time: Callable[[], float]) -> None:
-        while self.loop.time() < time() and not self.complaints and not self.loop.errors:
+        while self.loop.time() < time():
             await asyncio.sleep(0.5)
 
     async def _repeat(self, mean_seconds: float, operation: Callable[[], None]) -> None:
@@ -133,7 +140,7 @@ class World(Environment):
             self.operations += 1
             operation()
 
-    async def _watch(self) -> None:
+    async def _note_promises(self) -> None:
         while True:
             await asyncio.sleep(0.5)
             for cluster in self.running():
@@ -186,9 +193,10 @@ class World(Environment):
         ):
             cluster.troubled_until = max(cluster.troubled_until, cluster.now + seconds)
         if kind == "kill":
-            member.restart(seconds)
+            member.crash()
+            member.start_after(seconds)
         elif kind == "stop":
-            member.process.spawn(member.stop(seconds))
+            member.stop_for(seconds)
         elif kind == "pause":
             member.process.pause()
             self.loop.call_later(seconds, member.process.resume)
@@ -216,7 +224,6 @@ class World(Environment):
             self,
             self.checker.store,
             f"c{self.operations}",
-            self._size,
             backup_on_bootstrap=on_bootstrap,
             backup_key_file=self.checker.key_file and self.path / "keys",
             snapshot_count=self.rng.choice([20, 10_000]),
@@ -228,7 +235,7 @@ class World(Environment):
         self.note("starts", cluster.members[0].config.backup_on_bootstrap, member=cluster.name)
         self.checker.clusters.append(cluster)
         for member in cluster.members:
-            self.loop.call_later(self.rng.random(), member.start)
+            member.start_after(self.rng.random())
         cluster.client.spawn(self._use(cluster))
 
     async def _use(self, cluster: Cluster) -> None:
@@ -345,9 +352,7 @@ class World(Environment):
     async def _run_job(self, member: Member, attempt: int) -> bool:
         self.note("job", f"{member.job}, attempt {attempt}", member=member.name)
         with suppress(BackupError, KvError, OSError):
-            return member.server is not None and bool(
-                await backup_job.BackupJob(member.server, member.job, attempt).run(KEEP)
-            )
+            return member.serves and bool(await backup_job.BackupJob(member.server, member.job, attempt).run(KEEP))
         return False
 
     async def _job_step(self, work: Callable[[], Any]) -> Any:
@@ -363,23 +368,22 @@ class World(Environment):
     # Replacements for functions that the real code calls
 
     def _caller(self) -> Member:
-        members = [member for cluster in self.checker.clusters for member in cluster.members]
-        return next(member for member in members if member.name == self.loop.current.name)
+        return next(member for member in self.members() if member.process is self.loop.current)
 
     @asynccontextmanager
     async def _serve_identity(self, *_: object, ticket: str) -> AsyncIterator[None]:
-        self._waiting[self.loop.current.name] = self.loop.current
+        self._waiting.add(self.loop.current)
         yield
-        del self._waiting[self.loop.current.name]
+        self._waiting.remove(self.loop.current)
 
     async def _look(self, urls: tuple[str, ...], _: object) -> dict[str, MemberView]:
         seen = {}
         for peer in self._caller().cluster.members:
-            if (url := peer.config.listen_peer_urls[0]) in urls and peer.process.alive and not peer.process.paused:
-                if peer.server is not None:
-                    seen[url] = MemberView.FromString(await peer.server.leader_calls.answer(MEMBERS, b""))
-                elif self._waiting.get(peer.name) is peer.process:
-                    seen[url] = MemberView(ticket="waiting")
+            if peer.url in urls and peer.process and not peer.process.paused:
+                if peer.server is not None and peer.server.node._raw is not None:
+                    seen[peer.url] = MemberView.FromString(await peer.server.leader_calls.answer(MEMBERS, b""))
+                elif peer.process in self._waiting:
+                    seen[peer.url] = MemberView(ticket="waiting")
         return seen
 
     async def _ask_members(self, url: str, *_: object) -> bytes:
@@ -389,12 +393,6 @@ class World(Environment):
 
     def note(self, event: str, detail: str = "", **columns: str) -> None:
         super().note(event, detail.replace(str(self.path), ""), **columns)
-
-    def _log(self, _: object, level: str, event: dict[str, Any]) -> Any:
-        if level in ("error", "critical", "exception") and "EMPTY cluster" not in event["event"]:
-            self.complain(f"{self.loop.current.name} has logged an error: {event}")
-        self.note("log", " ".join(map(str, event.values())), member=self.loop.current.name)
-        raise structlog.DropEvent
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -413,12 +411,10 @@ class World(Environment):
                 time.sleep(0.001)
 
         run = {"in_daemon_thread": threads.run}
-        names = self.options.stream("names")
         store = self.checker.store
         replaced = {
             bucket: {"time": threads, "ObjectDriver": lambda _: store, "FolderDriver": store.folder_driver},
             static_join: {"ask_members": self._ask_members},
-            timeline.secrets: {"token_hex": lambda size: f"{names.below(256**size):0{2 * size}x}"},
             destination_checks: run | {"CHOICE_SECONDS": 20.0},
             writer_loops: {"PRUNE_SECONDS": 10.0, "READ_BACK_SECONDS": 20.0, "RENEW_RETRY_SECONDS_MAX": 4.0},
             writer: run,
@@ -435,55 +431,36 @@ class World(Environment):
             Engine: {"flush": flush_and_merge},
             # These loops poll constantly and do not affect backups.
             **{idle: {"run": lambda _: asyncio.sleep(0)} for idle in (FailureDetector, KeyExpiry, TaskClock)},
-            logging.getLogger("raft"): {"propagate": False, "handlers": [logging.NullHandler()]},
         }
         with ExitStack() as stack:
             for owner, values in replaced.items():
                 stack.enter_context(patch.multiple(owner, **values))
-            structlog.configure(processors=[self._log], wrapper_class=structlog.BoundLogger)
-            stack.callback(structlog.reset_defaults)
             yield
 
 
 def run(seed: int, trace: list[str] | None = None) -> Outcome:
-    gc.disable()  # otherwise replaced stores would be closed at times that the seed does not determine
-    # Collect garbage before returning. Killed coroutines await in their `finally` blocks, and must not do so on the
-    # next test's loop.
-    with patch("sys.unraisablehook", lambda _: None):
-        try:
-            return _run(seed, trace)
-        finally:
-            gc.collect()
-            gc.enable()
-
-
-def _run(seed: int, trace: list[str] | None) -> Outcome:
     began = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="sim-", dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
         world = World(seed, Path(folder), trace)
-        loop = world.loop
-        checker = world.checker
+        violation = ""
         with world.installed():
             try:
-                loop.run_until_complete(world.main())
-                errors = [f"{process.name} has raised {error.get('exception')!r}" for process, error in loop.errors]
-                return Outcome(
-                    seed,
-                    loop.time(),
-                    time.perf_counter() - began,
-                    sum([len(cluster.writes) for cluster in checker.clusters]),
-                    world.operations,
-                    checker.restores,
-                    world.hash,
-                    world.injected,
-                    world.marks,
-                    "\n".join([*world.complaints, *errors][:1]),
-                )
+                world.run(world.main())
+            except Violation as error:
+                violation = str(error)
             finally:
-                for cluster in world.running():
-                    cluster.lose()
                 world.threads.close()
-                asyncio.set_event_loop(loop)  # `finally` blocks may start tasks, which need a current loop
-                with capture_logs():  # hides Python 3.11's errors about async generators that are still running
-                    loop.bury()
-                asyncio.set_event_loop(None)
+                for member in world.members():
+                    member.release()
+    return Outcome(
+        seed,
+        world.loop.time(),
+        time.perf_counter() - began,
+        sum([len(cluster.writes) for cluster in world.checker.clusters]),
+        world.operations,
+        world.checker.restores,
+        world.hash,
+        world.injected,
+        world.marks,
+        violation,
+    )

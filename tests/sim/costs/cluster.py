@@ -4,106 +4,50 @@ import asyncio
 import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
-from unittest.mock import AsyncMock, patch
+from typing import Final, TypeVar
+from unittest.mock import patch
 
-from structlog.testing import capture_logs
-
-from kvstore.member.opening import OpenedServer
-from kvstore.member.serving import ServingMember
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.engine.cold_reads import ColdReads
-from kvstore.mvcc.store import StoreOptions
-from kvstore.rpc import make_peer_channel, make_peer_server
-from kvstore.rpc.server.acceptor import Acceptor
-from kvstore.rpc.server.listener import Server
-from kvstore.server.data.directory import open_member
-from kvstore.server.server import KvServer
-from kvstore.settings.config import ServerConfig
-from raft.runtime import Runtime, SeededRng
-from raft.testing.loop import MILLISECOND, Process
-from raft.transport.grpc import GrpcTransport, PeerIdentity
-from tests.sim.member.clocks import WALL
+from raft.testing.loop import MILLISECOND
 from tests.sim.member.environment import Environment
-from tests.sim.member.machine import simulated_machine
+from tests.sim.member.member import Member
 from tests.sim.member.options import Options
+from tests.sim.member.tcp import End
 
-NAMES: Final = ("m1", "m2", "m3")
 SETTLING_SECONDS: Final = 8
 T = TypeVar("T")
+_OPTIONS: Final = Options(client_delay=MILLISECOND // 5, sync_delay=0, thread_delay=0, slice_steps=10**9)
 
 
-class Cluster:
-    def __init__(self, env: Environment) -> None:
-        self.env = env
-        self.members: dict[Process, OpenedServer] = {}
-
-    async def start(self) -> None:
-        for number, name in enumerate(NAMES, 1):
-            process = Process(self.env.loop, name, begins_at=number * 1037 * MILLISECOND)
-            process.spawn(self._serve(process, number))
-        await asyncio.sleep(SETTLING_SECONDS)
+class Cluster(Environment):
+    def __init__(self, path: Path) -> None:
+        super().__init__(_OPTIONS, path, trace=None)
+        self.members = [Member(self, number, has_real_disk=True, has_real_transport=True) for number in (1, 2, 3)]
 
     @property
-    def leader(self) -> Process:
-        (leader,) = [process for process, member in self.members.items() if member.server.leads]
+    def leader(self) -> Member:
+        (leader,) = [member for member in self.members if member.leads]
         return leader
-
-    async def _serve(self, process: Process, number: int) -> None:
-        name = process.name
-        config = ServerConfig(
-            name=name,
-            data_dir=self.env.path / name,
-            listen_peer_urls=(f"http://{name}:2380",),
-            initial_advertise_peer_urls=(f"http://{name}:2380",),
-            listen_client_urls=(f"http://{name}:2379",),
-            advertise_client_urls=(f"http://{name}:2379",),
-            initial_cluster=tuple((peer, (f"http://{peer}:2380",)) for peer in NAMES),
-            initial_cluster_given=True,
-        )
-        factories = {"server_factory": make_peer_server, "channel_factory": make_peer_channel}
-        data = await open_member(config, store_options=StoreOptions(clock=process.clock), **factories)
-        runtime = Runtime(clock=process.clock, rng=SeededRng(number))
-        identity = PeerIdentity(data.identity.cluster_id, data.identity.member_id, data.identity.instance)
-        transport = GrpcTransport(identity, list(config.listen_peer_urls), runtime=runtime, **factories)
-        server = KvServer(config, data, transport, runtime, lambda: WALL + self.env.loop.now)
-        self.members[process] = OpenedServer(server, data)
-        await ServingMember(config, self.members[process], "native", _die).serve(asyncio.Event(), lambda: None)
-
-    def close(self) -> None:
-        self.env.loop.bury()
-        for _, data in self.members.values():
-            data.storage.close()
-            data.store.close()
-            data.release()
-
-
-def _die(error: BaseException) -> NoReturn:
-    raise error
 
 
 def simulate(scenario: Callable[[Cluster], Awaitable[T]]) -> T:
-    def add_port(server: Server, address: str, tls: Any) -> int:
-        env.tcp.listen(address, lambda: Acceptor(server.shared, None))
-        return int(address.rpartition(":")[2])
+    async def main() -> T:
+        for member in cluster.members:
+            member.start()
+        await asyncio.sleep(SETTLING_SECONDS)
+        return await scenario(cluster)
 
     with (
         tempfile.TemporaryDirectory() as path,
-        capture_logs(),
-        patch.object(Server, "add_port", add_port),
-        patch("kvstore.rpc.server.native.can_listen", AsyncMock()),
         # Whether these two are called depends on how long real reads take.
         patch.object(ColdReads, "note_slow_read", lambda *_: None),
         patch.object(Engine, "note_slow_scan", lambda *_: None),
+        patch.object(End, "get_write_buffer_size", lambda _: 0),  # the kernel takes so few bytes at once
     ):
-        env = Environment(Options(client_delay=MILLISECOND // 5, client_grain=1), Path(path), trace=None)
-        cluster = Cluster(env)
-        with simulated_machine(env.loop, env.tcp, seed=1):
-            try:
-                env.loop.run_until_complete(cluster.start())
-                assert not env.loop.errors, env.loop.errors
-                result = env.loop.run_until_complete(scenario(cluster))
-                assert not env.loop.errors, env.loop.errors
-                return result
-            finally:
-                cluster.close()
+        cluster = Cluster(Path(path))
+        try:
+            return cluster.run(main())
+        finally:
+            for member in cluster.members:
+                member.release()

@@ -43,8 +43,9 @@ class Cost:
 async def count(cluster: Cluster, operation: Callable[[], Awaitable[object]], repeats: int) -> dict[str, Cost]:
     """Return the costs of the leader, of both followers together, and of the client."""
     await operation()  # the first one connects and fills the caches
-    loop = cluster.env.loop
-    roles = dict.fromkeys(cluster.members, "followers") | {cluster.leader: "leader", loop.root: "client"}
+    loop = cluster.loop
+    roles = {member.process: "leader" if member.leads else "followers" for member in cluster.members}
+    roles[loop.root] = "client"
     costs: dict[str, Cost] = defaultdict(lambda: Cost(repeats))
     turn = 0
 
@@ -78,7 +79,7 @@ async def paced(request: Callable[[], Awaitable[object]]) -> None:
 
 async def count_all(cluster: Cluster) -> dict[str, dict[str, Cost]]:
     """Return the costs by operation. Those of a request include the members' other work during its pause."""
-    async with Client(f"{cluster.leader.name}:2379") as client:
+    async with Client(cluster.leader.address) as client:
         put = await count(cluster, partial(paced, lambda: client.put("key", "value")), 50)
         submission = await count(cluster, partial(paced, lambda: client.tasks.submit([Task(name="job")])), 50)
         # A cluster must also rest while it has distant deadlines.

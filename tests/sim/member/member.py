@@ -1,21 +1,26 @@
 """Member: one simulated member of the cluster, with its data directory and its successive processes.
 
 Each process opens the data directory and runs the product's `ServingMember`. The log's files, the store's rows and the
-transport between members are simulated.
+transport between members are simulated, unless a test asks for the real ones.
 """
 
 import asyncio
 import contextlib
+import shutil
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, Final, NoReturn, final
+from typing import Any, Final, NoReturn
 
 from kvstore.member.opening import OpenedServer
 from kvstore.member.serving import ServingMember
 from kvstore.mvcc.store import StoreOptions
+from kvstore.rpc import make_peer_channel, make_peer_server
+from kvstore.rpc.server.local import LocalMethods
 from kvstore.server.data.directory import LOCK_FILE, BootstrapError, OpenMember, first_members, open_member
+from kvstore.server.recovery.bootstrap import check_backups
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
 from raft.errors import StorageError
@@ -23,7 +28,7 @@ from raft.runtime import Runtime
 from raft.storage.segmented import SegmentedStorage
 from raft.testing.disk import Fate, PowerCut, SimFileSystem
 from raft.testing.loop import SECOND, Process
-from raft.transport.grpc import PeerIdentity
+from raft.transport.grpc import GrpcTransport, PeerIdentity
 from raft.types import Entry, Role
 from tests.sim.member.clocks import WALL, wrong_offset
 from tests.sim.member.engine import MemoryEngine, RowsOnDisk, frozen_rows_at
@@ -38,31 +43,44 @@ class _Exit(Exception):
     """Ends a process after a fatal error."""
 
 
-@final
+def _expect_no_error(member: "Member", how: str, error: BaseException | None) -> None:
+    if error is not None:
+        raise error
+
+
 class Member:
     def __init__(
         self,
         env: Environment,
         number: int,
-        joins: "list[Member] | None",
-        on_server: "Callable[[Member, KvServer], None]",
-        on_end: "Callable[[Member, str, BaseException | None], None]",
+        joins: "list[Member] | None" = None,
+        on_server: "Callable[[Member, KvServer], None]" = lambda member, server: None,
+        on_end: "Callable[[Member, str, BaseException | None], None]" = _expect_no_error,
+        *,
+        has_real_disk: bool = False,
+        has_real_transport: bool = False,
     ) -> None:
         """`joins` lists the members of the running cluster to join, or is None for an initial member.
 
         `on_server` is called with each server before it starts. `on_end` is called when a process exits by itself, with
         the reason: "died" (of an error), "stopped" or "power_gone".
+
+        A real disk holds the log and RocksDB. The real transport runs over the simulated TCP. Neither has faults.
         """
         options = env.options
         self.env = env
         self._on_server = on_server
         self._on_end = on_end
+        self._has_real_disk = has_real_disk
+        self._has_real_transport = has_real_transport
+        self.network = env.network
         self.name = f"m{number}"
         self.url = f"http://{self.name}:2380"
         self.address = f"{self.name}:2379"  # for clients
         self.boots = 0
         self.process: Process | None = None  # None while the member is down
         self.server: KvServer | None = None
+        self.methods: LocalMethods | None = None  # calls the services without a connection
         self.link = Link(self.address)
         self.before_apply: Callable[[list[Entry]], Awaitable[object]] | None = None  # makes entries costly
         self.fail_next = False  # makes the next save fail
@@ -74,17 +92,16 @@ class Member:
         if number == options.wrong_clock and walls.chance(0.7):
             self.wall_offset = wrong_offset(walls)
         self.rng = options.stream(self.name)
-        self._path = env.path / self.name
         self._files = SimFileSystem(options.stream(f"{self.name} files"))
         self._rows = RowsOnDisk()
         self._open: OpenMember | None = None
         self._stopping = asyncio.Event()
         names = [f"m{one}" for one in range(1, options.members + 1)]
         if joins is not None:
-            names = [self.name, *[member.name for member in joins]]
+            names = [self.name, *[member.config.name for member in joins]]
         self.config = ServerConfig(
             name=self.name,
-            data_dir=self._path,
+            data_dir=env.path / self.name,
             listen_peer_urls=(self.url,),
             initial_advertise_peer_urls=(self.url,),
             listen_client_urls=(f"http://{self.address}",),
@@ -102,12 +119,14 @@ class Member:
 
     # Process lifecycle
 
-    def start(self) -> None:
-        """Start a new process on the same data directory."""
+    def start(self, clock: int | None = None) -> None:
+        """Start a new process on the same data. Its monotonic clock begins at `clock`, or else at a random time."""
         assert self.process is None
         env = self.env
         self.boots += 1
-        process = Process(env.loop, f"{self.name}.{self.boots}", self.rng.below(1000 * SECOND))
+        if clock is None:
+            clock = self.rng.below(1000 * SECOND)
+        process = Process(env.loop, f"{self.name}.{self.boots}", clock)
         process.thread_delay = self._thread_delay
         if env.options.clock_error and not env.calm:
             process.set_rate(1 + env.options.clock_error * (2 * self.rng.random() - 1))
@@ -121,6 +140,7 @@ class Member:
 
         try:
             serving = ServingMember(self.config, await self._open_server(process), "native", on_fatal)
+            self.methods = serving._rpc.local
             await serving.serve(self._stopping, lambda: self.note("ready"))
             assert not serving.is_corrupt
             await serving.close()
@@ -132,32 +152,36 @@ class Member:
             self._open = None  # `close` has released it
             self.env.loop.root.call_soon(self._stopped, process)
 
-    async def _open_server(self, process: Process) -> OpenedServer:
-        env = self.env
+    async def _open_data(self) -> OpenMember:
+        options = self.env.options
         store_options = StoreOptions(
-            slice_ns=env.options.slice_steps,
-            clock=count().__next__,
-            engine=self._open_rows,
-            peek=self._peek_rows,
-            count_walked_min=2,
-            large_bytes=env.options.large_bytes,
+            slice_ns=options.slice_steps, clock=count().__next__, count_walked_min=2, large_bytes=options.large_bytes
         )
-        self._open = await open_member(self.config, self._open_log, store_options)
-        if env.options.starts_at_level_0:
-            self._open = replace(self._open, bootstraps_with_features=False)
-        identity = self._open.identity
-        self.id = identity.member_id
-        transport = SimTransport(env.network, process, PeerIdentity(identity.cluster_id, self.id, identity.instance))
-        self.server = KvServer(
-            self.config,
-            self._open,
-            transport,
-            Runtime(clock=process.clock, rng=self.rng),
-            lambda: WALL + (env.loop.now if self._has_true_wall else process.clock()) + self.wall_offset,
-            make_leader_calls=lambda server: SimLeaderCalls(server, env.network, transport),
-        )
+        open_log = None
+        if not self._has_real_disk:
+            store_options = replace(store_options, engine=self._open_rows, peek=self._peek_rows)
+            open_log = self._open_log
+        data = await open_member(self.config, open_log, store_options, before_bootstrap=check_backups)
+        return replace(data, bootstraps_with_features=False) if options.starts_at_level_0 else data
+
+    async def _open_server(self, process: Process) -> OpenedServer:
+        def wall_clock() -> int:
+            return WALL + (self.env.loop.now if self._has_true_wall else process.clock()) + self.wall_offset
+
+        data = self._open = await self._open_data()
+        self.id = data.identity.member_id
+        identity = PeerIdentity(data.identity.cluster_id, self.id, data.identity.instance)
+        runtime = Runtime(clock=process.clock, rng=self.rng)
+        if self._has_real_transport:
+            factories = {"server_factory": make_peer_server, "channel_factory": make_peer_channel}
+            transport = GrpcTransport(identity, [self.url], runtime=runtime, **factories)
+            leader_calls = None
+        else:
+            transport = SimTransport(self.network, process, identity)
+            leader_calls = partial(SimLeaderCalls, network=self.network, transport=transport)
+        self.server = KvServer(self.config, data, transport, runtime, wall_clock, make_leader_calls=leader_calls)
         self._on_server(self, self.server)
-        return OpenedServer(self.server, self._open)
+        return OpenedServer(self.server, data)
 
     def _failed(self, process: Process, error: BaseException) -> None:
         """Make the process exit after a fatal error. From this moment it sends nothing."""
@@ -173,30 +197,47 @@ class Member:
         process = self.process
         assert process is not None
         process.kill()
-        if power:
+        if self._has_real_disk:
+            self._move_to_copy()
+        elif power:
             self._files.power_cut(self.rng.choice([Fate.LOST, Fate.KEPT, Fate.TORN, Fate.TORN]))
         else:
             self._files.kill()
         self._rows.crash(self.rng)
         self._gone(power)
 
+    def _move_to_copy(self) -> None:
+        """Let the next process run on a copy of the data, because closing RocksDB flushes it, unlike a kill."""
+
+        def copy(source: str, target: str) -> None:
+            with contextlib.suppress(FileNotFoundError):  # RocksDB's threads delete obsolete files
+                shutil.copy(source, target)
+
+        old = self.config.data_dir
+        self.config = replace(self.config, data_dir=old.with_suffix(f".{self.boots}"))
+        if old.exists():
+            shutil.copytree(old, self.config.data_dir, copy_function=copy)
+
     def _gone(self, power: bool) -> None:
         assert self.process is not None
-        self.env.network.died(self.process, self.id, power)
+        self.network.died(self.process, self.id, power)
         if not power:
             self.env.tcp.reset(self.process)
         self.release()
-        self._open = self.server = self.process = self.before_apply = None
+        self._open = self.server = self.methods = self.process = self.before_apply = None
         self.fail_next = False
         self.cut_next = 0
 
     def release(self) -> None:
-        """Unlock the data directory."""
+        """Close the real files, and unlock the data directory."""
         if self._open is not None:
+            if self._has_real_disk:
+                self._open.storage.close()
+                self._open.store.close()
             with contextlib.suppress(OSError):
                 self._open.release()
         else:  # if it was killed while opening the directory, the lock is never released, so remove its file
-            (self._path / LOCK_FILE).unlink(missing_ok=True)
+            (self.config.data_dir / LOCK_FILE).unlink(missing_ok=True)
 
     def stop(self) -> None:
         """Send SIGTERM."""
