@@ -1,19 +1,20 @@
 """When a snapshot replaces a member's state, waiting callers get a response and all components use the new state."""
 
+import asyncio
 from pathlib import Path
 
+import pytest
+
 from kvstore import errors
+from kvstore.member.opening import open_server
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.directory import open_member
 from kvstore.server.requests.proposal import Proposal
-from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import Result
 from kvstore.state.cluster.members import ClusterTable, Member
 from kvstore.state.command import Op
-from raft.transport.grpc import GrpcTransport, PeerIdentity
 
 CLUSTER = (("a", ("http://127.0.0.1:1",)), ("b", ("http://127.0.0.1:2",)))
 
@@ -31,10 +32,8 @@ async def snapshot(path: Path, members: list[Member], member_id: int, boot: int,
 
 async def test_snapshot_times_out_the_requests_it_covers_and_reloads_the_members(tmp_path: Path) -> None:
     config = ServerConfig(name="a", data_dir=tmp_path / "data", initial_cluster=CLUSTER, initial_cluster_given=True)
-    member = await open_member(config)
+    server, member = await open_server(config, "native", asyncio.Event(), lambda error: pytest.fail(repr(error)))
     identity = member.identity
-    peer = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
-    server = KvServer(config, member, GrpcTransport(peer, ["http://127.0.0.1:0"]))
     answers: dict[int, Result] = {}
     for number in (1, 2, 3):
         raw = PutRequest(key=b"k").SerializeToString()
