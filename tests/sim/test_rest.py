@@ -70,7 +70,7 @@ def test_leader_survives_an_error_in_the_search_for_timers() -> None:
         server = cluster.leader.server
         async with Client(cluster.leader.address) as client:
             await client.tasks.submit([Task(queue="q", delay_ms=5000)])
-            cluster.expected_errors.append("ZeroDivisionError")
+            cluster.expected_errors.append("could not find the timers")
             with patch.object(Ledger, "unblocked_queues", autospec=True) as search:
                 search.side_effect = lambda _, now: [] if now <= server.log_time() else 1 / 0
                 await asyncio.sleep(2)

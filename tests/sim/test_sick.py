@@ -86,10 +86,11 @@ CONDITIONS = {
     cannot_receive: Condition.LEADERLESS,
     cut_off: Condition.LEADERLESS,
 }
+IN_CI = (hung_apply, slow_fsync, cut_off)
 
 
 @pytest.mark.parametrize("role", ["leader", long("follower")])
-@pytest.mark.parametrize("sickness", CONDITIONS)
+@pytest.mark.parametrize("sickness", [each if each in IN_CI else long(each) for each in CONDITIONS])
 def test_clients_are_served_while_a_member_is_sick(run: Run, sickness: Sickness, role: str) -> None:
     async def script(world: World) -> None:
         (leader, follower, witness, *_), clients = await start_with_clients(world, IMPATIENT_SECONDS)
@@ -277,9 +278,9 @@ async def leader_computes_a_large_entry(world: World, members: list[Member]) -> 
     "trouble",
     [
         all_disks_are_slow,
-        only_one_disk_is_fast,
-        all_are_starved,
-        leader_is_overloaded,
+        long(only_one_disk_is_fast),
+        long(all_are_starved),
+        long(leader_is_overloaded),
         leader_renews_leases_slowly,
         all_wait_for_a_large_entry,
         leader_computes_a_large_entry,

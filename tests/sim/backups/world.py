@@ -86,7 +86,7 @@ class Outcome:
 
 @final
 class World(Environment):
-    def __init__(self, seed: int, path: Path, trace: list[str] | None) -> None:
+    def __init__(self, seed: int, seconds: float, path: Path, trace: list[str] | None) -> None:
         self.rng = SimRng(seed, "member backups")
         self._size = self.rng.choice([1, 3])
         super().__init__(replace(_OPTIONS, seed=seed, members=self._size, fifo=seed % 2 == 0), path, trace)
@@ -94,6 +94,7 @@ class World(Environment):
         self.threads = Threads(self.loop)
         self.checker = Checker(self, self.threads, self._caller)
         self.operations = 0
+        self._seconds = seconds
         self._keys: list[str] = []
         self._waiting: set[Process] = set()  # those that wait for their peers before they restore
         self._steps_left: dict[Member, int] = {}  # steps until the member's backup job is made to fail
@@ -121,10 +122,10 @@ class World(Environment):
             checker.on_base = self._disturb_after_base
         for work in works:
             self.loop.root.spawn(work)
-        await self._wait_until(lambda: SECONDS)
+        await self._wait_until(lambda: self._seconds)
         self.calm = True
         await self._wait_until(
-            lambda: max(SECONDS, checker.store.troubled_until(*CALLS)) + LATE_SECONDS + PROMISE + AUDIT
+            lambda: max(self._seconds, checker.store.troubled_until(*CALLS)) + LATE_SECONDS + PROMISE + AUDIT
         )
         checker.check_end()
 
@@ -162,7 +163,7 @@ class World(Environment):
 
     def _replace_member(self) -> None:
         for cluster in self.running()[-1:]:
-            if cluster.origin and not cluster.is_changing and self.loop.time() < SECONDS - 40:
+            if cluster.origin and not cluster.is_changing and self.loop.time() < self._seconds - 40:
                 self.note("replacing", member=cluster.name)
                 cluster.client.spawn(cluster.replace_member())
 
@@ -256,7 +257,7 @@ class World(Environment):
             await asyncio.sleep(rng.log_uniform(1, 20))
             if rng.chance(0.8) and any(cluster.origin for cluster in self.running()):
                 await asyncio.sleep(2 * mean_seconds * rng.random())
-            if self.loop.time() > SECONDS - PROMISE:
+            if self.loop.time() > self._seconds - PROMISE:
                 return
             self.operations += 1
             running = self.running()
@@ -438,10 +439,10 @@ class World(Environment):
             yield
 
 
-def run(seed: int, trace: list[str] | None = None) -> Outcome:
+def run(seed: int, trace: list[str] | None = None, seconds: float = SECONDS) -> Outcome:
     began = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="sim-", dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
-        world = World(seed, Path(folder), trace)
+        world = World(seed, seconds, Path(folder), trace)
         violation = ""
         with world.installed():
             try:
