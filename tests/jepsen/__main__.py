@@ -19,11 +19,22 @@ from tests.jepsen.guard import ROOT
 from tests.jepsen.network import NetworkError
 from tests.jepsen.probe import describe, probe
 from tests.jepsen.run import SERVERS, HarnessError, Options, Run, too_small
-from tests.jepsen.workloads import WORKLOADS
+from tests.jepsen.workloads import CLIENTS, programs_of
+from tests.workloads import NAMES, load
 
 HARNESS_FAILED = 2
 CANNOT = 3
 ALIASES = {"upkeep": "maintenance"}  # former names of faults
+CHOICES = f"one of {', '.join(CLIENTS)}, or some of {','.join(NAMES)}"
+
+
+def workload(text: str) -> str:
+    for name in programs_of(text):
+        if name not in NAMES:
+            raise argparse.ArgumentTypeError(f"cannot run {text}; use {CHOICES}")
+        if conditions := load(name).requires:
+            raise argparse.ArgumentTypeError(f"{name} needs {', '.join(conditions)}, so only the simulator runs it")
+    return text
 
 
 def nemeses(text: str) -> tuple[str, ...]:
@@ -45,7 +56,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         prog="python -m tests.jepsen", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO, help="auto: the first available")
-    parser.add_argument("--workload", choices=list(WORKLOADS), default="register")
+    parser.add_argument("--workload", type=workload, default="register", help=CHOICES)
     parser.add_argument("--nemesis", type=nemeses, default="all", help=f"all, none, or some of {','.join(NEMESES)}")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--time", type=float, default=60.0, help="seconds under faults")
@@ -93,7 +104,8 @@ def main(arguments: list[str]) -> int:
         tested=given.tested,
     )
     other = "" if given.server == SERVERS[0] else f"{given.server}-"
-    path = given.out.resolve() / f"{other}{given.workload}-{given.seed}"  # members may run in another directory
+    name = given.workload.partition(",")[0]  # the paths of the members' sockets must be short
+    path = given.out.resolve() / f"{other}{name}-{given.seed}"  # members may run in another directory
     try:
         code = Run(options, path).run()
     except (HarnessError, NetworkError, EngineError, AssertionError, subprocess.TimeoutExpired) as error:

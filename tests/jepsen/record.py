@@ -4,7 +4,7 @@
     {"process": 3, "type": "ok", "f": "write", "key": "chaos/0000/1", "value": "7", "time_ns": 95, "revision": 12}
 
 process   the client, which has one operation open at a time. The process "nemesis" records the faults,
-          and "workers" those of workflow workers, with the number of runs that the worker was executing.
+          and "programs" the complaints, marks and notes of testbed.py, with the program's name as the key.
 type      `invoke`, then `ok`, `fail` or `info`. `fail` means that the operation certainly has no effect and never will,
           because it was rejected before it was proposed. `info` means that the outcome is unknown, as after a timeout,
           a lost connection or a leader change. After an `info`, the client continues under a new process number.
@@ -25,12 +25,9 @@ f, value  the operation, and its value in the invocation and then in the complet
     keepalive         the TTL, or 0 if the lease does not exist
     lock              the holder's key, and the latest time until which the lock is held
     fenced, bare      the element, then the list
-    submit            null, then the number; the key is the task's id. For a workflow run, its first signals
-    signal            the value; the key is the id of the workflow run
-    ends              all tasks or runs: see workloads/tasks.py and workloads/workflows.py
     at                the revision
     watch             see checkers/watch.py
-    bind, revoke, unlock, delete, pair, compact, stale, cancel
+    bind, revoke, unlock, delete, pair, compact, stale
 
 These fields are added where they are known: `member`, `error`, `wrote` (all keys and values of the revision), and `saw`
 (the key before the operation, as [value, create_revision, mod_revision, version]).
@@ -45,6 +42,7 @@ from typing import Any, TextIO
 from tests.support.consistency.history import LOW, History, KeyState, Operation, Outcome
 
 NEVER = 2**62
+PROGRAMS = "programs"
 
 
 class Writer:
@@ -151,7 +149,7 @@ def history(found: list[Call]) -> History:
         elif call.f == "delete":
             operation.saw = {key: _state(call.saw)} if call.ok else {}
             operation.wrote = {key: None} if call.saw is not None or not call.ok else {}
-        elif call.f in ("keepalive", "unlock", "submit", "signal", "cancel", "filler"):
+        elif call.f in ("keepalive", "unlock"):
             operation.stale = True  # a forwarded keep-alive reports the revision of the forwarding member
         elif call.f in ("stale", "at"):
             operation.stale = True  # the read is valid for some revision, not necessarily the latest

@@ -24,7 +24,7 @@ TOGETHER = "two at once"
 
 def writes(call: Call) -> bool:
     """Return whether the call proves that the cluster could write. An unlock is not awaited, so it proves nothing."""
-    reads = call.f in {"read", "stale", "at", "peek", "keepalive", "unlock", "holders"}
+    reads = call.f in {"read", "stale", "at", "peek", "keepalive", "unlock"}
     return call.ok and not reads and (call.f != "txn" or any(step[0] == "append" for step in call.asked))
 
 

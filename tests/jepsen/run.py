@@ -20,10 +20,9 @@ from typing import Any
 from tenacity import Retrying, stop_after_delay, wait_fixed
 
 from bench.builds import BUILDS
-from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, tasks_pb2_grpc
-from kvstore.pb.history_pb2 import HistoryBudget, HistoryBudgetRequest
+from kvstore.client import SyncClient
+from kvstore.pb import peer_pb2_grpc
 from kvstore.pb.peer_pb2 import RaiseFeatureLevelRequest
-from kvstore.pb.tasks_pb2 import Subscription, TaskSetQueueRequest, TaskSetSubscriptionRequest
 from raft.storage.dump import read_log
 from tests.jepsen.backends import BACKENDS
 from tests.jepsen.breaking import FAULT_SECONDS, Breaking
@@ -41,13 +40,15 @@ from tests.jepsen.probe import missing, probe
 from tests.jepsen.record import Call, Writer, calls, read
 from tests.jepsen.report import by_class, commit, operations, unavailability, write
 from tests.jepsen.verdicts import FAIL, Verdict, availability_verdict, verdict_of, verdicts_of
-from tests.jepsen.workloads import NEWER_THAN_ETCD, PRUNED
-from tests.jepsen.workloads.topics import TOPIC
+from tests.jepsen.workloads import is_newer_than_etcd, programs_of
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.consistency.agreement import fill_tables
 from tests.support.consistency.history import CALL_SECONDS
+from tests.support.waiting import wait_for
+from tests.workloads import load
 
-WORKER_SECONDS_MAX = 90.0  # the time allowed for the clients' final reads
+WORKER_SECONDS_MAX = 150.0  # the time allowed for the clients' set-up, and for their final reads and checks
+READY = "clients.ready"  # the file that the clients create when the faults may begin
 FINISHED = "clients.finished"  # the file that the clients create when they have done all their operations
 RECOVERY_SECONDS = 2.0  # the wait after the last fault, as long as the longest pause between faults
 FLAGS = [  # these make flushes, new log segments and snapshot transfers frequent
@@ -155,9 +156,17 @@ def change(system: System, options: Options) -> None:
         system.network.use_code(member, None)
 
 
-def prune_compacted_history(system: System) -> None:
-    nothing = HistoryBudgetRequest(budget=HistoryBudget(bytes=0))
-    history_pb2_grpc.HistoryStub(system.cluster.members[0].channel).Budget(nothing, timeout=CALL_SECONDS)
+def conditions_of(nemeses: Iterable[str]) -> set[str]:
+    """Return the simulator's names for those effects of the faults on which a program's checks depend."""
+    effects = {"clock-": "skew", "clock-speed": "drift"}
+    return {effect for name in nemeses for prefix, effect in effects.items() if name.startswith(prefix)}
+
+
+def delete_subscriptions(system: System) -> None:
+    """Each consumer group has a task at the leader, which would count as a leak."""
+    with SyncClient(system.cluster.endpoints, timeout=60) as client:
+        for subscription in client.tasks.subscriptions():
+            client.tasks.delete_subscription(subscription.name)
 
 
 def votes(system: System) -> list[str]:
@@ -218,8 +227,10 @@ class Run:
         options = self.options
         if options.server != SERVERS[0] and (fault.ours or not fault.layer):
             return "only for members of kvstore"
-        if OLDER and options.workload in NEWER_THAN_ETCD and "older build" in fault.needs:
+        if OLDER and is_newer_than_etcd(options.workload) and "older build" in fault.needs:
             return "JEPSEN_OLDER may be too old for this workload"
+        if any(load(program).excludes & conditions_of([name]) for program in programs_of(options.workload)):
+            return "the workload's promises do not hold under it"
         return too_small([name], options.members).get(name, "")
 
     def run(self) -> int:
@@ -288,8 +299,10 @@ class Run:
         print(verdict, flush=True)
 
     def _work(self, system: System, able: list[str]) -> None:
-        worker = self._start_worker(system)
+        worker = self._start_worker(system, able)
         try:
+            ready = self.path / READY
+            wait_for(lambda: ready.exists() or worker.poll() is not None, "the clients' set-up", WORKER_SECONDS_MAX)
             with (self.path / "faults.jsonl").open("w") as file:
                 self._break(system, able, Writer(file), worker)
             system.cluster.wait_leader()
@@ -316,11 +329,11 @@ class Run:
         lines = [line for part in parts for line in read(part)]
         lines.sort(key=lambda line: line["time_ns"])
         (self.path / "history.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-        for part in (*parts, self.path / FINISHED):
+        for part in (*parts, self.path / READY, self.path / FINISHED):
             part.unlink(missing_ok=True)
         self.lines, self.calls = lines, calls(lines)
 
-    def _start_worker(self, system: System) -> subprocess.Popen[bytes]:
+    def _start_worker(self, system: System, able: list[str]) -> subprocess.Popen[bytes]:
         options = self.options
         members = {member.name: member.target for member in system.cluster.members}
         spec = {
@@ -330,6 +343,8 @@ class Run:
             "clients": options.clients,
             "rate": options.rate,
             "operations": options.operations,
+            "conditions": sorted(conditions_of(able)),
+            "ready": str(self.path / READY),
             "finished": str(self.path / FINISHED),
             "history": str(self.path / "clients.jsonl"),
         }
@@ -354,26 +369,16 @@ class Run:
         breaking.run(able, self.options.seconds, (self.path / FINISHED).exists)
 
     def _prepare(self, system: System) -> dict[str, Use]:
-        """Create a user and a role, so that the auth tables have content to compare, and set up the workload.
+        """Create a user and a role, so that the auth tables have content to compare.
 
         Return the members' resource use before the clients connect.
         """
         fill_tables(system.cluster.members[0])
-        stub = tasks_pb2_grpc.TasksStub(system.cluster.members[0].channel)
-        # Retry, because the first call to the Tasks service succeeds only once all members are reachable.
-        ask = Retrying(stop=stop_after_delay(30), wait=wait_fixed(0.2), reraise=True)
-        if self.options.workload == "topics":
-            shared = Subscription(name="shared", pattern="*", retries=100_000, backoff_ms=100, backoff_max_ms=1000)
-            ask(stub.SetSubscription, TaskSetSubscriptionRequest(subscription=shared), timeout=CALL_SECONDS)
-            ordered = Subscription(name="ordered", pattern=TOPIC)  # create it before anything is pruned
-            ask(stub.SetOrderedSubscription, TaskSetSubscriptionRequest(subscription=ordered), timeout=CALL_SECONDS)
-        elif self.options.workload == "tasks":
-            ask(stub.SetQueue, TaskSetQueueRequest(name="a", concurrency=1000), timeout=CALL_SECONDS)
-        elif self.options.workload == "workflows":  # a fault could keep the first client from raising the feature level
+        if programs_of(self.options.workload):  # a fault could keep the first client from raising the feature level
             peers = peer_pb2_grpc.PeersStub(system.cluster.members[0].channel)
+            # Retry, because the level rises only once all members are reachable.
+            ask = Retrying(stop=stop_after_delay(30), wait=wait_fixed(0.2), reraise=True)
             ask(peers.RaiseFeatureLevel, RaiseFeatureLevelRequest(), timeout=CALL_SECONDS)
-        if self.options.workload in PRUNED:
-            ask(prune_compacted_history, system)
         return uses(system.cluster)
 
     def _check_run(self, system: System, before: dict[str, Use]) -> None:
@@ -385,6 +390,8 @@ class Run:
         for verdict in verdicts_of(options.workload, self.calls, self.lines, cluster, enough):
             self._add(verdict)
         if before:
+            if programs_of(options.workload):
+                delete_subscriptions(system)
             now = uses(system.cluster)
             self._add(verdict_of("resources", lambda: check_resources(before, system.cluster), f"now {most(now)}"))
 

@@ -27,7 +27,7 @@ def test_plan_runs_every_workload_and_every_possible_fault_with_each_size(is_lon
         its = [job for job in jobs if job.members == members]
         names = [name for job in its for name in job.nemesis.split(",")]
         assert sorted(names) == sorted(FAULTS.keys() - too_small(FAULTS, members).keys())
-        assert {job.workload for job in its} == WORKLOADS.keys()
+        assert {job.workload for job in its} == set(WORKLOADS)
     pairs = [(job.workload, name) for job in jobs for name in job.nemesis.split(",")]
     assert len(set(pairs)) == len(pairs)
     assert all(sum(one == workload for one, _ in pairs) >= 8 for workload in WORKLOADS)

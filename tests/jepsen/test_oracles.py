@@ -16,8 +16,6 @@ from tests.jepsen.checkers.lock import check_bare, check_exclusion, check_fenced
 from tests.jepsen.checkers.queue import check_queue
 from tests.jepsen.checkers.reads import check_reads
 from tests.jepsen.checkers.resources import Use, compare
-from tests.jepsen.checkers.tasks import check_tasks
-from tests.jepsen.checkers.topics import check_topics
 from tests.jepsen.checkers.ttl import check_ttl
 from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.checkers.watch import check_watch, request_of, response_of
@@ -371,64 +369,6 @@ def test_resource_checker_tells_a_leak_from_a_periodic_job(monkeypatch: pytest.M
     monkeypatch.setattr(resources, "SETTLED_SECONDS", -1)
     monkeypatch.setattr(resources, "uses", lambda cluster: {"m1": Use(next(samples), 8, 0)})
     assert_complaint(resources.check_resources({"m1": Use(50, 8, 0)}, None), why)
-
-
-# Tasks
-
-
-def submit(kind: str = "ok", name: str = "7") -> Call:
-    return call("submit", name, None, 0, 1, kind, None)
-
-
-def ends(**tasks: list[Any]) -> Call:
-    return call("ends", "", None, 2, 3, "ok", {name[1:]: end for name, end in tasks.items()})
-
-
-@pytest.mark.parametrize(
-    ("found", "why"),
-    [
-        ([submit(), ends(_7=["done", "1", ["1", 1]])], ""),
-        ([submit("info"), submit("info"), ends(_7=["done", "2", ["2", 1]])], ""),
-        ([submit()], "never read"),
-        ([submit(), ends(_8=["done", "1", ["1", 1]])], "7 was acknowledged, and is lost"),
-        ([submit("fail"), ends(_7=["done", "1", ["1", 1]])], "7 is there, its submit"),
-        ([submit(), ends(_7=["running", "", None])], "7 is running at the end"),
-        ([submit(), ends(_7=["done", "1", None])], "its key is None"),
-        ([submit(), ends(_7=["done", "1", ["2", 1]])], "its key is ['2', 1]"),  # the key was written by another attempt
-        ([submit(), ends(_7=["done", "1", ["1", 2]])], "its key is ['1', 2]"),  # the key was written twice
-        ([submit(name="5"), ends(_5=["failed", "", ["handled", 1]])], ""),
-        ([submit(name="5"), ends(_5=["failed", "", ["handled", 2]])], "handled once"),
-        ([submit(name="5"), ends(_5=["failed", "", None])], "handled once"),
-        ([ends(**{"_kvstore/id/failure/1": ["done", "7", None]})], "ran for '7'"),
-    ],
-)
-def test_tasks_checker_detects_lost_unfinished_and_repeated_tasks(found: list[Call], why: str) -> None:
-    assert_complaint(check_tasks(found), why)
-
-
-# Topics
-
-
-@pytest.mark.parametrize(
-    ("kind", "read", "held", "why"),
-    [
-        ("shared", "213", "ab", ""),
-        ("ordered", "123", "", ""),
-        ("ordered", "213", "", "1 of revision 1 came after 2"),
-        ("shared", "312", "", "1 of revision 1 came after 3"),
-        ("shared", "12", "", "3 was acknowledged, and is lost"),
-        ("shared", "1223", "", "2 took effect 2 times"),
-        ("shared", "1234", "", "nobody has published 4"),
-        ("shared", "123", "aa", "two holders"),
-    ],
-)
-def test_topics_checker_detects_lost_duplicated_and_reordered_messages(
-    kind: str, read: str, held: str, why: str
-) -> None:
-    found = [call("publish", number, key, 0, 1, "ok", key) for number, key in ("1a", "2b", "3a")]
-    effects = {kind: [[number, int(number), read.count(number)] for number in dict.fromkeys(read)]}
-    found += [call("holders", "", None, 1, 2, "ok", list(held)), call("effects", "", None, 2, 3, "ok", effects)]
-    assert_complaint(check_topics(found), why)
 
 
 # Exactly-once increments

@@ -14,23 +14,22 @@ from tests.jepsen.checkers.counter import check_counter
 from tests.jepsen.checkers.increments import check_increments, waits
 from tests.jepsen.checkers.lease import check_lease
 from tests.jepsen.checkers.lock import check_bare, check_exclusion, check_fenced, lost_bare
+from tests.jepsen.checkers.programs import check_programs, summary
 from tests.jepsen.checkers.queue import check_queue
 from tests.jepsen.checkers.reads import check_reads
 from tests.jepsen.checkers.set import check_set
-from tests.jepsen.checkers.tasks import check_tasks
-from tests.jepsen.checkers.topics import check_topics
 from tests.jepsen.checkers.ttl import check_ttl
 from tests.jepsen.checkers.watch import check_watch
-from tests.jepsen.checkers.workflows import check_workflows, summary
 from tests.jepsen.faults import NEMESES
 from tests.jepsen.faults.clocks import SPEEDS
 from tests.jepsen.record import NEVER, Call, history
 from tests.jepsen.report import quantiles
-from tests.jepsen.workloads import PRUNED
+from tests.jepsen.workloads import clients_of, is_pruned, programs_of
 from tests.support.cluster import Cluster
 from tests.support.consistency.agreement import check_log, check_members, check_tables, common_history
 from tests.support.consistency.checkers import Truth, Undecided, check_linearizable, check_revisions
 from tests.support.consistency.history import CALL_SECONDS, History
+from tests.support.waiting import wait_for
 
 PASS = "pass"
 FAIL = "FAIL"
@@ -117,9 +116,6 @@ CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
     "lease": {
         "leases": ("never early, never back, keys go together", lambda e: check_lease(e.calls, e.truth, e.fastest))
     },
-    "tasks": {"tasks": ("each done once, with its key", lambda e: check_tasks(e.calls))},
-    "workflows": {"workflows": (lambda e: summary(e.calls, e.lines), lambda e: check_workflows(e.calls))},
-    "topics": {"topics": ("each read once, in order, by one holder", lambda e: check_topics(e.calls))},
     "increments": {
         "exactly once": (lambda e: f"no error, an exact sum; {waits(e.calls)}", lambda e: check_increments(e.calls))
     },
@@ -153,36 +149,41 @@ def verdicts_of(
     evidence = Evidence(calls, lines, history(calls))
 
     def members(cluster: Cluster) -> list[str]:
-        if workload in PRUNED:  # the revision checks would need the whole history
+        if is_pruned(workload):  # the revision checks would need the whole history
             common_history(cluster)
             return []
         evidence.truth = check_members(cluster)
         return evidence.truth.complaints
 
     if cluster is not None:
-        about = "equal histories, HashKV and applied indexes" + "; no revision missing" * (workload not in PRUNED)
+        about = "equal histories, HashKV and applied indexes" + "; no revision missing" * (not is_pruned(workload))
         verdicts.append(verdict_of("members", lambda: members(cluster), about))
         about = "equal members, leases, alarms, users and roles"
         verdicts.append(verdict_of("tables", lambda: check_tables(cluster), about))
         verdicts.append(verdict_of("logs", lambda: _logs(cluster), "no line above warning"))
-        if workload in PRUNED:
+        if is_pruned(workload):
             verdicts.append(verdict_of("retention", lambda: _pruned(cluster), "history was pruned"))
     if truth := evidence.truth:
         about = f"headers against {truth.last} revisions"
         verdicts.append(verdict_of("revisions", lambda: check_revisions(evidence.told, truth), about))
-    for name, (said, check) in CHECKS[workload].items():
+    for name, (said, check) in CHECKS[clients_of(workload)].items():
         about = said if isinstance(said, str) else said(evidence)
         verdicts.append(verdict_of(name, partial(check, evidence), about))
+    if programs := programs_of(workload):
+        verdicts.append(verdict_of("programs", partial(check_programs, programs, lines), summary(lines)))
     return verdicts
 
 
 def _pruned(cluster: Cluster) -> list[str]:
     """Check that most of the history was pruned. Otherwise the run would not test retention."""
     stub = history_pb2_grpc.HistoryStub(cluster.members[0].channel)
-    found = stub.Budget(history_pb2.HistoryBudgetRequest(), timeout=CALL_SECONDS)
-    first = found.first_revision
-    last = found.header.revision
-    return [] if first > last // 2 else [f"the history begins at revision {first} of {last}"]
+
+    def is_mostly_pruned() -> bool:
+        found = stub.Budget(history_pb2.HistoryBudgetRequest(), timeout=CALL_SECONDS)
+        return found.first_revision > found.header.revision // 2
+
+    wait_for(is_mostly_pruned, "half of the history is pruned")  # dead letters may have held it until the final check
+    return []
 
 
 def _logs(cluster: Cluster) -> list[str]:

@@ -5,6 +5,8 @@ It runs until it reads a line on stdin, then does its final reads and exits. It 
 
 import asyncio
 import json
+import logging
+import os
 import random
 import sys
 import time
@@ -13,18 +15,49 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+import structlog
 
+from kvstore.client import Client as OurClient
 from kvstore.client.errors import ClientError
+from tests.jepsen.loop import ProcessLoop
 from tests.jepsen.record import Writer
-from tests.jepsen.workloads import WORKLOADS
+from tests.jepsen.testbed import PATIENCE, RealTestbed
+from tests.jepsen.workloads import CLIENTS, clients_of, is_pruned, programs_of
 from tests.jepsen.workloads.base import FINAL_SECONDS, Client
-from tests.support.consistency.history import Endpoint
+from tests.support.consistency.history import CALL_SECONDS, Endpoint
+from tests.workloads import load
+
+COMPACT_SECONDS = 1.0
+
+
+async def prune(targets: list[str]) -> None:
+    """Keep no history, other than what the subscriptions hold."""
+    async with OurClient(targets, timeout=PATIENCE) as client:
+        await client.set_history_retention(0)
+    async with OurClient(targets, timeout=CALL_SECONDS, retry_writes=False) as client:
+        while True:
+            with suppress(ClientError):
+                await client.compact((await client.get("any")).header.revision)
+            await asyncio.sleep(COMPACT_SECONDS)
+
+
+async def run_programs(spec: dict[str, Any], writer: Writer, stopping: asyncio.Event) -> None:
+    targets = list(spec["members"].values())
+    pruning = ["compaction", "pruning"] if is_pruned(spec["workload"]) else []
+    testbed = RealTestbed(spec["seed"], targets, [*spec["conditions"], *pruning], writer)
+
+    async def under_faults() -> None:
+        if pruning:
+            testbed.start("pruning", lambda: prune(targets))
+        Path(spec["ready"]).touch()
+        await stopping.wait()
+
+    await testbed.run([load(name) for name in programs_of(spec["workload"])], under_faults)
 
 
 async def run(spec: dict[str, Any]) -> int:
-    workload = WORKLOADS[spec["workload"]]()
+    workload = CLIENTS[clients_of(spec["workload"])]()
     workload.operations_max = spec["operations"] or workload.operations_max
-    workload.folder = Path(spec["history"]).parent
     endpoints = [Endpoint(name, target) for name, target in spec["members"].items()]
     stopping = asyncio.Event()
     count = spec["clients"] * workload.patient
@@ -41,11 +74,13 @@ async def run(spec: dict[str, Any]) -> int:
         finished = asyncio.gather(*working)
         finished.add_done_callback(lambda _: Path(spec["finished"]).touch())
         others = [loop.create_task(one) for one in workload.others(endpoints, writer, spec["seed"])]
+        programs = loop.create_task(run_programs(spec, writer, stopping))
         line = await loop.run_in_executor(None, sys.stdin.readline)
         if not line:
             return 1
         stopping.set()
         await finished
+        await programs
         deadline = time.monotonic() + FINAL_SECONDS
         done = False
         while not done and time.monotonic() < deadline:
@@ -64,4 +99,8 @@ async def run(spec: dict[str, Any]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(run(json.loads(sys.argv[1]))))
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    processors = [structlog.processors.format_exc_info, structlog.processors.KeyValueRenderer()]
+    structlog.configure(processors, logger_factory=structlog.stdlib.LoggerFactory())  # the testbed watches `logging`
+    # An ordinary exit would run the `finally` blocks of killed programs.
+    os._exit(ProcessLoop().run_until_complete(run(json.loads(sys.argv[1]))))

@@ -12,11 +12,10 @@ from dataclasses import asdict
 from itertools import product
 from pathlib import Path
 
-from kvstore.client import SyncClient
 from tests.compat.suites.modules import ETCD, etcd_with_failpoints
 from tests.jepsen.faults import System
 from tests.jepsen.guard import ROOT
-from tests.jepsen.run import SERVERS, Options, Run, change, make_system
+from tests.jepsen.run import SERVERS, Options, Run, change, delete_subscriptions, make_system
 from tests.jepsen.sick.faults import FAULTS, GOFAIL_PORT, HELD_SECONDS
 from tests.jepsen.sick.probes import NGINX, Probes, nginx
 from tests.jepsen.sick.verdict import availability, describe
@@ -55,7 +54,7 @@ class SickRun(Run):
                 time.sleep(RECOVERY_SECONDS)
                 wait_for(lambda: all(map(_is_fit, system.cluster.members)), "every member is fit again", 60)
                 if self._is_ours:
-                    _delete_subscriptions(system)
+                    delete_subscriptions(system)
         (self.path / "pauses.json").write_text(json.dumps(self._results, default=asdict))
 
     def _hold(self, system: System, fault: str, role: str) -> None:
@@ -83,13 +82,6 @@ class SickRun(Run):
 
     def _availability(self, faults):
         return availability(self._results) if self._language == "python" else super()._availability(faults)
-
-
-def _delete_subscriptions(system: System) -> None:
-    """Each consumer group has a task at the leader, which would count as a leak."""
-    with SyncClient(system.cluster.endpoints, timeout=60) as client:
-        for subscription in client.tasks.subscriptions():
-            client.tasks.delete_subscription(subscription.name)
 
 
 def _is_fit(member: Member) -> bool:

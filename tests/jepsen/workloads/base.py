@@ -10,7 +10,6 @@ import itertools
 import random
 import time
 from collections.abc import Awaitable, Coroutine, Sequence
-from pathlib import Path
 from typing import Any
 
 import grpc.aio
@@ -25,9 +24,7 @@ KEYS = 4  # keys per epoch
 EPOCH = 400  # operations per epoch, which is about 100 per key
 FINAL_SECONDS = 30.0
 RETRYING_SECONDS = 60.0  # the deadline of a retried write, which is longer than any fault's loss of quorum
-READS = frozenset({"read", "stale", "at", "peek", "holders"})  # operations that have no effect if they fail
-# The key that `Client.fill` writes. The "~" puts it outside the key range that check_revisions compares with the calls.
-FILLER = "~filler"
+READS = frozenset({"read", "stale", "at", "peek"})  # operations that have no effect if they fail
 HIGHER = "0"  # the character after "/", so that [x/, x0) covers the prefix x/
 
 
@@ -107,14 +104,6 @@ class Client:
         request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode())
         return int((await self.endpoint.kv.Put(request, timeout=CALL_SECONDS)).header.revision)
 
-    async def fill(self) -> None:
-        """Write a filler key while the workload has to wait, so that the wait does not count as an outage."""
-
-        async def put() -> tuple[Any, int, dict[str, Any]]:
-            return None, await self.put(FILLER, ""), {}
-
-        await self.record("filler", FILLER, None, put())
-
     async def txn(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
         response: rpc_pb2.TxnResponse = await self.endpoint.kv.Txn(request, timeout=CALL_SECONDS)
         return response
@@ -125,7 +114,6 @@ class Workload:
 
     prefix = ""
     patient = 1  # a multiplier for the number of clients, for workloads whose clients mostly wait
-    folder: Path  # where the files of the run are
 
     def __init__(self) -> None:
         self.begun = 0
@@ -152,7 +140,7 @@ class Workload:
         raise NotImplementedError
 
     def others(self, endpoints: Sequence[Endpoint], writer: Writer, seed: int) -> list[Coroutine[Any, Any, None]]:
-        """Return coroutines that run alongside the clients, such as workers or watchers. They finish after `final`."""
+        """Return coroutines that run alongside the clients, such as watchers. They finish after `final`."""
         return []
 
     async def final(self, client: Client) -> bool:
