@@ -25,7 +25,7 @@ CHOICES: Final = {"name": ("mail", "print"), "text": ("ann", "anna"), "prefix": 
 
 class Operator(Workload):
     name = "operator"
-    expected_errors = ("task attempt failed",)
+    expected_errors = (": planned",)
 
     async def set_up(self) -> None:
         self.root = self.client("root")

@@ -80,7 +80,7 @@ class Job:
 class Tasks(Workload):
     name = "tasks"
     marks = ("task_lost_with_its_worker", "task_replaced")
-    expected_errors = ("task attempt failed",)
+    expected_errors = (": planned", "this attempt is over", "took longer than 0.7 s")
 
     async def set_up(self) -> None:
         rng = self.rng
