@@ -27,7 +27,7 @@ def signal_slot(name: str) -> str:
 
 
 class _LogClock:
-    """Estimates the log time from a local clock. It is never ahead of the cluster, so no timer fires early."""
+    """Estimates the log time from a local clock. It is not ahead of the cluster while both keep the same pace."""
 
     def __init__(self, local_seconds: Callable[[], float]) -> None:
         self._local_seconds = local_seconds
@@ -196,6 +196,9 @@ class Journal:
         self.last_number = entry.number
         self.entries.append(entry)
         self.size += entry.ByteSize()
+        if entry.wait_ms and entry.number > self.past.loaded_until:
+            # A timer begins. Log time may have fallen behind the estimate, as in an outage, which must not shorten it.
+            self.clock = _LogClock(self.store.clock)
         self.clock.observe(entry.time_ms)
         if not is_event(entry):
             self._last_number_by_key[entry.key] = entry.number

@@ -523,3 +523,23 @@ async def test_the_end_of_a_with_block_may_wait_for_a_task_that_a_step_has_start
         return history.clock() > 5
 
     assert await history.finish(main) is True
+
+
+@pytest.mark.parametrize("sleep", [wf.sleep, asyncio.sleep])
+@in_virtual_time
+async def test_a_sleep_is_not_shortened_by_time_that_the_cluster_has_lost_before_it(history, sleep):
+    lost = []
+    history.clock = lambda: history.loop.time() + sum(lost)
+
+    async def outage():
+        del history.clock  # only the running attempt keeps that clock
+        lost.append(90)
+
+    async def main():
+        await wf.step(outage)
+        await sleep(60)
+        return "awake"
+
+    assert await history.finish(main) == "awake"
+    start, end = history.entries[-2:]
+    assert end.time_ms - start.time_ms >= start.wait_ms > 0
