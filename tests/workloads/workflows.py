@@ -59,7 +59,7 @@ class Workflows(Workload):
         rng = self.rng
         self.is_strict = rng.chance(0.85)
         self.deploys = rng.choice([[], ["patched"], [rng.choice(INCOMPATIBLE), "old"] if self.is_strict else []])
-        self.operations = ["plain", *rng.sample(OPERATIONS, rng.between(3, 8))]
+        self.operations = ["plain", "slow", *rng.sample(OPERATIONS, rng.between(3, 8))]
         self.operations += ["patch", "patch"] if "patched" in self.deploys else []
         self.versions = ["old"] * rng.between(2, 3)  # the code that each worker should run
         self.scripts: dict[str, Script] = {}
@@ -85,12 +85,12 @@ class Workflows(Workload):
         async with asyncio.TaskGroup() as group:
             group.create_task(self._deploy())
             while not self.testbed.is_stopping:
-                for _ in range(self.rng.between(1, 3)):
+                for _ in range(self.rng.between(1, 2)):
                     id_ = f"{NAME}/runs/{len(self.scripts)}"
                     self._draw_script(id_, id_, is_cancelled=self.rng.chance(cancelled_share))
                     group.create_task(self._use(id_))
                 group.create_task(self._resume(are_requests_delayed=True))
-                await asyncio.sleep(1 + 3 * self.rng.random())
+                await asyncio.sleep(1 + 4 * self.rng.random())
 
     def _draw_script(self, label: str, root: str, *, is_cancelled: bool, is_endless: bool = False) -> None:
         is_root = label == root
@@ -100,7 +100,7 @@ class Workflows(Workload):
         if is_endless or (is_root and is_cancelled):
             operations.append("endless child" if is_root and self.rng.chance(0.5) else "endless")
         # With 50 entries in its journal, a suspended run stays in its worker's memory.
-        spare_signals = self.rng.choice([0, 0, 1, 50]) if is_root else 0
+        spare_signals = self.rng.choice([0, 0, 0, 1, 2, 50]) if is_root else 0
         self.scripts[label] = Script(operations, root, is_cancelled, spare_signals)
         for at, operation in enumerate(operations):
             if operation.endswith("child"):
@@ -162,7 +162,7 @@ class Workflows(Workload):
                     self.mark("run_astray" if run.is_astray else "run_resumed")
                     self.repaired.add(script.root)
                     with suppress(PreconditionFailed):  # an earlier request has resumed it, and it has completed
-                        await self.store.tasks.retry(run.id)
+                        await self.store.tasks.retry(run.id, confirmed=run.is_astray)
 
     async def _unfinished(self) -> list[object]:
         await self._resume(are_requests_delayed=False)
@@ -247,7 +247,7 @@ class Code:
         self.version = version
         # Only recorded steps change, so that no run depends on the incompatible version after the rollback.
         self.changed = set(workload.outcomes) if version in INCOMPATIBLE else set()
-        defaults = {"queue": NAME, "keep": 86400, "heartbeat_timeout": workload.rng.choice([0, 1]), **RETRIED}
+        defaults = {"queue": NAME, "keep": 86400, "heartbeat_timeout": workload.rng.choice([0, 0.5, 1]), **RETRIED}
         self.app = workload.app(strict_workflows=workload.is_strict, task_defaults=defaults)
         self.workflow = self.app.workflow(name="workflows.follow")(self._follow)
         self.task = self.app.task(name="workflows.execute")(self._execute)
@@ -370,12 +370,14 @@ class Code:
             states = [run.state for runs in workload.executions.values() for run in runs if run.token == attempt.token]
             self.expect("running" not in states, f"{label} has overtaken an interrupted step")
         executions = workload.executions[label]
-        if executions and executions[-1].state == "returned":
-            workload.mark("step_repeated")
+        has_rival = any(other.token < attempt.token and other.state != "raised" for other in executions)
         execution = Execution(attempt.token, len(workload.executions) * 1000 + len(executions), kind)
         executions.append(execution)
         attempt.increment(label, execution.number)
         try:
+            if has_rival:  # give the replaced attempt time to send its commit first
+                workload.mark("step_repeated")
+                await asyncio.sleep(workload.rng.choice([0, 3, 5]))
             await self._behave(kind, label, execution.number)
         except BaseException:
             execution.state = "raised"
