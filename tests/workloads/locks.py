@@ -33,8 +33,8 @@ class Locks(Workload):
         self.tokens = Counter[str]()  # the highest fencing token of each lock
         self.arrivals: dict[bytes, int] = {}  # the create revision with which each key was first seen in its queue
         self.ways = self.rng.sample([Contender.lock, Contender.lock_alone, Contender.elect], 2)
-        self.ways += [Contender.lock_by_rpc, Contender.campaign_by_rpc] * self.rng.choice([0, 1, 3])
-        self._names = ["locks/a", "locks/a1", "locks/b"][: self.rng.between(1, 3)]
+        self.ways += [Contender.lock_by_rpc, Contender.campaign_by_rpc] * self.rng.choice([0, 1, 1, 3])
+        self._names = ["locks/a", "locks/a1"]  # one name is a prefix of the other
         self._observed = (0, 0)  # the create and mod revisions of the first lock's holder
         for number in range(3):
             self.testbed.supervise(f"contender{number}", self._contend)
@@ -79,9 +79,10 @@ class Contender:
         self._expect = workload.expect
         self._client = client
         self._name = name
-        self._ttl = self._rng.choice([5 if self._testbed.is_gentle else 3, 10])
+        self._ttl = self._rng.choice([3, 3, 10])
         self._settings = self._testbed.client_settings(workload.name)
         self._channels = [make_channel(endpoint) for endpoint in self._settings["endpoints"]]
+        self._copies = self._rng.choice([1, 2, 2])
         self._metadata: list[tuple[str, str]] = []
 
     async def run(self) -> None:
@@ -175,16 +176,23 @@ class Contender:
 
     async def lock_by_rpc(self, session: Session) -> None:
         request = lock_pb.LockRequest(name=self._name.encode(), lease=session.lease)
-        response = await self._repeat(session, LockStub, "Lock", request)
+        response = await self._hedge(session, LockStub, "Lock", request)
         await self._hold(session, response.key, acquired_at=response.header.revision)
         await self._repeat(session, LockStub, "Unlock", lock_pb.UnlockRequest(key=response.key))
 
     async def campaign_by_rpc(self, session: Session) -> None:
         request = election_pb.CampaignRequest(name=self._name.encode(), lease=session.lease, value=b"candidate")
-        leader = (await self._repeat(session, ElectionStub, "Campaign", request)).leader
+        leader = (await self._hedge(session, ElectionStub, "Campaign", request)).leader
         await self._hold(session, leader.key, leader.rev)
         await self._repeat(session, ElectionStub, "Proclaim", election_pb.ProclaimRequest(leader=leader, value=b"bye"))
         await self._repeat(session, ElectionStub, "Resign", election_pb.ResignRequest(leader=leader))
+
+    async def _hedge(self, session: Session, stub: Any, method: str, request: Any) -> Any:
+        """Make a call once or twice at the same time, and cancel the slower one."""
+        calls = [asyncio.create_task(self._repeat(session, stub, method, request)) for _ in range(self._copies)]
+        await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+        finished = [call for call in calls if not call.cancel()]
+        return (await asyncio.gather(*finished))[0]
 
     async def _repeat(self, session: Session, stub: Any, method: str, request: Any) -> Any:
         """Send a request to one member after another, until one of them responds."""

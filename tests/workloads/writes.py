@@ -34,7 +34,7 @@ class Writes(Workload):
     async def run(self) -> None:
         self._clients = [self._new_client() for _ in range(_CLIENTS)]
         self._subjects: list[Subject] = []
-        stories = self.rng.sample(KEY_STORIES, 2) + self.rng.sample(TASK_STORIES, 2) + self.rng.sample(ADMIN_STORIES, 2)
+        stories = [*self.rng.sample(KEY_STORIES, 2), *self.rng.sample(OTHER_STORIES, 3), conditional_task]
         async with asyncio.TaskGroup() as self.group:
             for _ in range(_WRITERS):
                 self.group.create_task(self._tell(stories))
@@ -44,7 +44,8 @@ class Writes(Workload):
         await asyncio.gather(*(subject.check() for subject in self._subjects))
 
     def _new_client(self) -> Client:
-        return self.client("root", retry_writes=self.rng.chance(0.9))
+        is_patient = "time_jump" in self.testbed.faults and self.rng.chance(0.7)  # its calls outlast the jump
+        return self.client("root", retry_writes=self.rng.chance(0.9), **({"timeout": 3600} if is_patient else {}))
 
     def any_client(self) -> Client:
         """Return a client. Now and then it is a new one, because the others have learned to avoid a sick member."""
@@ -62,7 +63,7 @@ class Writes(Workload):
             story = self.rng.choice(stories)
             with suppress(Interrupted):
                 await story(self._new_subject(story))
-            await self.think(4)
+            await self.think(5)
 
     async def _change_setting(self) -> None:
         story = access if "pruning" in self.testbed.faults else self.rng.choice([access, retention])
@@ -275,11 +276,12 @@ async def cancelled_task(subject: Subject) -> None:
 
 
 async def conditional_task(subject: Subject) -> None:
+    """Every seed has this story. Most calls of `client.tasks` hide a second effect, but these count theirs."""
     name = _own_key(subject)
     count = [txn.increment(name)]
-    if_third = txn.txn([txn.version(name).equals(2)], count, count)
-    for version in (1, 2, 3):
-        await subject.write(lambda client: client.tasks.submit([Task(queue=Writes.name, name="a")], if_third), version)
+    if_sixth = txn.txn([txn.version(name).equals(5)], count, count)
+    for version in range(1, 7):
+        await subject.write(lambda client: client.tasks.submit([Task(queue=Writes.name, name="a")], if_sixth), version)
 
 
 async def _next_token(subject: Subject, worker: int, after: int) -> int:
@@ -422,5 +424,4 @@ async def access(subject: Subject) -> None:
 
 
 KEY_STORIES: Final[list[Story]] = [key, counter, batched_message, key_with_ttl, lease]
-TASK_STORIES: Final[list[Story]] = [cancelled_task, conditional_task, retried_task]
-ADMIN_STORIES: Final[list[Story]] = [queue, schedule, subscription, quota, user, role]
+OTHER_STORIES: Final[list[Story]] = [cancelled_task, retried_task, queue, schedule, subscription, quota, user, role]

@@ -51,8 +51,8 @@ async def cut_program(testbed: SimTestbed, rng: SimRng) -> None:
 async def time_jump(testbed: SimTestbed, rng: SimRng) -> None:
     """Stop all processes for long. Some programs lose their last responses, and return later than the others."""
     world = testbed.world
-    span = rng.choice([30, 200, 700, 1200, 1200]) * SECOND
-    away = [process for process in testbed.processes if rng.chance(0.6)]
+    span = rng.choice([30, 200, 700, 700, 1200, 1200, 1200, 1200]) * SECOND
+    away = [process for process in testbed.processes if rng.chance(0.8)]
     for process in away:
         world.tcp.deaf_until[process] = world.loop.now + span + 5 * SECOND
     await asyncio.sleep(1)
@@ -79,7 +79,7 @@ async def burst(testbed: SimTestbed, rng: SimRng) -> None:
 
     callers = [caller for caller in testbed.callers if caller.process.alive]
     for caller in rng.sample(callers, min(len(callers), 2)):
-        caller.process.spawn(send(caller, rng.chance(0.7)))
+        caller.process.spawn(send(caller, rng.chance(0.8)))
 
 
 async def compaction(testbed: SimTestbed, rng: SimRng) -> None:
