@@ -17,7 +17,7 @@ from kvstore.client.calls.sick.balancer import Balancer
 from kvstore.client.calls.sick.budget import HedgeBudget
 from kvstore.client.calls.sick.hangs import HangDetector
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
-from kvstore.client.errors import ClientError, NotConnected, Unavailable
+from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
@@ -191,7 +191,8 @@ class Connection:
             raise LoginTimeout(f"cannot log in at {self.url} within {timeout:.1f} s") from None
         except rpc_error() as failure:
             error = to_client_error(failure, self.url, mutation=False)
-            if isinstance(error, Unavailable):  # only the login was sent, so another member may be tried
+            # Only the login was sent, so it may be tried again. A member gives up on it if roles keep changing.
+            if isinstance(error, Unavailable) or error_of(failure) == AUTH_OLD_REVISION:
                 raise NotConnected(f"cannot log in at {self.url}: {error.message}") from None
             raise error from None
 
@@ -225,8 +226,10 @@ class Connection:
                 error = error_of(failure)
                 was_rejected = self.discard_token_if_rejected(error)
                 have_roles_changed = was_rejected and error == AUTH_OLD_REVISION
-                if not have_roles_changed or _now() >= deadline:
+                if not have_roles_changed:
                     raise
+                if _now() >= deadline:
+                    raise DeadlineExceeded(f"users or roles kept changing during a call to {self.url}") from None
 
 
 class Endpoint(Connection):
