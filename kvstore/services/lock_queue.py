@@ -113,7 +113,7 @@ class Joined(NamedTuple):
     """One call's place in the queue."""
 
     contender: Contender
-    header: ResponseHeader  # of the txn that created or found the key
+    header: ResponseHeader  # of the txn that created or found the key, or of its adoption if its turn came in between
     is_first: bool
     written_at: int  # the revision at which this call wrote the key
 
@@ -150,8 +150,10 @@ class Queue:
                     await self._withdraw(own.key, own.mod_revision)
                 raise
             if adoption.succeeded:
+                was_first = is_first
                 _, is_first = _own_key(adoption)
-                return Joined(contender, creation.header, is_first, written_at=adoption.header.revision)
+                header = adoption.header if is_first and not was_first else creation.header
+                return Joined(contender, header, is_first, written_at=adoption.header.revision)
 
     async def _put_if_unchanged(self, put: PutRequest, mod_revision: int) -> TxnResponse:
         """Write the key if it has this revision, and read it and the oldest key. Withdraws the key if cancelled."""

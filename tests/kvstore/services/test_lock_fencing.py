@@ -38,7 +38,8 @@ class Call:
 
     async def _lock(self, lease: int) -> bool:
         queue = Queue(self._waiters, cast(InnerClient, self), b"a")
-        return await queue.wait_first(await queue.join(lease, None)) is not None
+        self.header = await queue.wait_first(await queue.join(lease, None))
+        return self.header is not None
 
     async def txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
         self._prompt_txns -= 1
@@ -81,8 +82,8 @@ async def unlock(client: InnerClient, lease: int) -> None:
     await client.delete_range(pb.DeleteRangeRequest(key=b"a/%x" % lease))
 
 
-async def queued(client: InnerClient) -> list[int]:
-    response = await client.range(pb.RangeRequest(key=b"a/", range_end=b"a0", sort_target="CREATE"))
+async def queued(client: InnerClient, revision: int = 0) -> list[int]:
+    response = await client.range(pb.RangeRequest(key=b"a/", range_end=b"a0", sort_target="CREATE", revision=revision))
     return [kv.lease for kv in response.kvs]
 
 
@@ -158,3 +159,14 @@ async def test_no_key_is_left_if_its_turn_comes_after_both_calls_were_abandoned(
     await first.recover()
     await repeat.recover()
     assert await queued(client) == []
+
+
+async def test_repeat_returns_a_revision_at_which_it_holds_the_lock(client: InnerClient) -> None:
+    first = await Call(client, CALLER, prompt_txns=1).abandoned()
+    repeat = await Call(client, CALLER, prompt_txns=1).blocked()
+    await unlock(client, HOLDER)
+    await repeat.recover()
+    assert await repeat.has_lock
+    assert repeat.header
+    await first.recover()
+    assert await queued(client, repeat.header.revision) == [CALLER]
