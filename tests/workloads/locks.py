@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from functools import partial
+from itertools import cycle
 from typing import Any, final
 
 from grpc.aio import AioRpcError
@@ -33,7 +34,7 @@ class Locks(Workload):
         self.tokens = Counter[str]()  # the highest fencing token of each lock
         self.arrivals: dict[bytes, int] = {}  # the create revision with which each key was first seen in its queue
         self.ways = self.rng.sample([Contender.lock, Contender.lock_alone, Contender.elect], 2)
-        self.ways += [Contender.lock_by_rpc, Contender.campaign_by_rpc] * self.rng.choice([0, 1, 1, 3])
+        self.ways += [Contender.lock_by_rpc, Contender.campaign_by_rpc] * self.rng.choice([1, 1, 3])
         self._names = ["locks/a", "locks/a1"]  # one name is a prefix of the other
         self._observed = (0, 0)  # the create and mod revisions of the first lock's holder
         for number in range(3):
@@ -81,8 +82,8 @@ class Contender:
         self._name = name
         self._ttl = self._rng.choice([3, 3, 10])
         self._settings = self._testbed.client_settings(workload.name)
-        self._channels = [make_channel(endpoint) for endpoint in self._settings["endpoints"]]
-        self._copies = self._rng.choice([1, 2, 2])
+        self._channels = cycle([make_channel(endpoint) for endpoint in self._settings["endpoints"]])
+        self._copies = self._rng.choice([1, 2, 3, 3])
         self._metadata: list[tuple[str, str]] = []
 
     async def run(self) -> None:
@@ -188,7 +189,7 @@ class Contender:
         await self._repeat(session, ElectionStub, "Resign", election_pb.ResignRequest(leader=leader))
 
     async def _hedge(self, session: Session, stub: Any, method: str, request: Any) -> Any:
-        """Make a call once or twice at the same time, and cancel the slower one."""
+        """Make a call at some members at the same time, and cancel the slower ones."""
         calls = [asyncio.create_task(self._repeat(session, stub, method, request)) for _ in range(self._copies)]
         await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
         finished = [call for call in calls if not call.cancel()]
@@ -197,8 +198,8 @@ class Contender:
     async def _repeat(self, session: Session, stub: Any, method: str, request: Any) -> Any:
         """Send a request to one member after another, until one of them responds."""
         while not session.is_lost:
-            channel = self._rng.choice(self._channels)
-            timeout = self._rng.choice([0.3, 1, 10])
+            channel = next(self._channels)
+            timeout = self._rng.choice([0.5, 10, 10])
             try:
                 if self._settings.get("user") and not self._metadata:
                     login = AuthenticateRequest(name=self._settings["user"], password=self._settings["password"])

@@ -1,7 +1,6 @@
 """The faults of members, their disks, their clocks and their network."""
 
 import asyncio
-import math
 from typing import Final
 
 from raft.testing.loop import MILLISECOND, SECOND
@@ -189,13 +188,3 @@ async def reset_connections(world: World, rng: SimRng) -> None:
     await asyncio.sleep(rng.random() / 2)
     for end in ends:
         end.peer.close()
-
-
-async def tear_connections(world: World, rng: SimRng) -> None:
-    """Let connections break at any byte, such as between the messages of one response."""
-    ends = [end for member in world.members for end in world.tcp.ends_of(member.process)]
-    for end in ends:
-        end.bytes_until_reset = int(rng.log_uniform(20, 3000))
-    await world.wait(5)
-    for end in ends:
-        end.bytes_until_reset = math.inf

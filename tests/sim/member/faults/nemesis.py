@@ -12,13 +12,14 @@ from tests.sim.member.world import World
 MEMBER_FAULTS: Final = {
     **dict.fromkeys(("crash", "power_cut", "pause", "partition", "one_way", "clog", "transfer"), 5),
     **dict.fromkeys(("stop", "disk_failure", "slow_disk", "sickness", "late_messages", "clock_change"), 3),
-    **dict.fromkeys(("late_connections", "reset_connections", "tear_connections"), 5),
+    **dict.fromkeys(("late_connections", "reset_connections"), 5),
     **dict.fromkeys(("power_cut_all", "old_revoke", "late_forward"), 2),
 }
 PROGRAM_FAULTS: Final = {
     **dict.fromkeys(("kill_program", "pause_program", "cut_program", "burst"), 4),
     "compaction": 9,
     **dict.fromkeys(("time_jump", "full_store"), 1),
+    "tear_connections": 4,
 }
 
 

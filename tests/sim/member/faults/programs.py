@@ -1,6 +1,7 @@
 """The faults of programs and their connections, and what other users of a cluster do to them."""
 
 import asyncio
+import math
 from contextlib import suppress
 from typing import Final
 
@@ -46,6 +47,20 @@ async def cut_program(testbed: SimTestbed, rng: SimRng) -> None:
     for process in victims:
         if rng.chance(0.6):
             tcp.reset(process)
+
+
+async def tear_connections(testbed: SimTestbed, rng: SimRng) -> None:
+    """For a while, let connections break at any byte, such as between the messages of one response."""
+    world = testbed.world
+    bytes_max = rng.choice([1000, 3000, 30_000])
+    for _ in range(rng.between(5, 30)):
+        for member in world.members:
+            for end in world.tcp.ends_of(member.process):
+                if end.bytes_until_reset == math.inf:
+                    end.bytes_until_reset = int(rng.log_uniform(bytes_max / 30, bytes_max))
+        await world.wait(0.1)
+    for end in world.tcp.ends:
+        end.bytes_until_reset = math.inf
 
 
 async def time_jump(testbed: SimTestbed, rng: SimRng) -> None:
