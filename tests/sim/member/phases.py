@@ -85,7 +85,9 @@ class Phases:
 
     async def _recover(self, nemesis: Nemesis) -> None:
         world = self._world
-        if self._testbed.has_fixed_members and not self._testbed.is_gentle and world.rng.chance(0.3):
+        # As in etcd, the alarm of a member that is down stays until an operator disarms it.
+        may_lose_members = world.options.kinds.isdisjoint({"gentle", "full_store"})
+        if self._testbed.has_fixed_members and may_lose_members and world.rng.chance(0.3):
             minority = world.rng.sample(world.members, len(world.members) // 2)
             for member in minority:
                 member.note("crash", "until the others have recovered")

@@ -18,12 +18,7 @@ from tests.sim.member.world import new_world
 from tests.workloads.base import Workload
 
 SECONDS: Final = 15.0  # the duration of the faults, in virtual time
-WORKLOADS: Final = {
-    name: programs.load(name, one.__name__)
-    for one in (programs, raw)
-    for name in one.NAMES
-    if __import__("importlib.util").util.find_spec(f"{one.__name__}.{name}")
-}
+WORKLOADS: Final = {name: programs.load(name, one.__name__) for one in (programs, raw) for name in one.NAMES}
 KINDS: Final = (*CONDITIONS, *MEMBER_FAULTS, *PROGRAM_FAULTS)
 _GENTLE: Final = {"gentle", "users", "pruning", "slow_link", "small_limits", "burst", "compaction", "kill_program"}
 
@@ -75,9 +70,7 @@ def _draw_workloads(seed: int, required: set[str]) -> list[type[Workload]]:
     excluded: set[str] = set()
     count = rng.choice([1, 1, 1, 2, 2, 3])
     while len(chosen) < count:
-        workload = WORKLOADS[
-            rng.choice([name for name in rng.choice([programs, programs, raw]).NAMES if name in WORKLOADS] or ["keys"])
-        ]
+        workload = WORKLOADS[rng.choice(rng.choice([programs, programs, raw]).NAMES)]
         if workload not in chosen and (required | workload.requires).isdisjoint(excluded | workload.excludes):
             chosen.append(workload)
             required |= workload.requires
