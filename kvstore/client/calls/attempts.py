@@ -201,13 +201,8 @@ class Call(Generic[Q, R]):
 
         first_response = None if first_attempt is None else first_attempt.response
         try:
-            if self._pool.credentials is not None:  # a rejected token needs a login, and then the request again
-                send = partial(self._send, endpoint, seconds)
-                response = await self._connection(endpoint).call_with_login(send, seconds, sent=first_response)
-            elif first_response is not None:
-                response = await first_response
-            else:
-                response = await self._send(endpoint, seconds)
+            send = partial(self._send, endpoint, seconds)
+            response = await self._connection(endpoint).call_with_login(send, seconds, sent=first_response)
         except rpc_error() as failure:
             raise self._on_rpc_error(failure, endpoint) from None
 

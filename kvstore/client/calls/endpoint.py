@@ -30,6 +30,7 @@ T = TypeVar("T")
 
 
 LOGIN_SECONDS: Final = 5.0  # password hashing is slow on purpose, and the token goes through the Raft log
+REPEATS_WITHOUT_LOGIN_MAX: Final = 5  # a program's own channel may carry an outdated token, which no repeat renews
 REFUSAL_SECONDS: Final = 0.05  # the timeout of the call that finds out why a channel is failing
 
 
@@ -208,28 +209,24 @@ class Connection:
         """Make a call, or await `sent` if the call has already been sent. If the token is rejected, log in and retry.
 
         Any change to a user or role invalidates all JWTs. If that is why the token was rejected, keep logging in and
-        retrying until the timeout.
+        retrying until the timeout. Such a change also fails some calls that it overlaps with, even without a token.
         """
         deadline = _now() + timeout
-        try:
-            return await (call() if sent is None else sent)
-        except rpc_error() as failure:
-            was_rejected = self.discard_token_if_rejected(error_of(failure))
-            if not was_rejected:
-                raise
-
+        repeats = 0
         while True:
-            await self.connect(timeout, timeout)
             try:
-                return await call()
+                return await (call() if sent is None or repeats else sent)
             except rpc_error() as failure:
                 error = error_of(failure)
-                was_rejected = self.discard_token_if_rejected(error)
-                have_roles_changed = was_rejected and error == AUTH_OLD_REVISION
-                if not have_roles_changed:
+                have_roles_changed = error == AUTH_OLD_REVISION and _now() < deadline
+                if self.discard_token_if_rejected(error):
+                    may_repeat = have_roles_changed or not repeats
+                else:
+                    may_repeat = have_roles_changed and repeats < REPEATS_WITHOUT_LOGIN_MAX
+                if not may_repeat:
                     raise
-                if _now() >= deadline:
-                    raise DeadlineExceeded(f"users or roles kept changing during a call to {self.url}") from None
+            repeats += 1
+            await self.connect(timeout, timeout)
 
 
 class Endpoint(Connection):
