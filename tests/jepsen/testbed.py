@@ -38,6 +38,7 @@ class RealTestbed(Testbed):
         self._writer = writer
         self._rng = random.Random(f"{seed}/testbed")
         self._is_set_up = False
+        self._has_failed = False
         self._workloads: dict[Workload, Process] = {}
         self._processes: list[Process] = []
         self._supervisors: list[asyncio.Task[None]] = []
@@ -57,6 +58,7 @@ class RealTestbed(Testbed):
     # Reports
 
     def complain(self, text: str) -> None:
+        self._has_failed = True
         self._record("complaint", text)
 
     def mark(self, name: str) -> None:
@@ -133,7 +135,8 @@ class RealTestbed(Testbed):
             running = self._each(lambda workload: workload.run)
             await under_faults()
             self.is_stopping = True
-            if await self._finish("run", running):
+            await self._finish("run", running)
+            if not self._has_failed:  # a crash leaves incomplete records, about which the checks would complain falsely
                 await self._finish("check", self._each(lambda workload: workload.check))
             gc.collect()  # asyncio reports an exception that nobody has retrieved when it collects the task
             for supervisor in self._supervisors:
@@ -154,9 +157,8 @@ class RealTestbed(Testbed):
     def _each(self, step: Callable[[Workload], Program]) -> dict[Workload, asyncio.Task[None]]:
         return {workload: self._spawn(process, step(workload)) for workload, process in self._workloads.items()}
 
-    async def _finish(self, step: str, tasks: dict[Workload, asyncio.Task[None]]) -> bool:
+    async def _finish(self, step: str, tasks: dict[Workload, asyncio.Task[None]]) -> None:
         await asyncio.wait([asyncio.gather(*tasks.values())], timeout=PATIENCE)
         late = [workload for workload, task in tasks.items() if not task.done()]
         for workload in late:
             self.complain(f"no liveness: {workload.name}.{step} took over {PATIENCE:.0f} s. {workload.awaited}")
-        return not late
