@@ -115,12 +115,12 @@ class SubscriptionSession(Session):
         return await super().retry(lambda: retry_rate_limited(call))
 
     async def pause(self) -> None:
-        """Yield to the event loop. If the lease may have expired, wait until it is renewed or known to be lost."""
+        """Yield to the event loop. If the lease may have expired, wait until it is renewed, lost or given up."""
         await asyncio.sleep(0)
         # This polls, because either of two threads may renew the lease.
         while True:
             self._last_renewal.catch_up(self._lease_keep_alive)
-            if not self._may_have_expired() or self.is_lost:
+            if not self._may_have_expired() or self._lease_keep_alive._is_closed:
                 break
             await asyncio.sleep(RETRY_SECONDS)
         self.needs_pause = False

@@ -1,4 +1,6 @@
-"""A session's lease can expire before its first use, as when the process is paused after the grant."""
+"""A session's lease can expire before its first use, or without any renewal reporting it."""
+
+import asyncio
 
 import pytest
 
@@ -60,3 +62,15 @@ async def test_running_subscriber_takes_another_lease(client, lose_next_lease):
         async for change in changes:
             if await changes.done(change):
                 break
+
+
+async def test_consumer_that_awaits_a_renewal_goes_on_when_its_stream_reports_the_expiry(client, monkeypatch):
+    await client.publish("orders", "a dog")
+    async with client.consume("mail", topic="orders", ttl=600) as messages:
+        await anext(aiter(messages))
+        session = messages._inbox._session
+        monkeypatch.setattr(session, "_may_have_expired", lambda: True)
+        session.needs_pause = True
+        async with asyncio.timeout(60):
+            message, _ = await asyncio.gather(anext(aiter(messages)), client.lease_revoke(session.lease))
+        assert await messages.done(message)
