@@ -156,7 +156,7 @@ class Watches(Workload):
 
     async def _query(self, client: Client, stream: Stream) -> None:
         prefix = stream.prefix
-        first, last = sorted([stream.start - 1, self.rng.choice(self._revisions[-3:])])
+        first, last = sorted([max(stream.start - 1, 2), self.rng.choice(self._revisions[-3:])])  # 1 means "the oldest"
         span = {"prefix": True, "from_revision": first, "to_revision": last}
         options = {"only": stream.only, "backwards": self.rng.chance(0.5), "limit": self.rng.choice([0, 0, 7, 50])}
         changes = page = [change async for change in client.history(prefix, **span, **options)]
