@@ -41,7 +41,7 @@ OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
     "unique": [{"unique_key": "report"}],
     "debounce": [{"unique_key": "page", "debounce": True, "debounce_max": seconds} for seconds in (1, 60)],
 }
-BEHAVIOURS: Final = ("id", "slow", "raises", "reads", "follow_up", "on_failure", "cancel", "lingers", "pure")
+BEHAVIOURS: Final = ("id", "slow", "raises", "reads", "follow_up", "on_failure", "cancel", "pure")
 
 
 @dataclass
@@ -158,14 +158,15 @@ class Tasks(Workload):
         if "reads" in job.features:
             attempt.put(TOTAL, str(int(await attempt.aget(TOTAL) or 0) + 1))
 
+        is_slow = "slow" in job.features or "cancel" in job.features
         try:
-            await self.think(3 if "slow" in job.features else 0.2)
+            await self.think(3 if is_slow else 0.2)
             has_time_limit = "run_timeout" in job.options or "deadline" in job.options
             if job.is_cancelled or (has_time_limit and self.rng.chance(0.3)):
                 await asyncio.Event().wait()  # The run finishes only if the product stops this attempt.
         except asyncio.CancelledError:
-            if "lingers" in job.features and not self.testbed.is_stopping:
-                await asyncio.sleep(self.rng.choice([0.5, 4.5]))
+            if is_slow and not self.testbed.is_stopping:
+                await asyncio.sleep(self.rng.choice([0.2, 4.5, 4.5]))  # A worker waits three seconds for any task.
             if self.rng.chance(0.7):  # Otherwise an attempt that may be outdated tries to commit.
                 raise
         finally:
