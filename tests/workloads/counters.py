@@ -61,7 +61,7 @@ class Counters(Workload):
 
     async def _race(self, reader: Client) -> None:
         await asyncio.gather(*map(self._write, self.rng.sample(self._apps, self.rng.between(1, 2))))
-        await self.rng.choice([self._read, self._read, self._compare])(reader)
+        await self.rng.choice([self._read, self._read, self._read_stale, self._compare])(reader)
 
     async def _write(self, app: App) -> None:
         receipt = b"%breceipt-%d" % (_TABLE, next(self._numbers))
