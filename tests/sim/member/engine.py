@@ -9,6 +9,7 @@ name, so the rows follow the directory when it is renamed. A frozen copy is a si
 opened in a directory with only that file starts with those rows.
 """
 
+import asyncio
 import sys
 import weakref
 from bisect import bisect_left, bisect_right, insort
@@ -21,7 +22,7 @@ from typing import Any, Final, TypeAlias, final
 from kvstore.mvcc.engine import StoreError, StoreInUse, corrupt_store
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
-from raft.testing.loop import Process
+from raft.testing.loop import SECOND, Process
 from raft.testing.sim.rng import SimRng
 
 CHECKPOINT: Final = "ROWS"
@@ -285,6 +286,8 @@ class MemoryEngine:
 
     async def flush(self) -> None:
         await in_thread(self._flush)
+        if delay := self._process.thread_delay():  # writing a table takes far longer than an fsync of the log
+            await asyncio.sleep(30 * delay / SECOND)
 
     def _flush(self) -> None:
         self._rows.flush(len(self._rows.unflushed))

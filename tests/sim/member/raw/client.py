@@ -37,8 +37,9 @@ DEFINITE: Final = frozenset(
     }
 )
 _KINDS: Final = {
-    "put": 30,
-    "get": 18,
+    "put": 18,
+    "chase": 12,
+    "get": 8,
     "stale": 8,
     "range": 8,
     "past": 6,
@@ -83,6 +84,8 @@ class Client:
         key = rng.choice(keys[:-1])
         if kind == "put":
             await self._put(member, key)
+        elif kind == "chase":
+            await self._chase(member, key)
         elif kind in ("get", "stale"):
             await self._range("range", member, pb.RangeRequest(key=key, serializable=kind == "stale"), [key])
         elif kind == "range":
@@ -130,6 +133,15 @@ class Client:
         response = await self.finish(asked, "Put", pb.PutResponse)
         if response is not None and request.prev_kv:
             asked.saw = {key: KeyState.of(response.prev_kv) if response.HasField("prev_kv") else None}
+
+    async def _chase(self, member: Member, key: bytes) -> None:
+        """Read at another member both during a write and right after it, which is when a read could be stale."""
+        other = self._rng.choice([one for one in self._world.members if not one.leads] or [member])
+        leader = next((one for one in self._world.members if one.leads), member)
+        early = asyncio.create_task(self._range("range", other, pb.RangeRequest(key=key), [key]))
+        await self._put(leader, key)
+        await self._range("range", other, pb.RangeRequest(key=key), [key])
+        await early
 
     async def _delete(self, member: Member, request: pb.DeleteRangeRequest, keys: list[bytes]) -> None:
         asked = self.ask("delete", member, request)
