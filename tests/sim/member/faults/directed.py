@@ -14,6 +14,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.server.requests.proposal import Proposal
+from kvstore.state.command import Op
 from raft.messages import AppendEntries, Forward
 from raft.testing.loop import SECOND
 from raft.testing.sim.network import Hold, Link
@@ -22,6 +25,7 @@ from tests.sim.member.member import Member
 from tests.sim.member.raw.leases import keep_alive
 from tests.sim.member.world import World
 
+_PUT: Final = PutRequest(key=b"probe").SerializeToString()
 STEP_SECONDS: Final = 0.01  # the polling interval
 _SOON_SECONDS: Final = 0.4  # the leader's appends are held from this long before a lease expires
 
@@ -35,6 +39,8 @@ async def old_revoke(world: World, rng: SimRng) -> None:
     process = old.process
     old.note("old_revoke", "a lease is due: appends are held")
     holds = [world.network.hold(member.id, (AppendEntries,)) for member in world.members]
+    if rng.chance(0.7):  # behind an entry in flight, the revocation waits to be forwarded later
+        process.call_soon(old.server.propose, [Proposal(Op.PUT, _PUT, lambda _: None)])
     await _until(world, 2.0, lambda: bool(_revoking(old)) or not old.leads)
     if world.calm:
         return

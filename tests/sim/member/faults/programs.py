@@ -114,5 +114,10 @@ async def full_store(testbed: SimTestbed, rng: SimRng) -> None:
     await testbed.world.wait(rng.log_uniform(1, 6))
     with suppress(LeaseNotFound):
         await persistently(lambda: client.lease_revoke(lease.id))
-    while (await persistently(client.alarms)).alarms:
+    while alarms := (await persistently(client.alarms)).alarms:
+        for alarm in alarms:
+            # The log does not say who has raised an alarm, so a restarted member may leave its own to the operator.
+            if any(member.id == alarm.member_id and member.boots > 1 for member in testbed.world.members):
+                with suppress(*OUTAGES):
+                    await client.alarm_disarm(alarm)
         await asyncio.sleep(0.5)
