@@ -197,9 +197,7 @@ class Member:
         process = self.process
         assert process is not None
         process.kill()
-        if self._has_real_disk:
-            self._move_to_copy()
-        elif power:
+        if power:
             self._files.power_cut(self.rng.choice([Fate.LOST, Fate.KEPT, Fate.TORN, Fate.TORN]))
         else:
             self._files.kill()
@@ -207,7 +205,10 @@ class Member:
         self._gone(power)
 
     def _move_to_copy(self) -> None:
-        """Let the next process run on a copy of the data, because closing RocksDB flushes it, unlike a kill."""
+        """Let the next process run on a copy of the data.
+
+        Closing RocksDB flushes it, unlike a kill, and the tasks of a dead process may still hold its lock.
+        """
 
         def copy(source: str, target: str) -> None:
             with contextlib.suppress(FileNotFoundError):  # RocksDB's threads delete obsolete files
@@ -223,6 +224,8 @@ class Member:
         self.network.died(self.process, self.id, power)
         if not power:
             self.env.tcp.reset(self.process)
+        if self._has_real_disk:
+            self._move_to_copy()
         self.release()
         self._open = self.server = self.methods = self.process = self.before_apply = None
         self.fail_next = False
