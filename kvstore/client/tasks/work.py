@@ -1,7 +1,7 @@
 """A worker's stream: it registers the worker, receives its attempts, and reports their starts and heartbeats."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import aclosing
 from typing import Final, final
 
@@ -40,6 +40,9 @@ class WorkStream:
         self._starts: dict[int, asyncio.Future[bool]] = {}  # starts that await confirmation, by fencing token
         self._has_ended = False
         self.reconnects = True  # if False, iteration stops when the first connection closes
+        self._held: Collection[
+            int
+        ] = ()  # the caller's live collection of the fencing tokens that it need not get again
 
     def set_capacity(self, capacity: int, queues: Sequence[str] = ()) -> None:
         """Set how many attempts the worker may hold, and optionally its queues. With 0, it is assigned no more."""
@@ -110,9 +113,19 @@ class WorkStream:
     async def _follow(self, endpoint: Endpoint) -> AsyncIterator[pb.TaskWorkResponse]:
         outbox = self._outbox = asyncio.Queue()
         outbox.put_nowait(self._registration)
+        # The member resends these attempts. By the time that a copy arrives, the caller may have finished with it.
+        known = set(self._held)
         call = endpoint.for_workers.tasks.Work(requests_from(outbox), metadata=self.resumption.metadata)
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:
                 self.resumption.succeeded()
+                if known:
+                    _remove_attempts(message, known)
                 yield message
         raise Unavailable(f"{endpoint.url} closed the worker's stream")
+
+
+def _remove_attempts(message: pb.TaskWorkResponse, tokens: set[int]) -> None:
+    for position in reversed(range(len(message.attempts))):
+        if message.attempts[position].token in tokens:
+            del message.attempts[position]

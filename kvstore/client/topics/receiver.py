@@ -168,6 +168,7 @@ class Receiver:
     async def _receive_in_session(self) -> None:
         capacity = 0 if self.is_handler_stuck else self._prefetch
         stream = self.stream = self._tasks.work(self.session.lease, [self._queue], capacity, reports_starts=True)
+        stream._held = self.assigned
         async for response in stream:
             await self._handle_response(stream, response)
             self.wakeup.set()

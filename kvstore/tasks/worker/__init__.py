@@ -227,6 +227,7 @@ class Worker:
         capacity = self._registration.capacity()
         stream = self._app.client.tasks.work(session.lease, self._queues, capacity, reports_starts=True)
         stream.set_prefetch(self._prefetch)
+        stream._held = self._jobs
         stream.resumption.on_outage = self._outage_log.note
 
         # These run side by side, and the first one to end closes the session.

@@ -1,0 +1,51 @@
+"""A new stream resends a worker's attempts. Such a copy may arrive after its attempt has been completed."""
+
+import asyncio
+
+import pytest
+
+from kvstore.services.tasks.worker.outbox import Outbox
+from kvstore.tasks import App, Worker
+from raft.testing.loop import SECOND
+from tests.sim.scripted_cluster import simulate, start
+
+
+async def work(app, handle):
+    await app.submit(app.task(name="handle", retries=0)(handle))
+    await Worker(app).run()
+
+
+async def consume(app, handle):
+    async with app.client.consume("billing", topic="orders") as messages:
+        await app.client.publish("orders", "first")
+        async for message in messages:
+            await handle()
+            await messages.done(message)
+
+
+@pytest.mark.parametrize("program", [work, consume])
+def test_completed_attempt_does_not_run_again(program, monkeypatch):
+    events = []
+    send_attempts = Outbox.send_attempts
+
+    async def script(world):
+        def send_late(outbox, *arguments):
+            outbox._connection.stream._session.transport.hold_up(world.loop.now + SECOND // 2)
+            send_attempts(outbox, *arguments)
+            events.append("resent")
+            resent.set()
+
+        async def handle():
+            events.append("handled")
+            if not resent.is_set():
+                monkeypatch.setattr(Outbox, "send_attempts", send_late)
+                world.tcp.reset(member.process)
+                await resent.wait()
+
+        resent = asyncio.Event()
+        [member] = await start(world.members)
+        world.loop.root.spawn(program(App(member.address), handle))
+        await asyncio.sleep(5)
+
+    simulate(script, members=1)
+    assert events == ["handled", "resent"]
