@@ -18,6 +18,7 @@ NAMES: Final = (
     "tasks",
     "operator",
     "workflows",
+    "interruptions",
 )
 
 

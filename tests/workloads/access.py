@@ -42,7 +42,7 @@ _CALLS: Final[dict[str, Callable[[Client, str], Awaitable[object]]]] = {
 
 
 async def _watch(client: Client, name: str) -> AsyncIterator[object]:
-    async with client.watch(name) as watch:
+    async with client.watch(name[:-1], name + "0") as watch:
         async for response in watch:
             yield response
 
@@ -71,7 +71,7 @@ class Access(Workload):
     async def _administer(self, root: Client) -> None:
         while not self.testbed.is_stopping:
             with suppress(*OUTAGES):
-                await self._round(root, f"access-{next(self._numbers):04}")
+                await self._round(root, f"access-{next(self._numbers):04}x")
             await self.think(4)
 
     async def _round(self, root: Client, name: str) -> None:
@@ -80,6 +80,8 @@ class Access(Workload):
         await root.auth.role_add(name)
         for prefix in prefixes:
             await root.auth.role_grant_permission(name, "readwrite", prefix, prefix=True)
+        # A watch also covers the keys just before, so taking the prefixes away only narrows what it may read.
+        await root.auth.role_grant_permission(name, "read", name[:-1], name)
         await root.auth.user_add(name, "password")
         await root.auth.user_grant_role(name, name)
 

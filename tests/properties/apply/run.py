@@ -83,7 +83,7 @@ class Run:
         env = self._leader.env
         # An error stops the loop at once, since a member that has died would leave the test waiting.
         env.loop.set_exception_handler(self._on_error)
-        with simulated_machine(env.loop, env.tcp, env.options.seed):
+        with simulated_machine(env.loop, env.tcp, env.threads, env.options.seed):
             gc.enable()  # the limit on memory is one of the checks
             self._play(steps)
 

@@ -7,6 +7,5 @@ network and the object store are simulated.
     world.py     runs one seed: its faults, cluster losses and backup jobs
     cluster.py   the members of a cluster, and the client that writes to them
     store.py     the object store, the share and their faults
-    threads.py   runs blocking code in virtual time
     checks.py    the guarantees of backups, and the restores that test them
 """

@@ -24,9 +24,9 @@ from kvstore.settings.config import ServerConfig
 from raft.testing.loop import SECOND
 from tests.sim.backups.cluster import RETENTION, Cluster, Member, State
 from tests.sim.backups.store import Store
-from tests.sim.backups.threads import Threads
 from tests.sim.member.clocks import WALL
 from tests.sim.member.environment import Environment
+from tests.sim.member.threads import Threads
 
 PROMISE: Final = 10.0  # the guarantee: at most this many seconds of writes may be lost
 AUDIT: Final = 5.0  # seconds between two audits of the shipped files

@@ -10,8 +10,8 @@ from typing import Any, Final, final
 
 from kvstore.backup.complete.drivers import Driver, FolderDriver, Forbidden, Missing, Stored, TimedOut, Transient
 from raft.testing.loop import SECOND
-from tests.sim.backups.threads import Threads
 from tests.sim.member.environment import Environment
+from tests.sim.member.threads import Threads
 
 CALLS: Final = ("put", "get", "list", "delete")
 FAULTS: Final = ("hang", "late", "repeat", "forbidden", "slow")

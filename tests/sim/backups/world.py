@@ -43,9 +43,9 @@ from raft.testing.sim.rng import SimRng
 from tests.sim.backups.checks import AUDIT, KEEP, LATEST, PROMISE, Checker
 from tests.sim.backups.cluster import Cluster, Member
 from tests.sim.backups.store import CALLS, LATE_SECONDS
-from tests.sim.backups.threads import InlinePool, Threads
 from tests.sim.member.environment import Environment, Violation
 from tests.sim.member.options import Options
+from tests.sim.member.threads import InlinePool
 
 SECONDS: Final = 240.0  # how long faults are injected, in virtual time
 MARKS: Final = (
@@ -91,7 +91,6 @@ class World(Environment):
         self._size = self.rng.choice([1, 3])
         super().__init__(replace(_OPTIONS, seed=seed, members=self._size, fifo=seed % 2 == 0), path, trace)
         self.expected_errors.append("EMPTY cluster")
-        self.threads = Threads(self.loop)
         self.checker = Checker(self, self.threads, self._caller)
         self.operations = 0
         self._seconds = seconds
@@ -450,7 +449,6 @@ def run(seed: int, trace: list[str] | None = None, seconds: float = SECONDS) -> 
             except Violation as error:
                 violation = str(error)
             finally:
-                world.threads.close()
                 for member in world.members():
                     member.release()
     return Outcome(

@@ -24,5 +24,6 @@ The simulated system, on the virtual time and processes of raft/testing/loop.py:
     tcp.py          the connections of clients, with balancer.py as a load balancer
     network.py      the network between members, with joins.py for those that have no ID yet
     engine.py       the in-memory replacement for RocksDB
+    threads.py      threads that take turns with the loop
     clocks.py       wrong wall clocks
 """

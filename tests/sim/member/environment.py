@@ -24,6 +24,7 @@ from tests.sim.member.marks import MARKS
 from tests.sim.member.network import Network
 from tests.sim.member.options import Options
 from tests.sim.member.tcp import Tcp
+from tests.sim.member.threads import Threads
 
 T = TypeVar("T")
 
@@ -52,10 +53,15 @@ class Environment:
         self.expected_errors = ["dies"]
         self.network = Network(options, self.loop, self.injected)
         self.tcp = Tcp(options, self.loop)
+        self.threads = Threads(self.loop)
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
         """Run `main` on the simulated machine, and end all processes. Raises Violation."""
-        with self._logging(), simulated_machine(self.loop, self.tcp, self.options.seed), knobs(self.options):
+        with (
+            self._logging(),
+            simulated_machine(self.loop, self.tcp, self.threads, self.options.seed),
+            knobs(self.options),
+        ):
             asyncio.set_event_loop(self.loop)
             try:
                 return self.loop.run_until_complete(self._watch(main))
@@ -66,6 +72,7 @@ class Environment:
                 final = self.hash, self.marks.copy()
                 self._trace = None  # the processes' `finally` blocks run now
                 asyncio.set_event_loop(None)
+                self.threads.close()
                 with patch("sys.unraisablehook", lambda _: None):
                     self.loop.bury()
                 self.hash, self.marks = final

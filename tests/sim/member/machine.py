@@ -1,10 +1,10 @@
-"""Replaces what members and programs take from their machine: sockets, clocks, random numbers and child processes."""
+"""Replaces what members and programs take from their machine: sockets, clocks, random numbers, threads, processes."""
 
 import asyncio
 import gc
 import random
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
@@ -19,6 +19,7 @@ from kvstore.tasks.processes.keeper import Keeper
 from raft.testing.loop import _PROCESS, SECOND, SimLoop
 from tests.sim.member.clocks import WALL
 from tests.sim.member.tcp import Tcp
+from tests.sim.member.threads import Threads
 
 
 class _NumberedTask(asyncio.Task[Any]):
@@ -38,12 +39,19 @@ class _NumberedTask(asyncio.Task[Any]):
 
 
 @contextmanager
-def simulated_machine(loop: SimLoop, tcp: Tcp, seed: int) -> Iterator[None]:
+def simulated_machine(loop: SimLoop, tcp: Tcp, threads: Threads, seed: int) -> Iterator[None]:
     """Enclose a whole run, including `SimLoop.bury`."""
 
     def add_port(server: Server, address: str, tls: object) -> int:
         tcp.listen(address, partial(Acceptor, server.shared))
         return int(address.rpartition(":")[2])
+
+    def start_thread(pool: object, call: Callable[[], Callable[[], None]]) -> None:
+        def work() -> None:
+            report = call()
+            report()
+
+        loop.current.spawn(threads.run(work))
 
     loop.set_task_factory(partial(_NumberedTask, count()))
     rng = random.Random(seed)
@@ -54,6 +62,8 @@ def simulated_machine(loop: SimLoop, tcp: Tcp, seed: int) -> Iterator[None]:
         patch.object(Server, "add_port", add_port),
         patch.object(Keeper, "_start", lambda _: None),  # it is needed only while a task blocks the event loop
         patch("kvstore.client.topics.session.loop_thread", lambda: SimpleNamespace(loop=loop)),
+        patch("kvstore.tasks.threads.Threads.start", start_thread),
+        patch("time.sleep", threads.sleep),
         patch("time.monotonic", loop.time),
         patch("time.time_ns", lambda: WALL + loop.now),
         patch("time.time", lambda: (WALL + loop.now) / SECOND),

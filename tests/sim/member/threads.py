@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from queue import SimpleQueue
+from time import sleep
 from typing import Any, final
 
 from raft.testing.loop import SECOND, SimLoop
@@ -25,7 +26,7 @@ class Threads:
         self._unfinished: dict[threading.Thread, SimpleQueue[bool]] = {}  # True resumes a thread, and False kills it
 
     async def run(self, work: Callable[[], Any]) -> Any:
-        """Run work in a thread, in place of `in_daemon_thread`. The thread is paused and killed with its process."""
+        """Run work in a thread, which is paused and killed with its process."""
         result = Future[Any]()
         done = asyncio.Event()
 
@@ -58,7 +59,11 @@ class Threads:
         return self._loop.now / SECOND
 
     def sleep(self, seconds: float) -> None:
-        if not self.is_frozen:
+        if self.is_frozen:
+            return
+        if threading.current_thread() not in self._unfinished:  # it is no part of the simulation
+            sleep(seconds)
+        else:
             self._yielded.put(seconds)
             self._wait()
 
@@ -67,6 +72,7 @@ class Threads:
         for thread, turn in self._unfinished.items():
             turn.put(False)
             thread.join()
+        self._unfinished.clear()
 
     def _wait(self) -> None:
         if not self._unfinished[threading.current_thread()].get():
