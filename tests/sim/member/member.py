@@ -96,12 +96,18 @@ class Member:
         self._rows = RowsOnDisk()
         self._open: OpenMember | None = None
         self._stopping = asyncio.Event()
+        self.config = self._make_config(joins)
+        # A member that joins learns its id when it starts.
+        self.id = next(one.id for one in first_members(self.config) if one.name == self.name) if joins is None else 0
+
+    def _make_config(self, joins: "list[Member] | None") -> ServerConfig:
+        options = self.env.options
         names = [f"m{one}" for one in range(1, options.members + 1)]
         if joins is not None:
             names = [self.name, *[member.config.name for member in joins]]
-        self.config = ServerConfig(
+        return ServerConfig(
             name=self.name,
-            data_dir=env.path / self.name,
+            data_dir=self.env.path / self.name,
             listen_peer_urls=(self.url,),
             initial_advertise_peer_urls=(self.url,),
             listen_client_urls=(f"http://{self.address}",),
@@ -114,8 +120,6 @@ class Member:
             election_timeout=options.election_ms,
             **options.settings,
         )
-        # A member that joins learns its id when it starts.
-        self.id = next(one.id for one in first_members(self.config) if one.name == self.name) if joins is None else 0
 
     # Process lifecycle
 
