@@ -8,7 +8,7 @@ CompleteMany becomes one for each of its attempts.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, final
+from typing import Any, final
 
 from kvstore.auth.table import NOBODY, Identity
 from kvstore.common import levels
@@ -42,21 +42,16 @@ from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.space import admit_to_quota, may_be_under_way
 from kvstore.services.tasks.write_requests import prepare_complete, prepare_complete_many, prepare_submit, txns_of
 from kvstore.services.writes import Writes, request_id_of
-from kvstore.state.applier import Result
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.tasks.admission.ids import id_to_read
-from kvstore.state.tasks.admission.permissions import refuse_reading_task
+from kvstore.state.tasks.admission.permissions import refuse_reading_task, refuse_writing_queue
 from kvstore.state.tasks.reads import read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
 from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from kvstore.state.topics.gaps import GAP_SUB
-
-STILL_STOPPING: Final = KvError(
-    Code.FAILED_PRECONDITION, "kvstore: the task is still stopping; retry it once it is cancelled"
-)
 
 
 def register_changes(rpc: RpcServer, server: KvServer, writes: Writes) -> None:
@@ -156,7 +151,7 @@ class ChangeMethod:
         try:
             if self._command_field == "retry":
                 _check_redeliverable(store, who, request.id)
-                done = partial(self._respond_to_retry, call, request, who)
+                _check_has_stopped(self._server, who, request)
             elif self._command_field == "set_queue":
                 check_queue_takes_limits(self._server.tasks.ledger, request)
         except KvError as error:
@@ -168,12 +163,6 @@ class ChangeMethod:
         if store.feature_level < levels.UNDER_WAY:
             check_for_old_levels(store, self._server.tasks.ledger, command, who)
         return Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision, request_id, tag)
-
-    def _respond_to_retry(self, call: Call, request: pb.TaskRetryRequest, who: Identity, result: Result) -> None:
-        """Apply ignores the retry of an unfinished task. The check follows apply, so that its state is not stale."""
-        if not isinstance(result, KvError) and _is_in_grace(self._server, who, request):
-            result = STILL_STOPPING
-        self._writes.respond(call, result)
 
     def _completion_proposals(self, call: Call, request: pb.TaskCompleteManyRequest, who: Identity) -> list[Proposal]:
         server = self._server
@@ -232,18 +221,21 @@ def _replaced_schedule(store: MvccStore, schedule: pb.TaskSchedule) -> pb.TaskSc
     return stored
 
 
-def _is_in_grace(server: KvServer, who: Identity, request: pb.TaskRetryRequest) -> bool:
-    """Whether the task is cancelled, but holds its key until its function has ended."""
+def _check_has_stopped(server: KvServer, who: Identity, request: pb.TaskRetryRequest) -> None:
+    """Raise KvError if the task is cancelled, but still holds its key. Apply would ignore the retry without a word."""
+    store = server.store
     try:
-        task_id = request.id if request.is_exact else id_to_read(server.store, who, request.id)
-    except KvError:  # a later request has removed the task or the permission
-        return False
-    rows = TaskRows(server.store)
+        task_id = request.id if request.is_exact else id_to_read(store, who, request.id)
+    except KvError:
+        return  # apply looks the id up again, in a state that cannot be stale
+    rows = TaskRows(store)
     delivery = server.tasks.ledger.read(rows, task_id)
     if delivery is None or not delivery.task.is_cancelled:
-        return False
+        return
     task = read_options(rows, task_id)
-    return bool(task.key or task.debounce)
+    may_retry = refuse_writing_queue(store.auth, who, task.queue) is None
+    if may_retry and (task.key or task.debounce):
+        raise KvError(Code.FAILED_PRECONDITION, "kvstore: the task is still stopping; retry it once it is cancelled")
 
 
 def _check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:
