@@ -40,9 +40,7 @@ class WorkStream:
         self._starts: dict[int, asyncio.Future[bool]] = {}  # starts that await confirmation, by fencing token
         self._has_ended = False
         self.reconnects = True  # if False, iteration stops when the first connection closes
-        self._held: Collection[
-            int
-        ] = ()  # the caller's live collection of the fencing tokens that it need not get again
+        self._held: Collection[int] = ()  # a live view of the fencing tokens that the caller holds
 
     def set_capacity(self, capacity: int, queues: Sequence[str] = ()) -> None:
         """Set how many attempts the worker may hold, and optionally its queues. With 0, it is assigned no more."""

@@ -50,7 +50,7 @@ class Environment:
         self.calm = False  # True once the faults are over
         self.complaints: list[str] = []
         # Parts of errors that may be logged. A member's fatal error is judged when its process exits.
-        self.expected_errors = ["dies"]
+        self.expected_errors = [" dies: ", " dies while applying"]
         self.network = Network(options, self.loop, self.injected)
         self.tcp = Tcp(options, self.loop)
         self.threads = Threads(self.loop)
@@ -95,7 +95,7 @@ class Environment:
     def check_tasks_of(self, *processes: Process) -> None:
         """Report what asyncio would report when it collects their tasks."""
         for task in self.loop.every_task:
-            if task._log_traceback and task.process in processes and not task.process.paused:
+            if task._log_traceback and task.process in processes and task.has_told_its_waiters:
                 self._report(task.process, "nobody has retrieved a task's exception", task.exception())
 
     def _report(self, process: Process, message: str, error: BaseException | None) -> None:

@@ -33,6 +33,13 @@ class _NumberedTask(asyncio.Task[Any]):
         self._number = next(numbers)
         super().__init__(coroutine, loop=loop, **options)
         loop.every_task.append(self)
+        self.has_told_its_waiters = False
+        self.add_done_callback(self._note_end, context=self.process.context)
+
+    def _note_end(self, _: object) -> None:
+        """A waiter may look at the exception only after its own cleanup, and its process may be paused or killed."""
+        if self._log_traceback:
+            self._loop.call_later(0.5, setattr, self, "has_told_its_waiters", True)
 
     def __hash__(self) -> int:
         return self._number

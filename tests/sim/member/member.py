@@ -225,6 +225,7 @@ class Member:
 
     def _gone(self, power: bool) -> None:
         assert self.process is not None
+        self.env.check_tasks_of(self.process)
         self.network.died(self.process, self.id, power)
         if not power:
             self.env.tcp.reset(self.process)

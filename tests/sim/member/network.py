@@ -58,7 +58,6 @@ class Network:
         self.ends: dict[NodeId, SimTransport] = {}
         self.cuts: Counter[Link] = Counter()
         self._sim = SimNetwork(options, LoopClock(loop), injected, self._deliver)  # type: ignore[arg-type]
-        self._calm = False
         self._met: set[tuple[Process, Process]] = set()  # pairs of processes that have verified each other
         self._rng = options.stream("calls")
         self._asked: dict[asyncio.Future[Any], Process] = {}  # pending calls, and the process that serves each

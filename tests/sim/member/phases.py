@@ -22,19 +22,21 @@ from tests.sim.member.faults.nemesis import Fault, Nemesis
 from tests.sim.member.member import Member
 from tests.sim.member.raw.base import RawWorkload
 from tests.sim.member.raw.checks import check_run
+from tests.sim.member.raw.membership import Membership
 from tests.sim.member.testbed import SimTestbed
 from tests.sim.member.world import World, until
 from tests.workloads.base import OUTAGES, Workload, persistently
 
-PATIENCE: Final = 90.0  # the virtual seconds that each step without faults may take
+TIMEOUT_SECONDS: Final = 90.0  # the virtual seconds that each step without faults may take
 
 
 @final
 class Phases:
     def __init__(self, world: World, workloads: list[type[Workload]]) -> None:
         self._world = world
-        self._testbed = SimTestbed(world, has_fixed_members=all(one.name != "membership" for one in workloads))
+        self._testbed = SimTestbed(world, has_fixed_members=Membership not in workloads)
         self._workloads = {workload(self._testbed): self._testbed.new_process(workload.name) for workload in workloads}
+        self._has_programs = not all(issubclass(workload, RawWorkload) for workload in workloads)
         world.expected_errors += [text for workload in workloads for text in workload.expected_errors]
 
     async def run(self, faults: list[Fault], seconds: float) -> None:
@@ -59,12 +61,13 @@ class Phases:
 
     async def _finish(self, what: str, work: Awaitable[object]) -> None:
         self._world.note("phase", what)
-        done, _ = await asyncio.wait([asyncio.ensure_future(work)], timeout=PATIENCE)
+        done, _ = await asyncio.wait([asyncio.ensure_future(work)], timeout=TIMEOUT_SECONDS)
         if not done:
             lines = [f"{workload.name} awaits {workload.awaited}" for workload in self._workloads if workload.awaited]
-            lines += [f"{one.name} {one.server.status() if one.serves else 'is down'}" for one in self._world.members]
+            for member in self._world.members:
+                lines.append(f"{member.name} {member.server.status() if member.serves else 'is down'}")
             lines += self._testbed.waiting_lines()
-            raise Violation("\n".join([f"no liveness: {what} did not finish within {PATIENCE:.0f} s", *lines]))
+            raise Violation("\n".join([f"no liveness: {what} did not finish within {TIMEOUT_SECONDS:.0f} s", *lines]))
         done.pop().result()
 
     async def _set_up(self) -> None:
@@ -72,10 +75,10 @@ class Phases:
         world = self._world
         for member in world.members:
             member.start()
-        if not all(isinstance(workload, RawWorkload) for workload in self._workloads):
+        if self._has_programs:
             start_balancer(world)
             await until(lambda: all(member.is_published for member in world.members))
-            async with Client([member.address for member in world.members], timeout=PATIENCE) as client:
+            async with Client([member.address for member in world.members], timeout=TIMEOUT_SECONDS) as client:
                 await _raise_feature_level(client)
                 if "users" in world.options.kinds:
                     await self._testbed.add_users(client, [workload.name for workload in self._workloads])
@@ -112,6 +115,8 @@ class Phases:
 
     async def _compare_members(self) -> None:
         world = self._world
+        if "pruning" in world.options.kinds and not self._has_programs:  # a subscription may hold history back
+            await until(lambda: all(map(_has_pruned, world.members)))
         await until(self._are_level)
         stores = {member.name: member.server.store for member in world.members}
         if len(set(map(state_hash, stores.values()))) > 1:
@@ -120,7 +125,7 @@ class Phases:
             if store.live.keys != live_bytes(store):
                 world.complain(f"{name} counts {store.live.keys} live bytes, its rows have {live_bytes(store)}")
         if world.options.wrong_clock:
-            world.complain(*check_times(world.log, world.applied_at))
+            world.complain(*check_times(world.log, world.applied_at, world.jumped))
         if world.history.operations:
             await check_run(world)
         for name, store in stores.items():
@@ -131,7 +136,7 @@ class Phases:
     def _are_level(self) -> bool:
         """Return whether all members have applied their whole logs, and have pruned equally far."""
         servers = [member.server for member in self._world.members]
-        indexes = {index for one in servers for index in (one.store.applied_index, one.status().last_index)}
+        indexes = {index for server in servers for index in (server.store.applied_index, server.status().last_index)}
         return len(indexes) == len({server.store.first_revision for server in servers}) == 1
 
 
@@ -142,6 +147,10 @@ async def _raise_feature_level(client: Client) -> None:
             return
         except (*OUTAGES, UpgradeRequired):  # the level rises only while all members respond
             await asyncio.sleep(0.2)
+
+
+def _has_pruned(member: Member) -> bool:
+    return max(member.server.store.first_revision, 1) >= member.server.store.compact_revision
 
 
 def _waiting(member: Member) -> int:

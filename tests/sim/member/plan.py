@@ -18,7 +18,7 @@ from tests.sim.member.world import new_world
 from tests.workloads.base import Workload
 
 SECONDS: Final = 15.0  # the duration of the faults, in virtual time
-WORKLOADS: Final = {name: programs.load(name, one.__name__) for one in (programs, raw) for name in one.NAMES}
+WORKLOADS: Final = {name: programs.load(name, home.__name__) for home in (programs, raw) for name in home.NAMES}
 KINDS: Final = (*CONDITIONS, *MEMBER_FAULTS, *PROGRAM_FAULTS)
 _GENTLE: Final = {"gentle", "users", "pruning", "slow_link", "small_limits", "burst", "compaction", "kill_program"}
 

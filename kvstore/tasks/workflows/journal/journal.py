@@ -32,9 +32,15 @@ class _LogClock:
     def __init__(self, local_seconds: Callable[[], float]) -> None:
         self._local_seconds = local_seconds
         self._lead_ms = float("-inf")  # the largest observed lead of log time over the local clock
+        self._newest_ms = 0
 
     def observe(self, log_time_ms: int) -> None:
         self._lead_ms = max(self._lead_ms, log_time_ms - 1000 * self._local_seconds())
+        self._newest_ms = max(self._newest_ms, log_time_ms)
+
+    def reset(self) -> None:
+        """Go back to the newest observed time, which the cluster has certainly reached."""
+        self._lead_ms = self._newest_ms - 1000 * self._local_seconds()
 
     def now_ms(self) -> int:
         return int(self._lead_ms + 1000 * self._local_seconds())
@@ -198,7 +204,7 @@ class Journal:
         self.size += entry.ByteSize()
         if entry.wait_ms and entry.number > self.past.loaded_until:
             # A timer begins. Log time may have fallen behind the estimate, as in an outage, which must not shorten it.
-            self.clock = _LogClock(self.store.clock)
+            self.clock.reset()
         self.clock.observe(entry.time_ms)
         if not is_event(entry):
             self._last_number_by_key[entry.key] = entry.number

@@ -109,12 +109,14 @@ async def bad_moment(world: World, rng: SimRng, learner: Member) -> None:
         return
     seconds = world.options.settings["vote_after"] + 3
     voter = rng.choice([one for one in world.members if not one.leads] or [learner])
-    if voter is not learner and voter.process is not None:
+    if voter is not learner and voter.process is not None and rng.chance(0.5):
         voter.note("bad_moment", "crashes")
         voter.kill(power=False)
         world.later(int(seconds * SECOND), world.restart, voter)
         await _until(world, seconds, lambda: False)
     else:
+        if not await _until(world, 3, lambda: learner.is_published):
+            return
         learner.note("bad_moment", "appends are held")
         hold = world.network.hold(learner.id, (AppendEntries,))
         await _until(world, seconds, lambda: False)

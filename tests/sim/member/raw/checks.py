@@ -12,6 +12,7 @@ the revisions that change none of them. These functions compare it with the actu
     check_watch_logs    Each watch has the nine properties listed in tests/support/consistency/watches.py.
 """
 
+import asyncio
 from collections import defaultdict
 from contextlib import suppress
 from typing import Any, Final
@@ -318,8 +319,7 @@ async def check_run(world: World) -> None:
         world.complain(f"undecided: {undecided}")
     _mark_history(world, operations, truth)
     for member in world.members:
-        if not member.server.is_learner:
-            await _check_history(world, member, truth.model)
+        await _check_history(world, member, truth.model)
 
 
 def _check_store(world: World, member: Member, model: Model) -> None:
@@ -334,12 +334,13 @@ def _check_store(world: World, member: Member, model: Model) -> None:
 
 async def _check_history(world: World, member: Member, model: Model) -> None:
     request = history_pb2.ReadHistoryRequest(key=LOW, range_end=HIGH)
-    try:
-        pages = [page async for page in HistoryStub(member.link.channel()).Read(request, wait_for_ready=True)]
-    except AioRpcError as error:
-        if error.code().name in ("UNAVAILABLE", "OUT_OF_RANGE"):  # the leadership moved, or pruning overtook the read
+    pages = None
+    while pages is None:
+        with suppress(AioRpcError):  # the leadership may move, or pruning may overtake the read
+            pages = [page async for page in HistoryStub(member.link.channel()).Read(request)]
+        if member.server.is_learner:
             return
-        raise
+        await asyncio.sleep(0.1)
     kept = range(member.server.store.first_revision, model.revision + 1)
     events = [kv_pb2.Event(type=one.event.type, kv=one.event.kv) for page in pages for one in page.changes]
     expected = [event for revision in kept for event in model.events.get(revision, [])]

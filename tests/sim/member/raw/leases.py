@@ -30,7 +30,13 @@ class Leases(RawWorkload):
 
     async def check(self) -> None:
         world = self.world
-        await until(lambda: all(log.id in world.gone_at for log in world.leases))
+        ids = {asked.request.ID for asked in world.history.operations if asked.kind == "grant"}
+
+        def has_none(member: Member) -> bool:
+            is_current = member.serves and member.server.store.applied_index == max(world.log)
+            return is_current and ids.isdisjoint(member.server.leases.lessor._leases)
+
+        await until(lambda: all(map(has_none, world.members)))
         truth = Truth(world.log, world.is_raw)
         world.complain(*check_leases(world.leases, truth, world.applied_at, world.gone_at, world.options.clock_error))
 
