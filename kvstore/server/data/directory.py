@@ -154,6 +154,8 @@ async def _prepare_start(
         return _Start(config, stored)
 
     check_no_restore(path)
+    if stored is None:  # otherwise the files are those of an interrupted first start
+        check_empty(path)
     start = await _find_cluster(config, stored, channel_factory, server_factory)
     if start.is_bootstrapping and before_bootstrap is not None:
         await before_bootstrap(start.config, channel_factory, server_factory)
@@ -166,7 +168,6 @@ async def _find_cluster(
 ) -> _Start:
     """Join a cluster or prepare to bootstrap one, for a member without data. Raises JoinRefused."""
     if config.join:
-        check_empty(config.data_dir)
         if config.bootstrap_expect:
             agreed_config = await agree_on_members(config, channel_factory, server_factory)
             if agreed_config is not None:  # otherwise there is a cluster already, which this member joins
@@ -175,7 +176,6 @@ async def _find_cluster(
         return _Start(config, stored, joining=joining)
 
     if config.initial_cluster_state == "existing":
-        check_empty(config.data_dir)
         joining = await ask_to_join(config, channel_factory)  # etcd's way: an operator has already added this member
         return _Start(config, stored, joining=joining)
     return _Start(config, stored, is_bootstrapping=True)
@@ -217,7 +217,6 @@ def _stored_or_new_identity(start: _Start, new_instance: Callable[[], int]) -> I
         own_cluster_id = start.joining.cluster_id
 
     if start.stored is None:
-        check_empty(config.data_dir)
         return new_identity(config, own_cluster_id, own_id, new_instance())
     if not start.stored.bootstrapped:  # the first start was interrupted, and the settings may have changed since
         return replace(start.stored, cluster_id=own_cluster_id, member_id=own_id, name=config.name)

@@ -179,6 +179,10 @@ class ClusterTable:
         """
         assert self._store.applied_index == 0, "only an empty store is bootstrapped"
         batch = self._store.engine.batch()
+        # An interrupted first start with other settings may have left its rows.
+        for member in self.members():
+            batch.delete(member_key(member.id))
+        batch.delete(schema.HISTORY)
         batch.put(_CLUSTER_ID, schema.pack_u64(cluster_id([member.id for member in members])))
         for member in members:
             batch.put(member_key(member.id), encode_member(member))
