@@ -17,7 +17,7 @@ from kvstore.client.calls.sick.balancer import Balancer
 from kvstore.client.calls.sick.budget import HedgeBudget
 from kvstore.client.calls.sick.hangs import HangDetector
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
-from kvstore.client.errors import ClientError, NotConnected, Unavailable
+from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
@@ -218,13 +218,15 @@ class Connection:
                 return await (call() if sent is None or repeats else sent)
             except rpc_error() as failure:
                 error = error_of(failure)
-                have_roles_changed = error == AUTH_OLD_REVISION and _now() < deadline
+                have_roles_changed = error == AUTH_OLD_REVISION
                 if self.discard_token_if_rejected(error):
                     may_repeat = have_roles_changed or not repeats
                 else:
                     may_repeat = have_roles_changed and repeats < REPEATS_WITHOUT_LOGIN_MAX
                 if not may_repeat:
                     raise
+                if have_roles_changed and _now() >= deadline:
+                    raise DeadlineExceeded(f"users or roles kept changing during a call to {self.url}") from None
             repeats += 1
             await self.connect(timeout, timeout)
 
