@@ -38,7 +38,7 @@ SERVER ?= kvstore
 WORKLOAD ?= register
 NEMESIS ?= all
 TIME ?= 60
-SIM_LEVEL := $(if $(filter member gossip,$(LEVEL)),.$(LEVEL))
+SIM_LEVEL := $(if $(filter-out raft,$(LEVEL)),.$(LEVEL))
 SEEDS = $(if $(SEED),$(SEED),$(FIRST)..$$(($(FIRST) + $(N) - 1)))
 
 # A Python must start, be supported and be able to create a venv. The system's Python comes first: others are often

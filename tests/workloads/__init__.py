@@ -24,5 +24,7 @@ NAMES: Final = (
 
 def load(name: str, package: str = __name__) -> type[Workload]:
     classes = [value for value in vars(import_module(f"{package}.{name}")).values() if isinstance(value, type)]
-    [workload] = [one for one in classes if issubclass(one, Workload) and getattr(one, "name", "") == name]
-    return workload
+    for workload in classes:
+        if issubclass(workload, Workload) and getattr(workload, "name", "") == name:
+            return workload
+    raise LookupError(f'{package}.{name} has no Workload with name = "{name}"')

@@ -48,6 +48,8 @@ class Watches(Workload):
 
     async def set_up(self) -> None:
         self._writers = [self.client(), self.client()]
+        endpoints = self.testbed.client_settings(self.name)["endpoints"]
+        self._pinned = [self.client(endpoints=[endpoint], timeout=0.3) for endpoint in endpoints]  # these may lag
         self._revisions: list[int] = []  # of the writer's transactions
         self._writes: list[Write] = []
         self._streams: list[Stream] = []
@@ -62,7 +64,15 @@ class Watches(Workload):
         while not self.testbed.is_stopping:
             keys = [QUIET] if self.rng.chance(0.02) else self.rng.sample(BUSY, self.rng.between(1, 4))
             await self._commit(keys, delete_share=0.25)
-            await self.think(pause)
+            await asyncio.gather(self.think(pause), self._query_last_transaction())
+
+    async def _query_last_transaction(self) -> None:
+        span = self._revisions[-2:]
+        query = self.rng.choice(self._pinned).history(ALL, prefix=True, from_revision=span[0], to_revision=span[-1])
+        with suppress(*OUTAGES, RevisionError, TimeoutError):
+            async with asyncio.timeout(0.3):
+                received = [Write.of(change.event) async for change in query]
+            self._compare(("history", span), received, self._select(ALL, None, span[0]))
 
     async def _commit(self, keys: list[bytes], delete_share: float) -> None:
         number = len(self._revisions)

@@ -1,6 +1,7 @@
 """A load balancer that gives each call to the next member, as nginx's `grpc_pass` does.
 
-It has no health checks, and skips a member only if that refuses the connection.
+It has no health checks, and skips a member only if that refuses the connection. While faults last, it holds up some
+calls, so that later calls of the same connection overtake them.
 """
 
 from collections.abc import AsyncIterator
@@ -27,6 +28,8 @@ def start_balancer(world: World) -> None:
 @final
 class _Balancer:
     def __init__(self, world: World) -> None:
+        self._world = world
+        self._rng = world.options.stream("balancer")
         self._channels = [make_channel(member.address, _PATIENT) for member in world.members]
         self._turns = cycle(self._channels)
         server = Server(ServerOptions())
@@ -45,6 +48,8 @@ class _Balancer:
         return await context.abort(grpc.StatusCode.UNAVAILABLE, "Received http2 header with status: 502")
 
     async def _forward(self, path: str, requests: AsyncIterator[bytes], context: Any) -> None:
+        if self._world.injected and self._rng.chance(0.2):
+            await self._world.wait(self._rng.log_uniform(0.1, 2))
         channel = await self._next_channel(context)
         metadata = [(name, value) for name, value in context.invocation_metadata() if name != "user-agent"]
         call = channel.stream_stream(path)(requests, timeout=context.time_remaining(), metadata=metadata)

@@ -16,19 +16,26 @@ from tests.sim.member.marks import MARKS
 from tests.sim.member.options import draw
 from tests.sim.member.plan import KINDS, SECONDS, WORKLOADS, Plan, run
 
-COMMAND: Final = "python -m tests.sim.member"
+COMMAND: Final = ".venv/bin/python -m tests.sim.member"
 HEAD: Final = f"{'ms':>11} {'':>4} {'event':<14} {'role':>6} {'applied/commit/last rev':<24} detail"
 _TRACE_TAIL: Final = 40
 
 
 def main(arguments: list[str]) -> int:
-    options = _parser().parse_args(arguments)
+    parser = _parser()
+    options = parser.parse_args(arguments)
+    first, _, last = options.seeds.partition("..")
+    if not (first + last).isdecimal() or int(last or first) < int(first):
+        parser.error(f"{options.seeds} is neither SEED nor FIRST..LAST")
+    required = set(options.on).union(*(WORKLOADS[name].requires for name in options.workloads))
+    for name in options.workloads:
+        if conflicts := required & WORKLOADS[name].excludes:
+            parser.error(f"the workload {name} cannot run with {min(conflicts)}")
 
     def plan_of(seed: int) -> Plan:
         plan = Plan.of(seed, options.seconds, options.workloads, options.on, options.off)
         return replace(plan, skipped=frozenset(options.skip))
 
-    first, _, last = options.seeds.partition("..")
     if not last:
         return _one(plan_of(int(first)), options)
     return play(

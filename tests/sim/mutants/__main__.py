@@ -28,6 +28,8 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--compiled", action="store_true")
     options = parser.parse_args(arguments)
     mutants = [m for m in load_all() if not options.names or m.name.startswith(tuple(options.names))]
+    if not mutants:
+        parser.error("no mutant has such a name")
     known: dict[str, list[object]] = {}
     if RESULTS.exists() and not options.fresh:
         known = json.loads(RESULTS.read_text())

@@ -39,8 +39,8 @@ FOLDERS = {  # by level: the folders whose code a cached result depends on
     "backups": ["raft", "kvstore", "tests/sim/member", "tests/sim/backups"],
     "test": ["raft", "kvstore", "tests"],
     "front_door": ["raft", "tests/sim/front_door"],
-    "apply": ["kvstore", "tests/properties/apply"],
-    "isolation": ["kvstore", "tests/properties/isolation"],
+    "apply": ["kvstore", "tests/sim/member", "tests/properties/apply"],
+    "isolation": ["kvstore", "tests/sim/member", "tests/properties/isolation"],
 }
 
 
