@@ -84,6 +84,7 @@ def _draw_kinds(seed: int) -> set[str]:
         *(kind for kind, share in CONDITIONS.items() if rng.chance(share)),
         *rng.sample(list(MEMBER_FAULTS), rng.choice([1, 2, 3, 4, 7])),
         *rng.sample(list(PROGRAM_FAULTS), rng.choice([1, 2, 3, 4])),
+        *["time_jump"] * rng.chance(0.2),  # nothing else reaches what takes minutes
     }
 
 

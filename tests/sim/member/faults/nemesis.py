@@ -18,7 +18,8 @@ MEMBER_FAULTS: Final = {
 PROGRAM_FAULTS: Final = {
     **dict.fromkeys(("kill_program", "pause_program", "cut_program", "burst"), 4),
     "compaction": 9,
-    **dict.fromkeys(("time_jump", "full_store"), 1),
+    "time_jump": 2,
+    "full_store": 1,
     "tear_connections": 4,
 }
 

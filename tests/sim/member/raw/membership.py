@@ -31,6 +31,10 @@ class Membership(RawWorkload):
     name = "membership"
     excludes = RawWorkload.excludes | {"gentle", "wrong_clock"}  # fewer than three voters cannot outvote a clock
 
+    async def set_up(self) -> None:
+        await until(lambda: all(member.is_published for member in self.world.members))
+        await asyncio.sleep(5.5)  # as in etcd, additions are refused until the members have been connected for 5 s
+
     async def run(self) -> None:
         world = self.world
         operator = Operator(world)
@@ -68,10 +72,7 @@ class Operator:
 
     async def run(self) -> None:
         world = self._world
-        await until(lambda: world.calm or all(member.is_published for member in world.members))
-        if (
-            not world.calm and world.options.settings["vote_after"]
-        ):  # add a learner early, because few additions succeed once faults begin
+        if world.options.settings["vote_after"]:  # add a learner early, because few additions succeed among faults
             await self._list()
             await self._add(learner=True)
         while not world.calm:
