@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kvstore.client import Client
+from kvstore.server.data.identity import read_identity, write_identity
 from tests.sim.scripted_cluster import simulate, start
 
 
@@ -47,3 +48,15 @@ def test_member_that_began_a_cluster_of_its_own_keeps_none_of_its_rows():
         assert new.server.cluster.members() == first.server.cluster.members()
 
     simulate(script, members=1)
+
+
+def test_data_beside_the_identity_of_an_interrupted_start_is_refused():
+    async def script(world):
+        [member] = await start(world.members)
+        member.kill(power=False)
+        path = member.config.data_dir
+        write_identity(path, replace(read_identity(path), bootstrapped=False))
+        await start([member])
+
+    with pytest.raises(AssertionError, match=r"BootstrapError.*has data"):
+        simulate(script, members=1)

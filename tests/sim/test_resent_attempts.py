@@ -1,6 +1,7 @@
 """A new stream resends a worker's attempts. Such a copy may arrive after its attempt has been completed."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -49,3 +50,29 @@ def test_completed_attempt_does_not_run_again(program, monkeypatch):
 
     simulate(script, members=1)
     assert events == ["handled", "resent"]
+
+
+def test_message_is_not_delivered_again_while_it_is_being_dead_lettered():
+    async def script(world):
+        [member] = await start(world.members)
+        client = App(member.address).client
+        fail = client.tasks.fail
+
+        async def fail_after_a_reconnect(*arguments, **options):
+            world.tcp.reset(member.process)
+            await asyncio.sleep(2)
+            return await fail(*arguments, **options)
+
+        async with client.consume("billing", topic="orders") as messages:
+            await client.publish("orders", "first")
+            received = []
+            async for message in messages:
+                received.append(message.value)
+                if len(received) == 2:
+                    break
+                with patch.object(type(client.tasks), "fail", staticmethod(fail_after_a_reconnect)):
+                    await messages.failed(message, "poison", final=True)
+                await client.publish("orders", "second")
+        assert received == [b"first", b"second"]
+
+    simulate(script, members=1)

@@ -7,7 +7,7 @@ that were pruned before the group read them.
 """
 
 import asyncio
-from collections import deque
+from collections import ChainMap, deque
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -53,6 +53,7 @@ class Receiver:
         self.session = SubscriptionSession(client, ttl)
         self.stream: WorkStream | None = None
         self.has_connected = False
+        self._returning: dict[int, str] = {}  # like `assigned`, for the messages that are being given back
         self._task: asyncio.Task[None] | None = None
 
         # What the consumer's loop reads. `wakeup` is set when there is something new.
@@ -137,10 +138,15 @@ class Receiver:
         delay: the seconds until the next attempt, instead of the backoff.
         """
         self.forget(token)
-        with suppress(PreconditionFailed, SessionExpired):  # the message was already reassigned
+        self._returning[token] = id_
+        try:
             await self.session.retry(
                 lambda: self._tasks.fail(id_, token, error, is_final=is_final, is_released=is_released, delay=delay)
             )
+        except (PreconditionFailed, SessionExpired):  # the message was already reassigned
+            pass
+        finally:
+            self._returning.pop(token, None)
 
     async def _acknowledge_gap(self, attempt: TaskAttempt) -> None:
         with suppress(SessionExpired):  # if the session has expired, another consumer gets the gap again
@@ -168,7 +174,7 @@ class Receiver:
     async def _receive_in_session(self) -> None:
         capacity = 0 if self.is_handler_stuck else self._prefetch
         stream = self.stream = self._tasks.work(self.session.lease, [self._queue], capacity, reports_starts=True)
-        stream._held = self.assigned
+        stream._held = ChainMap(self.assigned, self._returning)
         async for response in stream:
             await self._handle_response(stream, response)
             self.wakeup.set()

@@ -16,7 +16,7 @@ from pathlib import Path
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.server.data.folders import RECOVERY, StateFolders
 from kvstore.server.data.identity import Identity, write_identity
-from kvstore.server.data.layout import FEATURES_FILE, LOG_DIRECTORY, BootstrapError
+from kvstore.server.data.layout import FEATURES_FILE, LOG_DIRECTORY, MEMBER_FILE, BootstrapError
 from kvstore.server.members.member_lists import ReportedMembers, configuration_of
 from kvstore.state.cluster import versions
 from kvstore.state.cluster.members import ClusterTable, Member
@@ -72,6 +72,11 @@ class Opener:
 
             identity = self.identity
             if not identity.bootstrapped:
+                if store.applied_index or storage.last_index:
+                    raise BootstrapError(
+                        f"data directory {self.path} has data, but its {MEMBER_FILE} is that of an unfinished first "
+                        f"start; restore that file. {RECOVERY}"
+                    )
                 loaded = await self._write_first_rows(storage, store, cluster)
                 identity = replace(identity, bootstrapped=True)
                 write_identity(self.path, identity)

@@ -57,7 +57,7 @@ from kvstore.state.topics.gaps import GAP_SUB
 def register_changes(rpc: RpcServer, server: KvServer, writes: Writes) -> None:
     def add(name: str, command_field: str, message: Any, prepare: Callable[[Any], None]) -> None:
         method = ChangeMethod(server, writes, command_field, message.FromString, prepare)
-        rpc.add_calls(f"/kvstore.v1.Tasks/{name}", method.handle)
+        rpc.add_calls(f"/kvstore.v1.Tasks/{name}", method.handle_after_barrier if name == "Retry" else method.handle)
 
     max_ops = server.config.max_txn_ops
     add("Submit", "submit", pb.TaskSubmitRequest, partial(prepare_submit, max_ops))
@@ -100,6 +100,17 @@ class ChangeMethod:
             self._check_and_propose(calls)
         else:
             features.when_enabled(TASKS, partial(self._check_and_propose, calls), partial(_fail_all, calls))
+
+    def handle_after_barrier(self, calls: list[Call]) -> None:
+        """Handle calls that a stale state could refuse, or let through, wrongly."""
+
+        def done(error: KvError | None) -> None:
+            if error is None:
+                self.handle(calls)
+            else:
+                _fail_all(calls, error)
+
+        self._server.when_linearizable(done)
 
     def _check_and_propose(self, calls: list[Call]) -> None:
         valid = parsed(calls, self._parse, self._prepare)
