@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.client import SyncClient
 from tests.jepsen import guard
 from tests.jepsen.backends import BACKENDS
 from tests.jepsen.conftest import require
@@ -32,7 +33,7 @@ from tests.jepsen.guard import ROOT
 from tests.jepsen.network import Network
 from tests.jepsen.probe import BACKENDS as NEEDS
 from tests.jepsen.probe import missing, probe
-from tests.jepsen.run import flags_of, make_system, prune_compacted_history, show
+from tests.jepsen.run import flags_of, make_system, show
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
@@ -105,7 +106,8 @@ def test_every_scenario_takes_effect_and_heals(netns: dict[str, str], tmp_path: 
     with network_of(COUNT) as network:
         system = make_system(network, COUNT, tmp_path)
         with system:
-            prune_compacted_history(system)  # for s-45
+            with SyncClient(system.cluster.endpoints) as client:
+                client.set_history_retention(0)  # for s-45
             for name, fault in SCENARIOS.items():
                 if fault not in FAULTS.values() and not missing(fault.needs, netns):
                     system.cluster.wait_leader()

@@ -8,10 +8,10 @@ from tests.sim.costs.counting import count_all
 # The most calls and turns. They leave about 3 % of room, since a change may shift the timers against each other.
 BOUNDS = {
     ("put", "client"): (81, 4.2),
-    ("put", "followers"): (895, 7.6),
+    ("put", "followers"): (895, 7.9),
     ("put", "leader"): (881, 12.4),
     ("submission", "client"): (83, 4.2),
-    ("submission", "followers"): (981, 8.4),
+    ("submission", "followers"): (981, 7.9),
     ("submission", "leader"): (942, 12.6),
     ("idle second", "followers"): (5077, 135.9),
     ("idle second", "leader"): (4533, 104.8),

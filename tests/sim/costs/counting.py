@@ -15,6 +15,7 @@ from raft.testing.loop import SimLoop
 from tests.sim.costs.cluster import Cluster
 
 PACE_SECONDS: Final = 0.01
+REPEATS: Final = 90  # they take about a second, so the timers that fire once a second count once, whatever their phase
 _INLINED: Final = ("<listcomp>", "<setcomp>", "<dictcomp>")  # these are no calls from Python 3.12 on
 _TURN: Final = SimLoop._run_once.__code__
 
@@ -80,8 +81,8 @@ async def paced(request: Callable[[], Awaitable[object]]) -> None:
 async def count_all(cluster: Cluster) -> dict[str, dict[str, Cost]]:
     """Return the costs by operation. Those of a request include the members' other work during its pause."""
     async with Client(cluster.leader.address) as client:
-        put = await count(cluster, partial(paced, lambda: client.put("key", "value")), 50)
-        submission = await count(cluster, partial(paced, lambda: client.tasks.submit([Task(name="job")])), 50)
+        put = await count(cluster, partial(paced, lambda: client.put("key", "value")), REPEATS)
+        submission = await count(cluster, partial(paced, lambda: client.tasks.submit([Task(name="job")])), REPEATS)
         # A cluster must also rest while it has distant deadlines.
         await client.put("expiring", "value", ttl=3600)
         await client.tasks.submit([Task(name="job", delay_ms=3_600_000)])
