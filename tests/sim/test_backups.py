@@ -3,6 +3,10 @@
 `make sim WHAT=backups` runs more seeds, and `make mutants ARGS=B-` checks that the simulation finds known bugs.
 """
 
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+
 import pytest
 
 from tests.sim.backups.world import SECONDS, run
@@ -24,6 +28,7 @@ def test_seed_has_no_violation(seed: int) -> None:
 
 @pytest.mark.slow
 def test_short_seed_has_no_violation_and_the_same_trace_twice() -> None:
-    outcome = run(4, seconds=30)
-    assert outcome.ok, outcome.violation
-    assert run(4, seconds=30).hash == outcome.hash
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:  # it has no state of other tests
+        first, second = process.map(partial(run, seconds=30), [4, 4])
+    assert first.ok, first.violation
+    assert first.hash == second.hash

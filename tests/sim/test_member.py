@@ -45,7 +45,7 @@ def covering_plans(first_seed: int) -> list[Plan]:
 
 
 def new_process() -> ProcessPoolExecutor:
-    """A run replaces the process's random numbers, of which a thread left by another test would take some."""
+    """A seed must do here what its printed command does, whatever state other tests have left behind."""
     return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
 
 

@@ -146,7 +146,7 @@ class Environment:
 
     def _log(self, level: str, text: str) -> None:
         process = self.loop.current
-        if not process.alive:
+        if not process.alive or self.threads.is_outside:
             return
         if level in _LOUD and not any(expected in text for expected in self.expected_errors):
             self.complain(f"{process.name} logged an error: {text}")

@@ -60,6 +60,10 @@ def simulated_machine(loop: SimLoop, tcp: Tcp, threads: Threads, seed: int) -> I
 
         loop.current.spawn(threads.run(work))
 
+    def seeded(name: str) -> Callable[..., Any]:
+        return lambda *arguments: getattr(unseeded if threads.is_outside else rng, name)(*arguments)
+
+    unseeded = random.Random()
     loop.set_task_factory(partial(_NumberedTask, count()))
     rng = random.Random(seed)
     with (
@@ -76,9 +80,9 @@ def simulated_machine(loop: SimLoop, tcp: Tcp, threads: Threads, seed: int) -> I
         patch("time.time", lambda: (WALL + loop.now) / SECOND),
         patch("os.getpid", lambda: 1),  # a subscriber stores these two
         patch("socket.gethostname", lambda: "machine"),
-        patch("os.urandom", rng.randbytes),
+        patch("os.urandom", seeded("randbytes")),
         patch("bcrypt.gensalt", lambda cost: b"$2b$04$" + b"." * 22),
-        patch.multiple(random, _urandom=rng.randbytes, uniform=rng.uniform, random=rng.random),
+        patch.multiple(random, _urandom=seeded("randbytes"), uniform=seeded("uniform"), random=seeded("random")),
         _without_garbage_collection(),
     ):
         yield

@@ -22,8 +22,14 @@ class Threads:
     def __init__(self, loop: SimLoop) -> None:
         self.is_frozen = False  # while True, time stands still and no faults are injected
         self._loop = loop
+        self._outsiders = set(threading.enumerate()) - {threading.current_thread()}
         self._yielded: SimpleQueue[float | None] = SimpleQueue()  # a thread's sleep time, or None when it is done
         self._unfinished: dict[threading.Thread, SimpleQueue[bool]] = {}  # True resumes a thread, and False kills it
+
+    @property
+    def is_outside(self) -> bool:
+        """Whether the calling thread is older than the simulation, like one that another test has left behind."""
+        return threading.current_thread() in self._outsiders
 
     async def run(self, work: Callable[[], Any]) -> Any:
         """Run work in a thread, which is paused and killed with its process."""
