@@ -60,8 +60,8 @@ def simulated_machine(loop: SimLoop, tcp: Tcp, threads: Threads, seed: int) -> I
 
         loop.current.spawn(threads.run(work))
 
-    def seeded(name: str) -> Callable[..., Any]:
-        return lambda *arguments: getattr(unseeded if threads.is_outside else rng, name)(*arguments)
+    def draw(name: str, *arguments: Any) -> Any:
+        return getattr(unseeded if threads.is_outside else rng, name)(*arguments)
 
     unseeded = random.Random()
     loop.set_task_factory(partial(_NumberedTask, count()))
@@ -80,9 +80,14 @@ def simulated_machine(loop: SimLoop, tcp: Tcp, threads: Threads, seed: int) -> I
         patch("time.time", lambda: (WALL + loop.now) / SECOND),
         patch("os.getpid", lambda: 1),  # a subscriber stores these two
         patch("socket.gethostname", lambda: "machine"),
-        patch("os.urandom", seeded("randbytes")),
+        patch("os.urandom", partial(draw, "randbytes")),
         patch("bcrypt.gensalt", lambda cost: b"$2b$04$" + b"." * 22),
-        patch.multiple(random, _urandom=seeded("randbytes"), uniform=seeded("uniform"), random=seeded("random")),
+        patch.multiple(
+            random,
+            _urandom=partial(draw, "randbytes"),
+            uniform=partial(draw, "uniform"),
+            random=partial(draw, "random"),
+        ),
         _without_garbage_collection(),
     ):
         yield
