@@ -1,11 +1,13 @@
 """The base class of the workloads."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, ClassVar, Final, TypeVar
 
 from kvstore.client import Client
-from kvstore.client.errors import IdempotencyKeyExpired, Overloaded, Unavailable
+from kvstore.client.errors import IdempotencyKeyExpired, Overloaded, PreconditionFailed, Unavailable
+from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvstore.tasks import App
 from raft.testing.sim.rng import SimRng
 from tests.workloads.testbed import Testbed
@@ -81,3 +83,13 @@ async def persistently(call: Callable[[], Awaitable[T]]) -> T:
             return await call()
         except OUTAGES:
             await asyncio.sleep(0.3)
+
+
+@contextmanager
+def unless_at_a_learner() -> Iterator[None]:
+    """Enclose the calls of a client that knows only one member, which refuses them if it is a learner."""
+    try:
+        yield
+    except PreconditionFailed as error:
+        if error.message != NOT_SUPPORTED_FOR_LEARNER.message:
+            raise

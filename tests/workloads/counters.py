@@ -14,7 +14,7 @@ from kvstore.client import Client, KeyValue, txn
 from kvstore.client.errors import Compacted, OutOfBounds
 from kvstore.client.topics import VersionConflict
 from kvstore.tasks import App
-from tests.workloads.base import OUTAGES, Workload, persistently
+from tests.workloads.base import OUTAGES, Workload, persistently, unless_at_a_learner
 
 _TABLE: Final = b"counters/table/"
 _FIRST: Final = _TABLE + b"a"
@@ -53,7 +53,7 @@ class Counters(Workload):
 
     async def _repeat(self, step: Callable[[Client], Awaitable[None]]) -> None:
         while not self.testbed.is_stopping:
-            with suppress(*OUTAGES):
+            with suppress(*OUTAGES), unless_at_a_learner():
                 await step(self.rng.choice(self._clients))
             await self.think(2)
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.client import CaughtUp, Client, Event, txn
 from kvstore.client.errors import Compacted, RevisionError
-from tests.workloads.base import OUTAGES, Workload, persistently
+from tests.workloads.base import OUTAGES, Workload, persistently, unless_at_a_learner
 
 ALL: Final = b"watches/keys/"
 BUSY: Final = [ALL + name for name in (b"a1", b"a2", b"a3", b"b1", b"b2")]
@@ -69,7 +69,7 @@ class Watches(Workload):
     async def _query_last_transaction(self) -> None:
         span = self._revisions[-2:]
         query = self.rng.choice(self._pinned).history(ALL, prefix=True, from_revision=span[0], to_revision=span[-1])
-        with suppress(*OUTAGES, RevisionError, TimeoutError):
+        with suppress(*OUTAGES, RevisionError, TimeoutError), unless_at_a_learner():
             async with asyncio.timeout(0.3):
                 received = [Write.of(change.event) async for change in query]
             self._compare(("history", span), received, self._select(ALL, None, span[0]))
@@ -146,6 +146,7 @@ class Watches(Workload):
                 self.expect(False, f"{stream} has ended")
             except Compacted as error:
                 self.mark("watch_compacted")
+                stream.start = start or min(stream.start, watch.next_revision)  # "now" is earlier at a lagging member
                 may_have_begun_late = 0 < start < error.compact_revision and not stream.complete_until
                 if not (self._may_prune or may_have_begun_late):
                     stream.compacted_at = error.compact_revision
