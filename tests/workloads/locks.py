@@ -15,6 +15,7 @@ from grpc.aio import AioRpcError
 
 from kvstore.client import Client, Lock, Session
 from kvstore.client.errors import Compacted, LockTimeout, NotLeader, SessionExpired
+from kvstore.client.recipes.session import SessionLeaseNotFound
 from kvstore.pb import v3election_pb2 as election_pb
 from kvstore.pb import v3lock_pb2 as lock_pb
 from kvstore.pb.rpc_pb2 import AuthenticateRequest
@@ -95,6 +96,8 @@ class Contender:
                         await self._rng.choice(self._workload.ways)(self, session)
                     if session.is_lost:
                         raise SessionExpired("the session is lost")
+            except SessionLeaseNotFound:
+                pass  # Unlike a renewal, a grant can wait behind data, and so expire before its session opens.
             except (SessionExpired, NotLeader) as error:
                 self._expect(not self._testbed.is_gentle, f"a session was lost without a cause: {error!r}")
             except OUTAGES:
