@@ -25,12 +25,13 @@ from tests.sim.member.world import World, new_world
 from tests.support.seed import seeds
 from tests.workloads.base import Workload
 
-# The writes that no workload sends
+# The writes that no workload has to send
 OMITTED = (
     "/etcdserverpb.Cluster/MemberUpdate",
     *(f"/etcdserverpb.Maintenance/{name}" for name in ("Alarm", "Defragment", "MoveLeader", "Downgrade")),
     *(f"/kvstore.v1.Peers/{name}" for name in ("Invite", "Repair", "CorrectTime")),
     "/etcdserverpb.Auth/AuthDisable",
+    "/kvstore.v1.Tasks/SkipPruned",
     "/kvstore.v1.History/Erase",  # it needs RocksDB
 )
 
