@@ -101,6 +101,7 @@ class Call(Generic[Q, R]):
         self._deadline = self._dialing_since + self.timeout
         self.busy_endpoints = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
         self._was_sent = False  # by any attempt
+        self._last_outage: Unavailable | None = None
         self._hedge_count = 0
         self._diversions = Diversions(pool)  # the refusals with which unhealthy members have sent the call elsewhere
 
@@ -125,8 +126,11 @@ class Call(Generic[Q, R]):
                 first_attempt = None  # it has failed, so the next round sends the request itself
                 self._note_failure(error, endpoint)
                 should_retry = await self._back_off(error, endpoint)
-                if not should_retry:
-                    raise self._error_to_raise(error) from None
+                if should_retry:
+                    continue
+                # The call went to a learner only because the voters had failed, so their error is the cause.
+                cause = self._last_outage if is_refused_by_learner(error, self._pool) else None
+                raise self._error_to_raise(cause or error) from None
 
     @property
     def _seconds_left(self) -> float:
@@ -233,6 +237,8 @@ class Call(Generic[Q, R]):
 
     def _note_failure(self, error: ClientError, endpoint: Endpoint) -> None:
         """Avoid an endpoint that cannot serve the call, and restart `dial_timeout` if the connection itself works."""
+        if isinstance(error, Unavailable):
+            self._last_outage = error
         if isinstance(error, Unavailable) or is_refused_by_learner(error, self._pool):
             self._pool.failed(endpoint)
 

@@ -10,11 +10,13 @@ import pytest
 
 from kvstore.client import Client, errors
 from kvstore.client.calls import hedge
+from kvstore.client.calls.attempts import Call
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.sick.budget import HEDGED_CALLS_MAX
 from kvstore.client.calls.sick.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
 from kvstore.client.calls.sick.silence import EARLY_GIVE_UPS_MAX, POLL_SECONDS, SilenceTimer
 from kvstore.client.calls.statuses import to_client_error
+from kvstore.client.errors import Unavailable
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.common.reserved import FREQUENT_HEARTBEAT
 from kvstore.errors import DIVERTED, NOT_SUPPORTED_FOR_LEARNER, REASON
@@ -99,6 +101,17 @@ async def test_read_fails_over_from_a_learner():
     async with FakeMember(script) as learner, FakeMember() as voter, Client([learner.url, voter.url]) as client:
         await client.get("key", prefix=True, timeout=60)
         assert voter.arrived
+
+
+async def test_call_that_ends_at_a_learner_reports_the_outage_of_the_voters(monkeypatch):
+    outage = refuse(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
+    refusal = refuse(grpc.StatusCode.FAILED_PRECONDITION, NOT_SUPPORTED_FOR_LEARNER.message)
+    async with FakeMember(outage) as voter, FakeMember(refusal) as learner:
+        monkeypatch.setattr(Call, "_seconds_left", property(lambda _: 0 if learner.arrived else 3600))
+        async with Client([voter.url, learner.url], **PATIENT) as client:
+            with pytest.raises(Unavailable):
+                await client.get("key", prefix=True)
+        assert learner.arrived
 
 
 @pytest.mark.parametrize(("call", "user"), [("put", ""), ("range", ""), ("submit", ""), ("get", "root")])
