@@ -34,5 +34,11 @@ TASK_KEYS: Final = AGREED_LIMITS
 # Also level 9: a workflow run that a worker cannot replay goes to the other workers, and has no effect if none can. A
 # cancelled run gives up its unique key and its id while it is still stopping.
 DEPLOYS: Final = AGREED_LIMITS
+# Level 10: the history of a prefix or a topic can be kept, members number the events of streams, and a consumer can
+# commit a batch of messages.
+EVENTS: Final = 10
+# Also level 10: a task that does not fit a worker's code waits for the other workers.
+OTHER_WORKERS: Final = 10
 
-NEWEST: Final = AGREED_LIMITS
+# The store's formats follow from this, so a level is declared by its constant above and nowhere else.
+NEWEST: Final[int] = max(level for name, level in dict(globals()).items() if name.isupper())

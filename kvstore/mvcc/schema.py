@@ -25,29 +25,11 @@ FORMAT_RETENTION: Final = 4  # a history retention policy, so pruned events may 
 FORMAT_SUBSCRIPTIONS: Final = 5  # rows of subscriptions
 FORMAT_PREFIX_RETENTION: Final = 6  # retention by prefix, so the history of some keys begins later than that of others
 FORMAT_FEATURE_LEVEL: Final = 7  # a replicated feature level
-FORMAT_DELIVERY: Final = 8  # the feature level LEVEL_DELIVERY
-FORMAT_WRITES: Final = 9  # the feature level LEVEL_WRITES
-FORMAT_TRANSACTIONS: Final = 10  # the feature level LEVEL_TRANSACTIONS
-FORMAT_WORKFLOWS: Final = 11  # the feature level LEVEL_WORKFLOWS
-FORMAT_RUN_STATUS: Final = 12  # the feature level LEVEL_RUN_STATUS
-FORMAT_TASK_INDEX: Final = 13  # the feature level LEVEL_TASK_INDEX
-FORMAT_FINISHED_LIMIT: Final = 14  # the feature level LEVEL_FINISHED_LIMIT
-FORMAT_AGREED_LIMITS: Final = 15  # the feature level LEVEL_AGREED_LIMITS
-FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_AGREED_LIMITS + 1))  # the formats that this version can open
 
-# The format that each feature level needs, indexed by level. From level 1 on, each level has a format of its own.
-LEVEL_FORMATS: Final = (
-    FORMAT_INITIAL,
-    FORMAT_FEATURE_LEVEL,
-    FORMAT_DELIVERY,
-    FORMAT_WRITES,
-    FORMAT_TRANSACTIONS,
-    FORMAT_WORKFLOWS,
-    FORMAT_RUN_STATUS,
-    FORMAT_TASK_INDEX,
-    FORMAT_FINISHED_LIMIT,
-    FORMAT_AGREED_LIMITS,
-)
+# The format that each feature level needs, indexed by level. From level 1 on, each level takes the next format.
+LEVEL_FORMATS: Final = (FORMAT_INITIAL, *range(FORMAT_FEATURE_LEVEL, FORMAT_FEATURE_LEVEL + levels.NEWEST))
+FORMATS: Final = tuple(range(FORMAT_INITIAL, LEVEL_FORMATS[-1] + 1))  # the formats that this version can open
+
 LEVEL_ISOLATION: Final = levels.ISOLATION
 LEVEL_DELIVERY: Final = levels.DELIVERY
 LEVEL_WRITES: Final = levels.WRITES

@@ -81,7 +81,11 @@ async def test_single_member_has_the_newest_feature_level_at_revision_1(tmp_path
         [member] = live.running
         await member.server.published.wait()
         store = member.server.store
-        assert (store.feature_level, store.format, store.current_revision) == (9, schema.FORMAT_AGREED_LIMITS, 1)
+        assert (store.feature_level, store.format, store.current_revision) == (
+            schema.LEVEL_NEWEST,
+            schema.FORMATS[-1],
+            1,
+        )
 
 
 @pytest.mark.slow
@@ -225,7 +229,8 @@ async def test_an_older_release_cannot_join(tmp_path: Path, monkeypatch: pytest.
         [member] = live.running
         await member.server.published.wait()
         monkeypatch.setattr(auto_join, "schema", OLDER_SCHEMA)
-        assert "the cluster is at feature level 9" in await why_not(joining(live, "m2", peer_url(member)))
+        reason = await why_not(joining(live, "m2", peer_url(member)))
+        assert f"the cluster is at feature level {schema.LEVEL_NEWEST}" in reason
         assert len(member.server.cluster.members()) == 1
 
 

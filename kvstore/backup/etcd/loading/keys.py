@@ -84,7 +84,7 @@ def load_ttls(source: SnapshotSource, writer: StoreWriter) -> int:
         size += ttl_bytes(key)
         for row, value in ttl_rows:
             writer.put(row, value)
-    if size and writer.format < store_schema.FORMAT_WRITES:
+    if size and writer.format < store_schema.LEVEL_FORMATS[store_schema.LEVEL_WRITES]:
         raise BboltError("it has TTLs, but not the feature level that they need")
     return size
 
