@@ -1533,6 +1533,7 @@ class TaskGetRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     IS_EXACT_FIELD_NUMBER: _builtins.int
+    WITH_KEY_HOLDERS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     wait: _builtins.bool
@@ -1541,16 +1542,19 @@ class TaskGetRequest(_message.Message):
     """True: `id` is not looked up in other queues. False: fail if several of the caller's queues have the id. Unset: prefer
     the task with exactly this id.
     """
+    with_key_holders: _builtins.bool
+    """Set TaskStatus.key_holders. This may read 100,000 of the queue's delayed tasks and dead letters. Not with `wait`."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         wait: _builtins.bool = ...,
         is_exact: _builtins.bool | None = ...,
+        with_key_holders: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "is_exact", b"is_exact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "id", b"id", "is_exact", b"is_exact", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "id", b"id", "is_exact", b"is_exact", "wait", b"wait", "with_key_holders", b"with_key_holders"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__is_exact: _TypeAlias = _typing.Literal["is_exact"]  # noqa: Y015
     _WhichOneofArgType__is_exact: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact"]  # noqa: Y015
@@ -1610,6 +1614,8 @@ class TaskStatus(_message.Message):
     IS_PARTIAL_MATCH_FIELD_NUMBER: _builtins.int
     WAITS_FOR_KEY_FIELD_NUMBER: _builtins.int
     IS_ASTRAY_FIELD_NUMBER: _builtins.int
+    KEY_HOLDER_COUNT_FIELD_NUMBER: _builtins.int
+    KEY_HOLDERS_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     """The current state."""
     attempt: _builtins.int
@@ -1656,10 +1662,16 @@ class TaskStatus(_message.Message):
     """The run is FAILED because no worker could replay it, but it has not finished: its parent and its group go on
     waiting, it keeps its unique key, it can be cancelled, and `keep_ms` has not begun. From feature level 9 on.
     """
+    key_holder_count: _builtins.int
+    """Set only by Get with `with_key_holders`, if the task `waits_for_key`: the number of started and unfinished tasks
+    with its queue and key, and the ids of up to 10 of them.
+    """
     @_builtins.property
     def task(self) -> Global___Task:
         """The definition, as it was submitted."""
 
+    @_builtins.property
+    def key_holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1681,10 +1693,12 @@ class TaskStatus(_message.Message):
         is_partial_match: _builtins.bool = ...,
         waits_for_key: _builtins.bool = ...,
         is_astray: _builtins.bool = ...,
+        key_holder_count: _builtins.int = ...,
+        key_holders: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_astray", b"is_astray", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "waits_for_key", b"waits_for_key", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_astray", b"is_astray", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "key_holder_count", b"key_holder_count", "key_holders", b"key_holders", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "waits_for_key", b"waits_for_key", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1708,6 +1722,8 @@ class TaskListRequest(_message.Message):
     SINCE_MS_FIELD_NUMBER: _builtins.int
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ONLY_ASTRAY_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     """Only tasks of this queue. Empty: all queues."""
     state: Global___TaskState.ValueType
@@ -1720,7 +1736,7 @@ class TaskListRequest(_message.Message):
     """Only tasks whose ids have this prefix, as submitted or as stored."""
     newest_first: _builtins.bool
     """Order by the time of submission, newest first, instead of by id. Of a subscription's messages, such a list has only
-    the dead letters. An index serves all filters except `prefix` and `text`. Each of the next fields implies this one.
+    the dead letters. No index serves `prefix`, `text` and `key`. Each of the next fields implies this one.
     """
     name: _builtins.str
     """Only tasks with this function name."""
@@ -1736,6 +1752,12 @@ class TaskListRequest(_message.Message):
     """Only tasks whose id or arguments contain this text as words; see also TaskStatus.is_partial_match. Case matters,
     except in an email address. At most 1,000 characters.
     """
+    key: _builtins.str
+    """Members of 0.5 ignore the next two fields, so check `key` and `is_astray` of each task before you change it.
+    Only tasks with this key.
+    """
+    only_astray: _builtins.bool
+    """Only workflow runs that are astray."""
     def __init__(
         self,
         *,
@@ -1751,10 +1773,12 @@ class TaskListRequest(_message.Message):
         since_ms: _builtins.int = ...,
         until_ms: _builtins.int = ...,
         text: _builtins.str = ...,
+        key: _builtins.str = ...,
+        only_astray: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "limit", b"limit", "name", b"name", "newest_first", b"newest_first", "only_workflows", b"only_workflows", "parent", b"parent", "prefix", b"prefix", "queue", b"queue", "since_ms", b"since_ms", "state", b"state", "text", b"text", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "key", b"key", "limit", b"limit", "name", b"name", "newest_first", b"newest_first", "only_astray", b"only_astray", "only_workflows", b"only_workflows", "parent", b"parent", "prefix", b"prefix", "queue", b"queue", "since_ms", b"since_ms", "state", b"state", "text", b"text", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
