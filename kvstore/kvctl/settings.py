@@ -179,7 +179,7 @@ def _file_layer(path: Path | None, environment: Mapping[str, str]) -> RawValues:
         flag = key.replace("_", "-")
         origin = f"{key} in {path}"
         check_known(OPTIONS, flag, origin)
-        options[flag] = RawValue(as_text(value, origin), origin)
+        options[flag] = RawValue(as_text(value, OPTIONS[flag], origin), origin)
     return {flag: value for flag, value in options.items() if value.text}
 
 

@@ -99,8 +99,11 @@ def _read_rules(policy: Path) -> tuple[AuditRule, ...]:
 
 
 def _parse_rule(rule: object, where: str) -> AuditRule:
+    from kvstore.settings.file import typed
+
     if not isinstance(rule, dict) or not _RULE_KEYS.issuperset(rule):
         raise SettingsError(f"{where} must be a mapping with only the keys kinds, users, prefixes and log")
+    rule["log"] = typed(rule.get("log", True))
     for name, value in rule.items():
         _check_type(name, value, where)
     if unknown := set(rule.get("kinds", ())) - set(KINDS):
@@ -110,7 +113,7 @@ def _parse_rule(rule: object, where: str) -> AuditRule:
         kinds=tuple(rule.get("kinds", KINDS)),
         users=tuple(rule.get("users", ())),
         prefixes=tuple(prefix.encode(errors="replace") for prefix in rule.get("prefixes", ())),
-        log=rule.get("log", True),
+        log=rule["log"],
     )
 
 

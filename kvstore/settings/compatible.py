@@ -57,7 +57,7 @@ COMPATIBLE: Final = [
     _ignored("skip-client-san-verification", "bool", "false", "true"),
     _unsupported("wal-dir", "text"),
     _unsupported("enable-v2v3", "text"),
-    _unsupported("proxy", "text", "off", "false"),  # YAML reads off as false
+    _unsupported("proxy", "text", "off", "false", "no"),  # YAML libraries rewrite off like this
     *[
         _unsupported(flag, "text", instead=_INSTEAD_OF_DISCOVERY)
         for flag in ("discovery", "discovery-proxy", "discovery-endpoints", "discovery-token")

@@ -12,6 +12,7 @@ etcd reads a duration without a unit as nanoseconds, while the command line read
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -19,11 +20,25 @@ import yaml
 
 from kvstore.settings.compatible import FILE_KEYS, FILE_SECTIONS
 from kvstore.settings.flags import SETTINGS
-from kvstore.settings.values import RawValue, RawValues, SettingsError, check_known
+from kvstore.settings.values import RawValue, RawValues, Setting, SettingsError, check_known
 
 # The thresholds for a duration without a unit.
 AMBIGUOUS_MIN: Final = 10**6  # could mean 1 ms or twelve days
 NANOSECONDS_MIN: Final = 10**8  # means 0.1 seconds, because no setting needs three years
+
+_TYPED_KINDS: Final = ("bool", "int", "duration")  # every other kind of setting is text
+
+
+class _Unquoted(str):
+    """A value as it was written, which YAML would convert to another type, such as 012345, 1.10 or no."""
+
+
+class _Loader(yaml.SafeLoader):
+    """Converts no value, since only its setting tells whether it is text."""
+
+
+for _type in ("bool", "int", "float", "timestamp", "value"):
+    _Loader.add_constructor(f"tag:yaml.org,2002:{_type}", lambda loader, node: _Unquoted(loader.construct_scalar(node)))
 
 
 class _Entry(NamedTuple):
@@ -50,7 +65,7 @@ def read_file(path: Path, notes: list[str]) -> RawValues:
         origin = f"{entry.name} in {path}"
         check_known(SETTINGS, flag, origin)
 
-        text = as_text(entry.value, origin)
+        text = as_text(entry.value, SETTINGS[flag], origin)
         if SETTINGS[flag].kind in ("int", "duration"):
             text = _without_exponent(text)
         if SETTINGS[flag].kind == "duration":
@@ -64,10 +79,10 @@ def read_mapping(path: Path, option: str) -> dict[str, object]:
     try:
         # With a file object as input, PyYAML's errors do not quote the line, which may hold a secret.
         with path.open("rb") as file:
-            document = yaml.safe_load(file)
+            document = yaml.load(file, _Loader)
     except OSError as error:
         raise SettingsError(f"{option}: {path} cannot be read: {error.strerror}") from None
-    except (yaml.YAMLError, ValueError) as error:  # PyYAML raises ValueError for an impossible date
+    except (yaml.YAMLError, ValueError) as error:  # PyYAML raises ValueError for an impossible escape
         raise SettingsError(f"{option}: {path} is not YAML: {' '.join(str(error).split())}") from None
     if not isinstance(document, dict | None):
         raise SettingsError(f"{option}: {path} must contain `name: value` lines")
@@ -94,12 +109,22 @@ def _flatten(keys: tuple[str, ...], value: object) -> Iterator[_Entry]:
         yield _Entry(keys, value)
 
 
-def as_text(value: object, origin: str) -> str:
+def typed(value: object) -> object:
+    """Return what YAML makes of a value that must be a number or a boolean."""
+    if isinstance(value, _Unquoted):
+        with suppress(yaml.YAMLError, ValueError):  # the caller's own check names the setting
+            return yaml.safe_load(value)
+    return value
+
+
+def as_text(value: object, setting: Setting, origin: str) -> str:
     """Return a YAML value as it would be written on the command line. Raises SettingsError."""
+    if setting.kind in _TYPED_KINDS:
+        value = typed(value)
     if isinstance(value, bool):
         return "true" if value else "false"
-    if isinstance(value, list) and all(isinstance(item, (str, int)) for item in value):
-        return ",".join(str(item) for item in value)
+    if isinstance(value, list) and all(isinstance(item, str) for item in value):
+        return ",".join(value)
     if value is None:
         return ""
     if isinstance(value, (str, int, float)):

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.etcd import settings
+from kvstore.kvctl.settings import _file_layer
 from kvstore.settings.config import ServerConfig, TracingSettings, resolve
+from kvstore.settings.file import read_file
 from kvstore.settings.values import SettingsError
 
 # A configuration as k3s and RKE2 write it, without their certificates.
@@ -218,3 +220,16 @@ def test_in_etcd_mode_the_config_file_overrides_all_other_settings(write: Write,
 
 def test_in_etcd_mode_a_file_without_a_data_dir_uses_etcds_default(write: Write) -> None:
     assert settings(["--data-dir=x", f"--config-file={write('name: a')['config-file']}"], {}).data_dir == Path("a.etcd")
+
+
+@pytest.mark.parametrize("text", ["012345", "0x1F", "1_000", "1.10", "12:30", "no", "On", ".inf", "2026-02-30", "+7"])
+def test_text_stays_as_it_was_written(write: Write, text: str) -> None:
+    path = Path(write(f"join-token: {text}\ndata-dir: {text}\ncors:\n- {text}")["config-file"])
+    assert [value.text for value in read_file(path, []).values()] == [text] * 3
+    path.write_text(f"password: {text}")
+    assert _file_layer(path, {})["password"].text == text
+
+
+def test_numbers_and_booleans_have_all_spellings_of_yaml(write: Write) -> None:
+    path = Path(write("snapshot-count: 0x10\npre-vote: no\nvote-after: 1:30\nzone: ~")["config-file"])
+    assert [value.text for value in read_file(path, []).values()] == ["16", "false", "90", ""]
