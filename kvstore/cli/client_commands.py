@@ -12,7 +12,6 @@ from kvstore.cli.worker import worker
 app = typer.Typer(
     cls=Group,
     name="kvstore",
-    no_args_is_help=True,
     rich_markup_mode="rich",
     pretty_exceptions_enable=False,
 )

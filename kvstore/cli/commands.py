@@ -20,7 +20,6 @@ app = typer.Typer(
     cls=Group,
     name="kvstore",
     help="A replicated key-value store with etcd's v3 API.",
-    no_args_is_help=True,
     rich_markup_mode="rich",
     pretty_exceptions_enable=False,
     epilog="Example: kvstore local --size 3",

@@ -5,6 +5,7 @@ typer's own tables shorten long names to fit 80 columns, which makes them imposs
 
 from typing import Any, Final
 
+import typer
 from typer.core import TyperCommand, TyperGroup
 
 # Placeholder characters that stop the formatter from wrapping at hyphens and from counting markup in the line width.
@@ -13,6 +14,7 @@ PLACEHOLDERS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
 PLACEHOLDERS_TO_OUTPUT: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\033[0m"})
 NAMES_WIDTH_MAX: Final = 30  # the width of the left column; longer names get a line of their own
 SUMMARY_LENGTH_MAX: Final = 1000  # so high that no subcommand's summary is truncated
+_USAGE_ERROR: Final = 2  # the exit code
 
 
 class _HelpMixin:
@@ -32,7 +34,14 @@ class Command(_HelpMixin, TyperCommand):
 
 
 class Group(_HelpMixin, TyperGroup):
-    """A group of commands with this module's help."""
+    """A group of commands with this module's help, which it also prints if it gets no arguments."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if not args and not ctx.resilient_parsing:
+            # typer's `no_args_is_help` relies on its own formatter to print the help.
+            typer.echo(ctx.get_help(), err=True)
+            raise typer.Exit(_USAGE_ERROR)
+        return super().parse_args(ctx, args)
 
 
 def _write_help(command: Any, ctx: Any, formatter: Any) -> None:

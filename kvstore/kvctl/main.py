@@ -20,7 +20,7 @@ from kvstore.cli.help import Command
 from kvstore.cli.help import Group as HelpGroup
 from kvstore.cli.process import end
 from kvstore.kvctl.conversion import skip_needless_conversions
-from kvstore.kvctl.failures import EXIT_CODES_HELP, ExitCode, Failure, usage
+from kvstore.kvctl.failures import EXIT_CODES_HELP, Failure, usage
 from kvstore.kvctl.invocation import report, root_options, subcommand
 
 # The subcommands of each module in commands/, in the order of the help text.
@@ -154,13 +154,6 @@ class Group(HelpGroup):
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(self.commands)
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        if not args and not ctx.resilient_parsing:
-            # Typer would put the help into a usage error, which `main` prints as one line.
-            typer.echo(ctx.get_help(), err=True)
-            raise typer.Exit(ExitCode.USAGE)
-        return super().parse_args(ctx, args)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[Any, Any, list[str]]:
         name, command, rest = super().resolve_command(ctx, args)
