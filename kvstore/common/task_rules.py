@@ -114,9 +114,9 @@ def newest_option(tasks: Iterable[Task]) -> Requirement:
     highest = _NO_REQUIREMENT
     for task in tasks:
         if task.key:
-            return _KEYS  # no option needs a higher level
+            highest = max(highest, _KEYS)
         if task.debounce or task.debounce_max_ms:
-            return _DEBOUNCE
+            highest = max(highest, _DEBOUNCE)
         if task.headers:
             highest = max(highest, _HEADERS)
         if task.is_workflow:
