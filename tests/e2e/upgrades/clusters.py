@@ -19,7 +19,16 @@ from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
 # A commit that writes each store format.
-FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2", 10: "e7436df7", 12: "7d6d4312", 13: "2dfad5a9", 14: "786f80fd"}
+FORMATS = {
+    7: "84b9fa7",
+    8: "4e29708",
+    9: "099fef2",
+    10: "e7436df7",
+    12: "7d6d4312",
+    13: "2dfad5a9",
+    14: "786f80fd",
+    15: "446ef5fa",
+}
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
 

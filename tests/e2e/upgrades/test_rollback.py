@@ -1,4 +1,4 @@
-"""A busy cluster of 786f80fd is upgraded under a hold and rolled back, and then upgraded for good. Nothing is lost."""
+"""A busy cluster of 446ef5fa is upgraded under a hold and rolled back, and then upgraded for good. Nothing is lost."""
 
 import asyncio
 import time
@@ -15,7 +15,7 @@ from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
 HELD = ["env", "KVSTORE_HOLD_FEATURE_LEVEL=true"]
-OLD_LEVEL = 8
+OLD_LEVEL = 9
 SERVING_SECONDS = 60
 KINDS = ("task", "first step", "second step", "message")
 
@@ -73,7 +73,7 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
         """Completed messages expire after a minute, which would change the state while the members stop."""
         return not ((await client.tasks.find(prefix="mail/"))[0] or (await client.leases()).ids)
 
-    with old_cluster(make_cluster, "786f80fd") as cluster:
+    with old_cluster(make_cluster, "446ef5fa") as cluster:
         old = cluster.members[0].wrapper
         async with App(cluster.endpoints, timeout=60, dial_timeout=60, task_defaults={"retries": 100}) as app:
             client = app.client

@@ -60,7 +60,7 @@ def bootstrapped_by_older(system: System) -> Iterator[None]:
     """Start the cluster with the older build, then upgrade it.
 
     If the current build bootstrapped the cluster, it would have the newest feature level and cluster version. Older
-    builds would refuse to run in it.
+    builds would refuse to run in it. For the same reason, the members hold the level.
     """
     for member in system.cluster.members:
         system.network.use_code(member, build_of(older_commit()))
@@ -68,6 +68,7 @@ def bootstrapped_by_older(system: System) -> Iterator[None]:
         for member in system.cluster.members:
             member.stop()
             system.network.use_code(member, None)
+            member.arguments.append("--hold-feature-level=true")
             member.start()
             member.wait_ready()
         yield
