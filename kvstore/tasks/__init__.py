@@ -1,6 +1,6 @@
 """Task queues: functions that run on workers, with writes that commit together with the task's completion.
 
-    app = App("127.0.0.1:2379")
+    app = App(defaults="0.6")
 
     @app.task(queue="images", retries=5)
     def thumbnail(name: str) -> int:
@@ -22,6 +22,7 @@ from kvstore.tasks.app import App
 from kvstore.tasks.change import Attempt, Change, current
 from kvstore.tasks.errors import (
     FailedTask,
+    LateWrite,
     NonRetryable,
     NotCommitted,
     Retry,
@@ -53,6 +54,7 @@ __all__ = [
     "Handle",
     "InlineAttempt",
     "InvalidOption",
+    "LateWrite",
     "NonRetryable",
     "NotCommitted",
     "Retry",

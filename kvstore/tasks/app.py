@@ -25,6 +25,7 @@ from kvstore.common.client_urls import default_endpoints
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.change import Transaction
 from kvstore.tasks.connections import Connections
+from kvstore.tasks.defaults import chosen_behaviour
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_argument, take_function
 from kvstore.tasks.handle import Handle
@@ -84,9 +85,15 @@ class App:
     """A registry of task functions and a connection to the cluster.
 
     endpoints, options: as for `kvstore.client.Client`. Setting `app.endpoints` moves later calls to another cluster.
+    defaults: the release whose defaults apply. New programs should give "0.6", which turns on the last four options
+        below. An option that is given explicitly wins.
     name: identifies the app as the owner of the schedules that it declares. It must be unique in the cluster.
     task_defaults: the `TaskOptions` of functions that do not give their own.
-    strict_workflows: the default of `strict` in `workflow`. New programs should set it.
+    strict_workflows: the default of `strict` in `workflow`.
+    must_commit: the default of `must_commit` in `transaction`.
+    wait_for_steps: a run waits for the thread of an interrupted step until that ends or reaches the step's
+        `run_timeout`. Otherwise the wait also ends after ten seconds. A step's own `grace` wins.
+    refuse_late_writes: a write through a transaction or an attempt that is over raises `LateWrite`, and not a warning.
 
     Any event loop, thread or forked process can use the app. Each loop connects on first use, and its connection is
     closed at the end of `async with` or of `asyncio.run`.
@@ -96,15 +103,25 @@ class App:
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
+        defaults: str | None = None,
         name: str = "",
         task_defaults: TaskOptions | None = None,
-        strict_workflows: bool = False,
+        strict_workflows: bool | None = None,
+        must_commit: bool | None = None,
+        wait_for_steps: bool | None = None,
+        refuse_late_writes: bool | None = None,
         **options: Unpack[ClientOptions],
     ) -> None:
         if not isinstance(name, str):
             raise InvalidOption(f"an app's name must be text, not {name!r:.200}")
         self.name = name
-        self._strict_workflows = checked_flag("strict_workflows", strict_workflows)
+        self._behaviour = chosen_behaviour(
+            defaults,
+            strict_workflows=strict_workflows,
+            must_commit=must_commit,
+            wait_for_steps=wait_for_steps,
+            refuse_late_writes=refuse_late_writes,
+        )
         self.task_defaults = task_defaults or {}
         task_template("", self.task_defaults)  # validates the defaults now, instead of at the first `@app.task`
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
@@ -194,7 +211,7 @@ class App:
         strict: cancelling a run raises `asyncio.CancelledError` in it. A run also stops if new code differs from the
             steps that it has recorded, unless `patched` guards the change. The default is the app's `strict_workflows`.
         """
-        strict = self._strict_workflows if strict is None else checked_flag("strict", strict)
+        strict = self._behaviour.strict_workflows if strict is None else checked_flag("strict", strict)
         return self._register(partial(WorkflowFunction, strict=strict), function, name, isolated, options)
 
     def _register(
@@ -325,10 +342,10 @@ class App:
         return function.decode_result(data)
 
     @asynccontextmanager
-    async def transaction(self, *, must_commit: bool = False) -> AsyncIterator[Transaction]:
+    async def transaction(self, *, must_commit: bool | None = None) -> AsyncIterator[Transaction]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
-            async with app.transaction(must_commit=True) as change:
+            async with app.transaction() as change:
                 change.put("orders/7", order)
                 change.submit(send_invoice, 7)
 
@@ -340,9 +357,15 @@ class App:
         - there are writes, and a task's unique key is taken.
 
         must_commit: raise `NotCommitted` in the last three cases. Without it, the program must read `succeeded`.
+            The default is the app's `must_commit`, which `defaults="0.6"` turns on.
         """
+        if must_commit is None:
+            must_commit = self._behaviour.must_commit
         change = Transaction(self, self.client._calls.limits)
-        yield change
+        try:
+            yield change
+        finally:
+            change._close(self._behaviour)
         await change._commit(self.client)
         if must_commit:
             change._require_success()

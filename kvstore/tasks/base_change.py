@@ -17,6 +17,7 @@ from kvstore.client.blocking import loop_thread
 from kvstore.client.calls.idempotency import NO_LIMITS, Limits
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import RequestTooLarge
+from kvstore.client.logs import warn
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.common.transactions import TASKS_MAX, AnyTxn
@@ -24,6 +25,8 @@ from kvstore.pb.keys_pb2 import IncrementRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import AppInterface
+from kvstore.tasks.defaults import Behaviour
+from kvstore.tasks.errors import LateWrite
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_function
 from kvstore.tasks.key_use import refuse_write_in_range
 from kvstore.tasks.merging import (
@@ -54,7 +57,14 @@ class Change:
 
     A transaction may write each key only once, so several writes of one key are merged into one.
     If the merged write would not have the effect of separate calls, the later call raises `InvalidOption`.
+
+    A change is over when its block or its function has ended. A later write raises `LateWrite` if the app has
+    `refuse_late_writes`, and otherwise causes a warning.
     """
+
+    _is_over = False
+    _refuses_late_writes = False
+    _late_write_text: str
 
     def __init__(self, app: AppInterface | None = None, limits: Limits = NO_LIMITS) -> None:
         self.compares: list[Compare] = []
@@ -169,6 +179,8 @@ class Change:
         if task.unique_key and not task.debounce:
             for earlier in self.tasks:
                 if _queue_and_unique_key(earlier) == _queue_and_unique_key(task):
+                    if self._is_over:
+                        self._report_late_write()
                     return earlier.id
 
         if not is_generated(task.id) and any(earlier.id == task.id for earlier in self.tasks):
@@ -207,7 +219,7 @@ class Change:
         """Read a key once, and remember its revision for the conditions of the commit."""
         if key not in self._reads:
             has_effects = self.operations or self.tasks
-            if has_effects:  # otherwise the read does not become a condition, so it does not count towards the limits
+            if has_effects and not self._is_over:  # only then does the read become a condition, which the limits count
                 self._reserve(len(key), compares=1)
             stored = await self._call_client(lambda client: client.get(key))
             revision = stored.kvs[0].mod_revision if stored.kvs else 0  # a missing key compares as revision 0
@@ -259,6 +271,8 @@ class Change:
 
     def _reserve(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
         """Count an addition towards the limits, or raise RequestTooLarge. An unknown limit is 0, and is not checked."""
+        if self._is_over:
+            self._report_late_write()
         operation_count = len(self.operations) + operations
         condition_count = len(self.compares) + len(self._reads) + compares
         if self._limits.txn_ops and max(operation_count, condition_count) > self._limits.txn_ops:
@@ -269,6 +283,16 @@ class Change:
         if self._limits.request_bytes and self._encoded_bytes + size > self._limits.request_bytes:
             raise RequestTooLarge(f"a transaction can have {self._limits.request_bytes} bytes (--max-request-bytes)")
         self._encoded_bytes += size
+
+    def _close(self, behaviour: Behaviour) -> None:
+        """Note that nothing which is added from now on can commit."""
+        self._refuses_late_writes = behaviour.refuse_late_writes
+        self._is_over = True
+
+    def _report_late_write(self) -> None:
+        if self._refuses_late_writes:
+            raise LateWrite(self._late_write_text)
+        warn(self._late_write_text)
 
     def _conditions(self) -> list[Compare]:
         """Return the comparisons of the commit. Reads are checked only if there are writes or tasks to commit."""

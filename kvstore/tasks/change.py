@@ -2,7 +2,7 @@
 
 A `Transaction` commits at the end of its block:
 
-    async with app.transaction(must_commit=True) as change:
+    async with app.transaction() as change:
         change.put("orders/7", order)
 
 An `Attempt` commits when its task completes:
@@ -40,6 +40,8 @@ RETRY_SECONDS: Final = 0.5
 
 class Transaction(Change):
     """The `Change` that `App.transaction` yields. Its attributes are set after the block."""
+
+    _late_write_text = "this write cannot commit, because its transaction is over; move it into the `with` block"
 
     succeeded = False  # the conditions held, and the transaction committed
     ids: tuple[str, ...] = ()  # each task's id, or that of the task it duplicates; empty if a condition failed
@@ -87,6 +89,11 @@ def never() -> bool:
 
 class Attempt(Change):
     """One execution of a task, returned by `current()`. Its writes are committed when the task completes."""
+
+    _late_write_text = (
+        "this write cannot commit, because the function of its task or step has ended; "
+        "make that function wait for the thread or asyncio task that writes"
+    )
 
     # The parts of an assignment. `assigned_attempt` sets them, and these defaults apply outside a worker.
     _task = Task()  # the source of `headers`, which are decoded only on demand

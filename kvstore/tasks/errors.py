@@ -38,6 +38,10 @@ class NotCommitted(PreconditionFailed):
     """A transaction with `must_commit` has changed nothing, because of a false condition or a duplicate task."""
 
 
+class LateWrite(RuntimeError):
+    """A write, a task or a condition was added to a transaction or an attempt that is over, so it cannot commit."""
+
+
 class TaskFailed(Exception):
     """The task was dead-lettered. The message is the error of its last attempt."""
 

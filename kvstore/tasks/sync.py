@@ -105,10 +105,10 @@ class SyncApp(Blocking[App], FixedSettings):
         return _to_sync_handle(app.handle(id_))
 
     @contextmanager
-    def transaction(self, *, must_commit: bool = False) -> Iterator[Transaction]:
+    def transaction(self, *, must_commit: bool | None = None) -> Iterator[Transaction]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
-            with jobs.transaction(must_commit=True) as change:
+            with jobs.transaction() as change:
                 change.put("orders/7", order)
                 change.submit(send_invoice, 7)
 
@@ -117,7 +117,10 @@ class SyncApp(Blocking[App], FixedSettings):
         thread, app = self._reach()
         block = app.transaction(must_commit=must_commit)
         change = thread.run(block.__aenter__())
-        yield change  # if the block raises, nothing is sent
+        try:
+            yield change  # if the block raises, nothing is sent
+        finally:
+            change._close(app._behaviour)
         thread.run(block.__aexit__(None, None, None))
 
 

@@ -12,15 +12,17 @@ from kvstore.common.client_urls import default_endpoints
 from kvstore.common.reserved import DJANGO_KEYS
 from kvstore.contrib.endpoints import check_endpoints, check_tls
 from kvstore.tasks.app import App, ClientOptions
+from kvstore.tasks.defaults import Behaviour
 from kvstore.tasks.options import TaskOptions, task_template
 
 CLIENT_OPTIONS: Final = tuple(ClientOptions.__annotations__)
+APP_OPTIONS: Final = (*CLIENT_OPTIONS, "defaults", *Behaviour.__annotations__)
 TASK_OPTIONS: Final = ("retries", "backoff", "backoff_max", "run_timeout", "start_timeout", "keep")
 BACKEND_OPTIONS: Final = ("prefix", "hooks", "enqueue_on_commit", "name", "schedules")
-OPTIONS: Final = ("endpoints", *CLIENT_OPTIONS, *BACKEND_OPTIONS, *TASK_OPTIONS)
+OPTIONS: Final = ("endpoints", *APP_OPTIONS, *BACKEND_OPTIONS, *TASK_OPTIONS)
 FAILED_KEEP_SECONDS: Final = 7 * 86400  # how long the cluster keeps a dead-lettered task by default
 
-_APPS: Final[dict[str, App]] = {}  # the shared apps, by their endpoints and client options
+_APPS: Final[dict[str, App]] = {}  # the shared apps, by their endpoints and options
 
 
 @final
@@ -41,14 +43,14 @@ class Options:
         self.name = str(values.get("name", ""))  # the owner of the schedules
         self.schedules = values.get("schedules", {})
         self.task = cast(TaskOptions, {name: values[name] for name in TASK_OPTIONS if name in values})
-        self._client_options = {name: values[name] for name in CLIENT_OPTIONS if name in values}
+        self._app_options = {name: values[name] for name in APP_OPTIONS if name in values}
 
         try:
             self._check_backend_options()
             self._endpoints = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
             task_template("", self.task)  # validates the task options
             if "timeout" in values:
-                self._client_options["timeout"] = duration_ms("timeout", values["timeout"]) / 1000
+                self._app_options["timeout"] = duration_ms("timeout", values["timeout"]) / 1000
             self._app = self._shared_app()
         except (ValueError, TypeError) as error:
             raise ImproperlyConfigured(f"{where}: {error}") from None
@@ -66,11 +68,11 @@ class Options:
             raise ValueError("schedules need an owner; add a 'name' that is unique in the cluster")
 
     def _shared_app(self) -> App:
-        key = repr((self._endpoints, self._client_options))
+        key = repr((self._endpoints, self._app_options))
         if key not in _APPS:
             check_endpoints(self._endpoints)
-            if "tls" in self._client_options:
-                check_tls(self._client_options["tls"])
+            if "tls" in self._app_options:
+                check_tls(self._app_options["tls"])
             _APPS[key] = self.new_app()
         return _APPS[key]
 
@@ -79,7 +81,7 @@ class Options:
         return self._endpoints == other._endpoints and self.prefix != other.prefix
 
     def new_app(self) -> App:
-        return App(self._endpoints, name=self.name, **self._client_options)
+        return App(self._endpoints, name=self.name, **self._app_options)
 
     @property
     def client(self) -> Client:

@@ -45,6 +45,8 @@ class Call:
             return Success(encoded, self.attempt.request(), self.attempt.tasks)
         except BaseException as error:
             return self._failure(error)
+        finally:
+            self.attempt._close(self.app._behaviour)
 
     async def run_async(self) -> Outcome:
         """Call a coroutine function. A workflow sets `attempt._failure` to replace its function's outcome."""
@@ -67,6 +69,10 @@ class Call:
             return Success(encoded, attempt.request(), attempt.tasks, attempt._received_signals)
         except BaseException as error:
             return attempt._failure or self._failure(error)
+        finally:
+            # The function of a suspended run has not ended, and may stay in the worker's memory.
+            if attempt._failure is None or attempt._failure.suspension is None:
+                attempt._close(self.app._behaviour)
 
     def _call(self) -> object:
         function = self._bind_arguments()

@@ -36,7 +36,7 @@ class StepOptions(TypedDict, total=False):
     backoff: Duration  # the wait before the first retry, doubled for each further one; the default is 1
     backoff_max: Duration  # the longest wait before a retry; the default is 600
     run_timeout: Duration  # the time limit of one try
-    grace: Duration  # the wait for an interrupted thread, or `math.inf`; the default is 10, and 0 at `run_timeout`
+    grace: Duration  # the wait for an interrupted thread, or `math.inf`; for the default, see `App`'s `wait_for_steps`
     retry_if: Callable[[BaseException], bool]  # whether to retry after this exception; the default is always
     retry_after: Callable[[BaseException], Duration | None]  # the wait after this exception, or None for the backoff
 

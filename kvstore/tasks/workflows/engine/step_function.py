@@ -2,11 +2,13 @@
 
 import asyncio
 import inspect
+import math
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.defaults import Behaviour
 from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.threads import call_in_thread
@@ -22,9 +24,14 @@ async def call_step_function(
     running.set(attempt)
     seconds = timeout_ms / 1000
     limit = asyncio.timeout(seconds) if seconds else None
+    behaviour: Behaviour = run.function.app._behaviour
+    longest_wait = math.inf if grace is None and behaviour.wait_for_steps else grace
+    interrupted_thread: asyncio.Future[Any] | None = None
 
     def cancel_thread(ended: "asyncio.Future[Any]") -> bool:
         """Tell the function's thread that it is cancelled, and return whether to wait for its end."""
+        nonlocal interrupted_thread
+        interrupted_thread = ended
         attempt.is_cancelled = True
         if run.is_closed:
             run.attempt._leftovers += (ended,)
@@ -36,7 +43,7 @@ async def call_step_function(
             if inspect.iscoroutinefunction(function.func):
                 result = function()
             else:
-                result = await call_in_thread(function, cancel_thread, grace)
+                result = await call_in_thread(function, cancel_thread, longest_wait)
                 if not inspect.isawaitable(result):  # an ordinary function may return a coroutine too
                     return result
             check_async_connections()
@@ -46,6 +53,11 @@ async def call_step_function(
         if _has_expired(limit):
             raise TimeoutError(f"the step took longer than {seconds:g} s") from error
         raise
+    finally:
+        if interrupted_thread is None:
+            attempt._close(behaviour)
+        else:  # the function may still be running, and must not be broken off at its next write
+            interrupted_thread.add_done_callback(lambda _: attempt._close(behaviour))
 
 
 def _has_expired(limit: asyncio.Timeout | None) -> bool:
