@@ -41,6 +41,8 @@ FILTERS = {
     "since": lambda task, seconds: task.submitted_ms >= seconds * 1000,
     "until": lambda task, seconds: task.submitted_ms < seconds * 1000,
     "text": lambda task, text: text.encode() in task.payload,
+    "key": lambda task, key: task.key == key,
+    "only_astray": lambda task, _: task.is_astray,
 }
 
 
@@ -70,6 +72,8 @@ def draw_filters(rng, tasks):
         "since": times,
         "until": times,
         "text": CUSTOMERS,
+        "key": ["key-1", "key-2", "key"],
+        "only_astray": [True],
     }
     names = rng.sample(list(get_type_hints(TaskFilters)), rng.randint(1, 3))
     return {name: rng.choice(values[name]) for name in names}
@@ -79,6 +83,7 @@ async def check_lists(world, _app):
     rng = world.rng
     tasks = world.scan()
     selections = [{}, *[{"queue": queue} for queue in QUEUES], *[{"state": state} for state in STATES]]
+    selections += [{"key": "key-1"}, {"only_astray": True}]
     selections += [draw_filters(rng, tasks) for _ in range(10)]
     for filters, newest_first in product(selections, [True, False]):
         expected = matching(tasks, **filters)
@@ -97,6 +102,18 @@ async def check_lists(world, _app):
                 break
         assert ids_of(listed) == ids_of(expected), filters
         assert (listed, after) == (expected, ""), filters
+
+
+async def check_key_holders(world, _app):
+    tasks = world.scan()
+    for task in tasks:
+        if task.waits_for_key:
+            info = await world.client.tasks.get(task.id, with_key_holders=True)
+            rivals = list(filter(is_unfinished, matching(tasks, queue=task.queue, key=task.key)))
+            started = [rival for rival in rivals if rival.state == "running" or rival.is_suspended or rival.is_astray]
+            not_held_back = [rival for rival in rivals if not rival.waits_for_key]
+            assert set(ids_of(started)) <= set(info.key_holders) <= set(ids_of(not_held_back))
+            assert len(info.key_holders) == info.key_holder_count > 0
 
 
 async def check_counts(world, app):
@@ -148,6 +165,7 @@ async def check_delete_all(world, _app):
     result = await world.client.tasks.delete_all(**filters)
     assert selected <= {*result.ids, *result.reasons} <= selected | parts, filters
     assert ids_of(deleted_since(world, tasks)) == sorted(result.ids), filters
+    assert result.astray == {task.id for task in tasks if task.is_astray and task.id in result.ids}
 
 
 def deleted_since(world, tasks):
@@ -176,7 +194,7 @@ async def check_celery_purge(world, _app):
     await world.client.tasks.set_queue(queue, paused=False)
 
 
-READERS = (check_counts, check_lists, check_replay)
+READERS = (check_counts, check_lists, check_key_holders, check_replay)
 BULK_COMMANDS = (check_dead_letter_commands, check_delete_all, check_cancel_all, check_celery_purge)
 
 

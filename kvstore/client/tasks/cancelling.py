@@ -126,7 +126,7 @@ class CancellingCalls(FindingCalls):
 
 def _check_filters(filters: TaskFilters, everything: bool) -> None:
     check_selection(filters, everything, "cancel all unfinished tasks")
-    if api_state(filters.get("state", "")) in FINISHED:
+    if api_state(filters.get("state", "")) in FINISHED and not filters.get("only_astray"):
         raise InvalidOption("finished tasks cannot be cancelled; delete them instead")
     if filters.get("queue", "").startswith(SUBSCRIPTION_QUEUE):
         raise InvalidOption("filters do not select the messages of a subscription; seek past them instead")

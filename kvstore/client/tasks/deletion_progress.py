@@ -22,16 +22,19 @@ class DeletionProgress:
         # parts, and because reused ids may form a cycle.
         self.visited: set[str] = set()
         self._refusals: dict[str, str] = {}  # the reason why each refused task was not deleted
+        self._astray: set[str] = set()  # the deleted runs that were astray
         self._deleted_by_others: set[str] = set()
         self._waiting_for_final: dict[str, TaskInfo] = {}
         self._waiting_for_parts: dict[str, tuple[TaskInfo, list[str]]] = {}  # each task with the ids of its parts
 
     def result(self) -> Deleted:
         parents = frozenset(parent for parent in self.deleted.values() if parent)
-        return Deleted(tuple(self.deleted), self._refusals, parents)
+        return Deleted(tuple(self.deleted), self._refusals, parents, frozenset(self._astray))
 
     def mark_deleted(self, task: TaskInfo) -> None:
         self.deleted[task.id] = task.parent
+        if task.is_astray:
+            self._astray.add(task.id)
         self._refusals.pop(task.id, None)
 
     def mark_deleted_by_others(self, task: TaskInfo) -> None:

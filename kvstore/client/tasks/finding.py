@@ -29,6 +29,8 @@ class TaskFilters(TypedDict, total=False):
     since: datetime | float | None
     until: datetime | float | None
     text: str
+    key: str
+    only_astray: bool
 
 
 def wire_state(option: str, word: str) -> "TaskState.ValueType":
@@ -57,15 +59,24 @@ class FindingCalls(TaskCallsBase):
     """The part of `TaskCalls` that reads a task, a journal or a list of tasks."""
 
     async def get(
-        self, id_: str, *, wait: bool = False, exact: bool | None = None, timeout: float | None = None
+        self,
+        id_: str,
+        *,
+        wait: bool = False,
+        exact: bool | None = None,
+        with_key_holders: bool = False,
+        timeout: float | None = None,
     ) -> TaskInfo:
         """Return a task. With `wait`, first wait up to ten seconds for it to finish.
 
         exact: the id comes from the cluster, so do not look for it in other queues. With False, raise
             `PreconditionFailed` if several of the user's queues have the id. By default, an exact match wins.
+        with_key_holders: if the task waits for its key, search its queue for `key_holders`. Not with `wait`.
         """
-        request = pb.TaskGetRequest(id=id_, wait=wait, is_exact=exact)
+        request = pb.TaskGetRequest(id=id_, wait=wait, is_exact=exact, with_key_holders=with_key_holders)
         read = self._calls.long_poll if wait else self._calls.read_small
+        if with_key_holders:  # the search may take as long as a list
+            read = self._read
         response = await read(lambda e: e.tasks.Get, request, timeout)
         return TaskInfo.of(response.status)
 
@@ -87,6 +98,8 @@ class FindingCalls(TaskCallsBase):
         since: datetime | float | None = None,
         until: datetime | float | None = None,
         text: str = "",
+        key: str = "",
+        only_astray: bool = False,
         limit: int = 100,
         after: str = "",
         timeout: float | None = None,
@@ -109,12 +122,14 @@ class FindingCalls(TaskCallsBase):
             `datetime` with a time zone, or Unix time in seconds.
         text: return only tasks whose id or JSON arguments contain this text as words, also within a longer number or
             email address (`is_partial_match`). Case matters, except in an email address. No index serves this filter.
+        key: return only tasks with this key. No index serves this filter.
+        only_astray: return only workflow runs that are astray.
         """
         only_suspended = bool(state) and state.lower() == "suspended"
-        only_workflows = only_suspended or only_workflows  # only a workflow run can be suspended
+        only_workflows = only_suspended or only_astray or only_workflows  # only a run can be suspended or astray
         since_ms = _bound_ms("since", since)
         until_ms = _bound_ms("until", until)
-        needs_time_order = any((newest_first, name, parent, text, only_workflows, since_ms, until_ms))
+        needs_time_order = any((newest_first, name, parent, text, key, only_workflows, since_ms, until_ms))
         request = pb.TaskListRequest(
             queue=queue,
             state=wire_state("state", state),
@@ -122,6 +137,8 @@ class FindingCalls(TaskCallsBase):
             name=name,
             parent=parent,
             text=text,
+            key=key,
+            only_astray=only_astray,
             only_workflows=only_workflows,
             since_ms=since_ms,
             until_ms=until_ms,
@@ -147,6 +164,11 @@ class FindingCalls(TaskCallsBase):
             page = [TaskInfo.of(status) for status in response.tasks]
             if only_suspended:
                 page = [task for task in page if task.is_suspended]
+            # A member of 0.5 ignores these two filters, but reports what they select by.
+            if request.key:
+                page = [task for task in page if task.key == request.key]
+            if request.only_astray:
+                page = [task for task in page if task.is_astray]
             if not response.more:
                 return page, ""
             if page:

@@ -65,6 +65,8 @@ class TaskInfo:
     key: str = ""  # the key by which the task takes turns
     waits_for_key: bool = False  # the task is "waiting", and its key has reached the queue's `key_concurrency`
     is_astray: bool = False  # a workflow run is "failed" because no worker could replay it, but has not finished
+    key_holder_count: int = 0  # from `get(with_key_holders=True)`: how many tasks hold the key that this one waits for
+    key_holders: tuple[str, ...] = ()  # the ids of up to 10 of them
 
     @property
     def duration(self) -> float | None:
@@ -105,6 +107,8 @@ class TaskInfo:
             key=task.key,
             waits_for_key=message.waits_for_key,
             is_astray=message.is_astray,
+            key_holder_count=message.key_holder_count,
+            key_holders=tuple(message.key_holders),
         )
 
 
@@ -126,6 +130,7 @@ class CancelledTasks:
         return len(self.reasons)
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Deleted:
     """The result of `TaskCalls.delete` and `TaskCalls.delete_all`."""
@@ -133,6 +138,7 @@ class Deleted:
     ids: tuple[str, ...]  # the deleted tasks, including the descendants of workflow runs and the tasks of groups
     reasons: dict[str, str]  # for the id of each task that was refused, why it stays
     parents: frozenset[str] = frozenset()  # the runs that have started the deleted tasks
+    astray: frozenset[str] = frozenset()  # those of `ids` that were astray, and so had not finished or compensated
 
     @property
     def deleted(self) -> int:

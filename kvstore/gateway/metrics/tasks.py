@@ -43,6 +43,12 @@ def task_metrics(ledger: Ledger, now: int, names: Sequence[str] | None = None) -
         ("queue", "state"),
         tasks,
     )
+    yield gauges(
+        "kvstore_tasks_behind_key",
+        "Number of waiting tasks whose key is at its limit, or that are behind another task with their key.",
+        ("queue",),
+        {(name,): queue.row.behind for name, queue in queues.items()},
+    )
 
     waits = {}
     for name, queue in queues.items():

@@ -2,7 +2,7 @@
 
 A list has one of two orders:
 
-    newest first   page_by_time.py reads the index of tasks. Only this order can filter by name, parent, time and text.
+    newest first   page_by_time.py reads the index of tasks. Only this order supports all filters.
     by id          page_by_id.py reads the tasks themselves. To avoid reading all, it gets only the `Candidates`:
                    some ids and some id prefixes, which together cover all tasks that can match.
 
@@ -187,7 +187,7 @@ class _CandidateReader:
 def _needs_index(request: TaskListRequest) -> bool:
     """Whether the request asks for the newest tasks first, or has a filter that only such a list supports."""
     filters = (request.name, request.parent, request.only_workflows, request.since_ms, request.until_ms, request.text)
-    return request.newest_first or any(filters)
+    return any((request.newest_first, request.key, request.only_astray, *filters))
 
 
 def _merge_by_id(first: list[TaskStatus], second: list[TaskStatus]) -> list[TaskStatus]:
@@ -226,5 +226,7 @@ def _matches(request: TaskListRequest, status: TaskStatus, restart_payload: byte
     if request.prefix and not _has_prefix(task.id, request.prefix):
         return False
     if request.only_workflows and not task.is_workflow:
+        return False
+    if request.key not in ("", task.key) or (request.only_astray and not status.is_astray):
         return False
     return not request.text or contains(task, restart_payload, request.text)

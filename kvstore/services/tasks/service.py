@@ -27,6 +27,7 @@ from kvstore.services.tasks.checks import (
     QUEUES_MAX,
     bad_request,
 )
+from kvstore.services.tasks.listing.key_holders import add_key_holders
 from kvstore.services.tasks.listing.schedule_list import visible_schedules
 from kvstore.services.tasks.lists import Lists
 from kvstore.services.tasks.waiters import FINISHED_STATES, TaskWaiters
@@ -98,6 +99,8 @@ class TaskService:
     # Queries
 
     async def _get(self, call: Call, request: pb.TaskGetRequest) -> None:
+        if request.wait and request.with_key_holders:
+            raise bad_request("with_key_holders cannot be combined with wait")
         await self._server.linearizable()
         login = Login(self._server.auth, call)
         if not request.is_exact:
@@ -109,6 +112,10 @@ class TaskService:
         if status is None:
             raise NO_TASK.fresh()
         self._check_readable(login.identity(), status)
+        if request.with_key_holders and status.waits_for_key:
+            table = self._server.store.auth
+            await add_key_holders(self._server, call, status)  # they are in the same queue, which the caller may read
+            check_unchanged(self._server, table)
 
         if status.state in FINISHED_STATES or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))

@@ -37,6 +37,8 @@ State = Annotated[
 Name = Annotated[list[str] | None, typer.Option(metavar="FUNCTION", help="Only tasks of the function with this name.")]
 Parent = Annotated[list[str] | None, typer.Option(metavar="ID", help="Only the children of this workflow run.")]
 Workflows = Annotated[bool, typer.Option("--workflows", help="Only workflow runs.")]
+Key = Annotated[list[str] | None, typer.Option(metavar="KEY", help="Only tasks with this key, such as a customer.")]
+Astray = Annotated[bool, typer.Option("--astray", help="Only workflow runs that no worker could replay.")]
 Since = Annotated[
     list[str] | None, typer.Option(metavar="TIME", help=f"Only tasks submitted since a time such as {_TIME_EXAMPLES}.")
 ]
@@ -50,9 +52,11 @@ Text = Annotated[
 ]
 
 
-def parse_filters(subcommand: str, workflows: bool, **options: list[str] | None) -> "DeletionFilters":
+def parse_filters(subcommand: str, workflows: bool, astray: bool, **options: list[str] | None) -> "DeletionFilters":
     """Return the client's filters for the options that are given."""
     filters: dict[str, object] = {"only_workflows": True} if workflows else {}
+    if astray:
+        filters["only_astray"] = True
     for name, texts in options.items():
         if not texts:
             continue
@@ -63,6 +67,8 @@ def parse_filters(subcommand: str, workflows: bool, **options: list[str] | None)
         if name == "state" and api_state(text) is None:
             raise usage(f"{option} must be one of {', '.join(WORDS)}, not {text!r}")
         filters[name] = _parse_time(option, text) if name in ("since", "until", "finished_before") else text
+    if "task_key" in filters:
+        filters["key"] = filters.pop("task_key")
     return cast("DeletionFilters", filters)
 
 

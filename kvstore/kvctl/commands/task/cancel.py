@@ -32,6 +32,8 @@ async def task_cancel(
     since: arguments.Since = None,
     until: arguments.Until = None,
     text: arguments.Text = None,
+    task_key: arguments.Key = None,
+    astray: arguments.Astray = False,
     select_all: selection.SelectAll = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the IDs of what would be cancelled.")] = False,
     yes: Yes = False,
@@ -54,6 +56,7 @@ async def task_cancel(
     filters = arguments.parse_filters(
         "task cancel",
         workflows,
+        astray,
         queue=queue,
         state=state,
         name=name,
@@ -61,6 +64,7 @@ async def task_cancel(
         since=since,
         until=until,
         text=text,
+        task_key=task_key,
     )
     if id_ is None:
         selection.check("task cancel", [], filters, select_all)

@@ -11,16 +11,19 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
 from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
-from kvstore.kvctl.commands.task.arguments import OptionalId, TaskId, dead_letter_condition
+from kvstore.kvctl.commands.task.arguments import Astray, Key, OptionalId, TaskId, dead_letter_condition, parse_filters
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import Session, SimpleOrJson
+
+if TYPE_CHECKING:
+    from kvstore.client.tasks import TaskFilters
 
 BULK_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
 IDS_SHOWN: Final = 10
@@ -57,6 +60,8 @@ async def task_retry(
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
     select_all: Annotated[bool, typer.Option("--all", help="Retry all dead letters in the queue.")] = False,
+    task_key: Key = None,
+    astray: Astray = False,
     from_step: Annotated[
         str,
         typer.Option(metavar="NAME|NUMBER", help="Run a finished workflow run again from this step or journal entry."),
@@ -77,10 +82,13 @@ async def task_retry(
     kvctl task retry 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
 
     kvctl task retry --queue images --all
+
+    kvctl task retry --queue shop --all --astray
     """
-    _check_selection("retry", id_, queue, select_all)
+    filters = parse_filters("task retry", workflows=False, astray=astray, task_key=task_key)
+    _check_selection("retry", id_, queue, select_all, filters)
     if select_all:
-        dead_letters = await _list_dead_letters(session, queue)
+        dead_letters = await _list_dead_letters(session, queue, filters)
         if from_step:
             raise usage("task retry: --from-step needs the ID of one run")
         count = await _retry_all(session, dead_letters, confirmed=yes)
@@ -136,6 +144,8 @@ async def task_dismiss(
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to dismiss.")] = "",
     select_all: Annotated[bool, typer.Option("--all", help="Dismiss all dead letters in the queue.")] = False,
+    task_key: Key = None,
+    astray: Astray = False,
 ) -> None:
     """Delete one dead-lettered or cancelled task, or all dead letters in a queue.
 
@@ -148,9 +158,10 @@ async def task_dismiss(
 
     kvctl task dismiss --queue images --all
     """
-    _check_selection("dismiss", id_, queue, select_all)
+    filters = parse_filters("task dismiss", workflows=False, astray=astray, task_key=task_key)
+    _check_selection("dismiss", id_, queue, select_all, filters)
     if select_all:
-        dead_letters = await _list_dead_letters(session, queue)
+        dead_letters = await _list_dead_letters(session, queue, filters)
         # This condition keeps a task from being dismissed if it has been retried since it was listed.
         if_state = await dead_letter_condition(session.client)
         dismiss = partial(session.client.tasks.dismiss, exact=True, if_state=if_state)
@@ -161,17 +172,24 @@ async def task_dismiss(
     session.show({"dismissed": count}, str(count))
 
 
-def _check_selection(action: str, id_: str, queue: str, select_all: bool) -> None:
+def _check_selection(action: str, id_: str, queue: str, select_all: bool, filters: "TaskFilters") -> None:
     names_one_task = id_ and not queue and not select_all
     names_whole_queue = queue and select_all and not id_
     if not (names_one_task or names_whole_queue):
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
+    if filters and not select_all:
+        raise usage(f"task {action}: an ID cannot be combined with filters")
+    if "" in filters.values():
+        raise usage(f"task {action}: a filter is empty")
 
 
-async def _list_dead_letters(session: Session, queue: str) -> _DeadLetters:
-    tasks = session.client.tasks.find_all(queue=queue, state="failed")  # the API's name for dead-lettered
+async def _list_dead_letters(session: Session, queue: str, filters: "TaskFilters") -> _DeadLetters:
+    selection: TaskFilters = {**filters, "queue": queue, "state": "failed"}  # the API's name for dead-lettered
+    tasks = session.client.tasks.find_all(**selection)
     has_compensated = {task.id: task.has_compensated async for task in tasks}
     ids = list(has_compensated)
+    if filters:  # such a list has the newest task first
+        ids.reverse()
     return _DeadLetters(ids, compensated_ids=[id_ for id_ in ids if has_compensated[id_]])
 
 

@@ -45,6 +45,8 @@ async def task_delete(
     until: arguments.Until = None,
     finished_before: arguments.FinishedBefore = None,
     text: arguments.Text = None,
+    task_key: arguments.Key = None,
+    astray: arguments.Astray = False,
     select_all: selection.SelectAll = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the IDs of what would be deleted.")] = False,
     yes: Yes = False,
@@ -75,6 +77,7 @@ async def task_delete(
     filters = arguments.parse_filters(
         "task delete",
         workflows,
+        astray,
         queue=queue,
         state=state,
         name=name,
@@ -83,6 +86,7 @@ async def task_delete(
         until=until,
         finished_before=finished_before,
         text=text,
+        task_key=task_key,
     )
     wait_seconds = seconds(wait, "--wait")
     ids = ids or []
@@ -95,6 +99,7 @@ async def task_delete(
     if dry_run:
         plan = await _delete(session, ids, filters, dry_run=True)
         selection.show_plan(session, plan)
+        _say_astray(plan)
         return
 
     confirmed_ids = None  # with --yes, every matching task is deleted
@@ -143,6 +148,7 @@ async def _delete_by_id(session: Session, ids: list[str], dry_run: bool) -> "Del
     deleted: dict[str, None] = {}  # an ordered set
     reasons: dict[str, str] = {}
     parents: frozenset[str] = frozenset()
+    astray: frozenset[str] = frozenset()
     for id_ in ids:
         if id_ in deleted:  # it was a descendant of an earlier task
             continue
@@ -159,17 +165,25 @@ async def _delete_by_id(session: Session, ids: list[str], dry_run: bool) -> "Del
         deleted |= dict.fromkeys(result.ids)
         reasons |= result.reasons
         parents |= result.parents
+        astray |= result.astray
 
     # A task whose own deletion was refused may have been deleted together with a task that comes later in `ids`.
     refused = {id_: reason for id_, reason in reasons.items() if id_ not in deleted}
-    return Deleted(tuple(deleted), refused, parents)
+    return Deleted(tuple(deleted), refused, parents, astray)
 
 
 def _confirm(plan: "Deleted", erase: bool) -> None:
     selection.say_plan("delete", plan)
+    _say_astray(plan)
     if erase:
         say("Members that ship their log to a --backup-dir lose all earlier points in time there.")
     typer.confirm("Delete and erase permanently?" if erase else "Delete permanently?", abort=True, err=True)
+
+
+def _say_astray(plan: "Deleted") -> None:
+    if plan.astray:
+        runs = counted(len(plan.astray), "astray run")
+        say(f"This includes {runs}. Such a run has not finished, and deleting it compensates nothing.")
 
 
 def _counts_json(result: "Deleted") -> dict[str, int]:

@@ -39,6 +39,8 @@ async def task_list(
     since: arguments.Since = None,
     until: arguments.Until = None,
     text: arguments.Text = None,
+    task_key: arguments.Key = None,
+    astray: arguments.Astray = False,
     order: Annotated[Order | None, typer.Option(help="Sort by the time of submission, or by ID.")] = None,
     limit: Annotated[int, typer.Option(min=0, help="Print at most this many tasks; 0 means no limit.")] = 100,
 ) -> None:
@@ -55,6 +57,8 @@ async def task_list(
 
     kvctl task list --name order --text 1042 --since "2h ago"
 
+    kvctl task list --queue imports --task-key acme
+
     kvctl task list --order newest --limit 0 -w json
     """
     # `parse_filters` refuses an option that is given twice. Existing scripts repeat --queue and --state, so only the
@@ -64,7 +68,17 @@ async def task_list(
     if state:
         state = [state[-1]]
     filters: TaskFilters = arguments.parse_filters(
-        "task list", workflows, queue=queue, state=state, name=name, parent=parent, since=since, until=until, text=text
+        "task list",
+        workflows,
+        astray,
+        queue=queue,
+        state=state,
+        name=name,
+        parent=parent,
+        since=since,
+        until=until,
+        text=text,
+        task_key=task_key,
     )
     other_filters = filters.keys() - {"queue", "state"}
     # Only the index can tell suspended workflow runs from delayed tasks.

@@ -36,6 +36,8 @@ _OPTIONAL_FIELDS: Final = (
     "stored_bytes",
     "key",
     "waits_for_key",
+    "key_holder_count",
+    "key_holders",
     "key_concurrency",
 )
 
@@ -159,7 +161,7 @@ def record_json(record: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo 
     for name, value in present(**asdict(record)).items():
         if isinstance(value, bytes):
             document[name] = base64_text(value)
-        elif value != {}:  # `present` keeps empty dicts
+        elif value not in ({}, ()):  # `present` keeps empty dicts and tuples
             document[name] = value
     return document
 
@@ -180,7 +182,7 @@ def show_record(session: Session, record: "TaskInfo | QueueInfo | ScheduleInfo",
 
 def _write_field(name: str, value: object) -> None:
     title = "ID" if name == "id" else name.title().replace("_", "")  # time_ms becomes TimeMs
-    if isinstance(value, dict):
+    if isinstance(value, dict | tuple):
         value = json.dumps(value)
     if isinstance(value, str):
         value = value.encode()  # `write_fields` quotes only bytes

@@ -12,7 +12,7 @@ from kvstore.client.task_states import FINISHED, state_word
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.task import arguments, output
-from kvstore.kvctl.formats import escaped, joined, say, write, write_json
+from kvstore.kvctl.formats import counted, escaped, joined, say, write, write_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -32,11 +32,11 @@ async def task_show(session: Session, id_: arguments.TaskId) -> None:
     kvctl task show 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
     try:
-        task = await session.client.tasks.get(id_, exact=False)
+        task = await session.client.tasks.get(id_, exact=False, with_key_holders=True)
     except PreconditionFailed as error:
         # Several queues have a task with this ID. A script may have got the ID from `task submit` and expect it to
         # work, so show the task whose ID matches exactly instead of failing.
-        task = await session.client.tasks.get(id_)
+        task = await session.client.tasks.get(id_, with_key_holders=True)
         say(f"warning: showing the task of the queue {escaped(task.queue)}; {escaped(str(error))}")
     journal = await session.client.tasks.journal(id_) if task.is_workflow and not task.is_pruned else []
     if session.is_json:
@@ -116,6 +116,7 @@ def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
         "Call": "",  # listed here to fix the order of the fields; the value is set below
         "Queue": task.queue,
         "Key": f"{task.key} (at its limit)" if task.waits_for_key else task.key,
+        "Key held by": _key_holders(task),
         "Priority": str(task.priority),
         "Name": task.name,
         "Parent": task.parent,
@@ -136,6 +137,11 @@ def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
     if is_for_people:  # the call replaces the name and the payload
         fields |= {"Call": output.call(task), "Name": "", "Payload": "", "State": output.state(task)}
     return fields
+
+
+def _key_holders(task: "TaskInfo") -> str:
+    unnamed = task.key_holder_count - len(task.key_holders)
+    return joined(" and ", ", ".join(task.key_holders), counted(unnamed, "other task") if unnamed else "")
 
 
 def _task_lines(task: "TaskInfo", is_for_people: bool) -> Iterator[str]:

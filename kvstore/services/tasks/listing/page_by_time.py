@@ -10,6 +10,7 @@ from typing import Final, final
 
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.tasks_pb2 import (
+    FAILED,
     JournalHead,
     Task,
     TaskListRequest,
@@ -56,7 +57,8 @@ class NewestFirstScan:
             self._resolve_parent()
 
         response = TaskListResponse(is_newest_first=True)
-        async with search(self._query.server, request.queue, request.state) as task_index:
+        state = FAILED if request.only_astray else request.state
+        async with search(self._query.server, request.queue, state) as task_index:
             async for position in task_index.newest_first(_index_selection(request), low, high, may_read_queue):
                 if self._has_page_ended():
                     response.more = True
@@ -107,7 +109,7 @@ def _index_selection(request: TaskListRequest) -> bytes:
         return index.selection(index.BY_PARENT, request.parent)
     if request.name:
         return index.selection(index.BY_NAME, request.name)
-    return index.WORKFLOWS if request.only_workflows else index.ALL
+    return index.WORKFLOWS if request.only_workflows or request.only_astray else index.ALL
 
 
 def _position_range(request: TaskListRequest, clock_correction: int) -> tuple[bytes, bytes]:
