@@ -1,4 +1,4 @@
-"""Counts the calls of the product's functions, and the turns of the event loop that make any, for each process."""
+"""Counts for each process the calls of the product's functions, the loop's turns that make any, and written rows."""
 
 import asyncio
 import sys
@@ -11,12 +11,15 @@ from typing import Final
 
 from kvstore.client import Client
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import App
 from raft.testing.loop import SimLoop
+from tests.kvstore.tasks.workers import working
 from tests.sim.costs.cluster import Cluster
 
 PACE_SECONDS: Final = 0.01
 REPEATS: Final = 90  # they take about a second, so the timers that fire once a second count once, whatever their phase
 _INLINED: Final = ("<listcomp>", "<setcomp>", "<dictcomp>")  # these are no calls from Python 3.12 on
+_ROW_CHANGES: Final = ("WriteBatch.put", "WriteBatch.delete", "WriteBatch.delete_range")
 _TURN: Final = SimLoop._run_once.__code__
 
 
@@ -27,6 +30,11 @@ class Cost:
     repeats: int
     functions: Counter[str] = field(default_factory=Counter)
     busy_turns: set[tuple[str, int]] = field(default_factory=set)  # the process, and the number of the turn
+    row_changes: int = 0
+
+    @property
+    def rows(self) -> float:
+        return self.row_changes / self.repeats
 
     @property
     def calls(self) -> float:
@@ -38,7 +46,7 @@ class Cost:
 
     def __str__(self) -> str:
         lines = [f"{count / self.repeats:8.2f} {name}" for name, count in sorted(self.functions.items())]
-        return "\n".join([f"{self.calls:.1f} calls in {self.turns:.1f} turns", *lines])
+        return "\n".join([f"{self.calls:.1f} calls in {self.turns:.1f} turns, {self.rows:.1f} rows", *lines])
 
 
 async def count(cluster: Cluster, operation: Callable[[], Awaitable[object]], repeats: int) -> dict[str, Cost]:
@@ -50,8 +58,10 @@ async def count(cluster: Cluster, operation: Callable[[], Awaitable[object]], re
     costs: dict[str, Cost] = defaultdict(lambda: Cost(repeats))
     turn = 0
 
-    def on_event(frame: FrameType, event: str, _: object) -> None:
+    def on_event(frame: FrameType, event: str, function: object) -> None:
         nonlocal turn
+        if event == "c_call" and getattr(function, "__qualname__", "") in _ROW_CHANGES:
+            costs[roles[loop.current]].row_changes += 1
         if event != "call":
             return
         code = frame.f_code
@@ -78,6 +88,21 @@ async def paced(request: Callable[[], Awaitable[object]]) -> None:
     await asyncio.sleep(PACE_SECONDS)
 
 
+async def count_task(cluster: Cluster) -> dict[str, Cost]:
+    """Count a task from its submission to its result. The client's cost includes that of the worker."""
+    app = App(cluster.leader.address)
+
+    @app.task(name="echo", queue="served")
+    async def echo(number: int) -> int:
+        return number
+
+    async def run() -> None:
+        await (await app.submit(echo, 1)).result()
+
+    async with app, working(app):
+        return await count(cluster, partial(paced, run), REPEATS)
+
+
 async def count_all(cluster: Cluster) -> dict[str, dict[str, Cost]]:
     """Return the costs by operation. Those of a request include the members' other work during its pause."""
     async with Client(cluster.leader.address) as client:
@@ -88,4 +113,4 @@ async def count_all(cluster: Cluster) -> dict[str, dict[str, Cost]]:
         await client.tasks.submit([Task(name="job", delay_ms=3_600_000)])
     await asyncio.sleep(4)  # the fitness polls return to the heartbeats
     idle = await count(cluster, partial(asyncio.sleep, 1), 10)
-    return {"put": put, "submission": submission, "idle second": idle}
+    return {"put": put, "submission": submission, "idle second": idle, "task": await count_task(cluster)}
