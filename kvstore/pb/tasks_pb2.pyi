@@ -528,6 +528,7 @@ class TaskJournalResponse(_message.Message):
     NOW_MS_FIELD_NUMBER: _builtins.int
     OFFSET_MS_FIELD_NUMBER: _builtins.int
     SEEN_FIELD_NUMBER: _builtins.int
+    HAS_UNTRIED_WORKERS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """There may be more entries after this page."""
     serial: _builtins.int
@@ -538,6 +539,8 @@ class TaskJournalResponse(_message.Message):
     """0, unless an operator has set the cluster's time back."""
     seen: _builtins.int
     """The `seen` of the run's last Suspension. 0 below feature level 6."""
+    has_untried_workers: _builtins.bool
+    """Another worker would get the run if its worker reported `is_unfit`."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -554,10 +557,11 @@ class TaskJournalResponse(_message.Message):
         now_ms: _builtins.int = ...,
         offset_ms: _builtins.int = ...,
         seen: _builtins.int = ...,
+        has_untried_workers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "header", b"header", "more", b"more", "now_ms", b"now_ms", "offset_ms", b"offset_ms", "seen", b"seen", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "has_untried_workers", b"has_untried_workers", "header", b"header", "more", b"more", "now_ms", b"now_ms", "offset_ms", b"offset_ms", "seen", b"seen", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1311,6 +1315,7 @@ class TaskFailRequest(_message.Message):
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
     TOOK_MS_FIELD_NUMBER: _builtins.int
     IS_ASTRAY_FIELD_NUMBER: _builtins.int
+    IS_UNFIT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     token: _builtins.int
@@ -1333,7 +1338,13 @@ class TaskFailRequest(_message.Message):
     """As in TaskCompleteRequest."""
     is_astray: _builtins.bool
     """The worker's code cannot replay this workflow run. The run goes to the queue's other workers, and becomes astray
-    (see TaskStatus) if none can. Ignored below feature level 9, and if no worker has written to the run's journal.
+    (see TaskStatus) if none can. Ignored below feature level 9. If no worker has written to the run's journal, this
+    means `is_unfit`.
+    """
+    is_unfit: _builtins.bool
+    """The task does not fit the worker's code, so it goes to the queue's workers that have not refused it, and the attempt
+    is not counted. The other fields apply if there is no such worker, or if `delay_ms` is above 0. Ignored below feature
+    level 10, and for messages.
     """
     @_builtins.property
     def suspension(self) -> Global___Suspension:
@@ -1353,10 +1364,11 @@ class TaskFailRequest(_message.Message):
         is_cancelled: _builtins.bool = ...,
         took_ms: _builtins.int | None = ...,
         is_astray: _builtins.bool = ...,
+        is_unfit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_took_ms", b"_took_ms", "delay_ms", b"delay_ms", "suspension", b"suspension", "took_ms", b"took_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_took_ms", b"_took_ms", "delay_ms", b"delay_ms", "error", b"error", "id", b"id", "is_astray", b"is_astray", "is_cancelled", b"is_cancelled", "is_final", b"is_final", "is_leaving", b"is_leaving", "is_released", b"is_released", "suspension", b"suspension", "token", b"token", "took_ms", b"took_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_took_ms", b"_took_ms", "delay_ms", b"delay_ms", "error", b"error", "id", b"id", "is_astray", b"is_astray", "is_cancelled", b"is_cancelled", "is_final", b"is_final", "is_leaving", b"is_leaving", "is_released", b"is_released", "is_unfit", b"is_unfit", "suspension", b"suspension", "token", b"token", "took_ms", b"took_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
     _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015
@@ -3301,6 +3313,7 @@ class Delivery(_message.Message):
     PREVIOUS_FIELD_NUMBER: _builtins.int
     COUNTS_FOR_KEY_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    IS_REFUSED_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     item: _builtins.str
     """The task's id."""
@@ -3343,6 +3356,8 @@ class Delivery(_message.Message):
     """The task has started, and so counts in LedgerKey.started."""
     generation: _builtins.int
     """Orders tasks that have taken each other's place, and so have the same `number`."""
+    is_refused: _builtins.bool
+    """The task waits in its queue's line of refused tasks (refusals.py)."""
     @_builtins.property
     def task(self) -> Global___TaskDelivery: ...
     def __init__(
@@ -3371,10 +3386,11 @@ class Delivery(_message.Message):
         previous: _builtins.str = ...,
         counts_for_key: _builtins.bool = ...,
         generation: _builtins.int = ...,
+        is_refused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "counts_for_key", b"counts_for_key", "error_bytes", b"error_bytes", "excused", b"excused", "generation", b"generation", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "key", b"key", "listing", b"listing", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "previous", b"previous", "priority", b"priority", "queue", b"queue", "since", b"since", "started", b"started", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "counts_for_key", b"counts_for_key", "error_bytes", b"error_bytes", "excused", b"excused", "generation", b"generation", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "is_refused", b"is_refused", "item", b"item", "key", b"key", "listing", b"listing", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "previous", b"previous", "priority", b"priority", "queue", b"queue", "since", b"since", "started", b"started", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3404,6 +3420,7 @@ class TaskDelivery(_message.Message):
     DUE_FIELD_NUMBER: _builtins.int
     FORMER_UNIQUE_KEY_FIELD_NUMBER: _builtins.int
     REFUSED_BY_FIELD_NUMBER: _builtins.int
+    UNFIT_FOR_FIELD_NUMBER: _builtins.int
     WAS_ASKED_TO_STOP_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
@@ -3440,6 +3457,10 @@ class TaskDelivery(_message.Message):
     def refused_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The workers that could not replay the run since it was last suspended."""
 
+    @_builtins.property
+    def unfit_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The workers that have reported `is_unfit` since then."""
+
     def __init__(
         self,
         *,
@@ -3461,11 +3482,12 @@ class TaskDelivery(_message.Message):
         due: _builtins.int = ...,
         former_unique_key: _builtins.str = ...,
         refused_by: _abc.Iterable[_builtins.int] | None = ...,
+        unfit_for: _abc.Iterable[_builtins.int] | None = ...,
         was_asked_to_stop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unfit_for", b"unfit_for", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3656,6 +3678,8 @@ class LedgerQueue(_message.Message):
     KEY_CONCURRENCY_FIELD_NUMBER: _builtins.int
     KEYED_FIELD_NUMBER: _builtins.int
     KEYLESS_TURNS_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    REFUSED_LINE_FIELD_NUMBER: _builtins.int
     paused: _builtins.bool
     concurrency: _builtins.int
     rate: _builtins.float
@@ -3673,6 +3697,8 @@ class LedgerQueue(_message.Message):
     key_concurrency: _builtins.int
     keyed: _builtins.int
     """Number of due tasks with a key. Those that their keys offer are `waiting`, the others `behind`."""
+    refused: _builtins.int
+    """Number of tasks with Delivery.is_refused. They count in neither `waiting` nor `behind`."""
     @_builtins.property
     def source(self) -> Global___Subscription:
         """The subscription to which the queue belongs, if any."""
@@ -3681,6 +3707,8 @@ class LedgerQueue(_message.Message):
     def keyless_turns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """By priority: as LedgerTurn.number, for the tasks without a key."""
 
+    @_builtins.property
+    def refused_line(self) -> Global___LedgerLine: ...
     def __init__(
         self,
         *,
@@ -3698,10 +3726,12 @@ class LedgerQueue(_message.Message):
         key_concurrency: _builtins.int = ...,
         keyed: _builtins.int = ...,
         keyless_turns: _abc.Iterable[_builtins.int] | None = ...,
+        refused: _builtins.int = ...,
+        refused_line: Global___LedgerLine | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["refused_line", b"refused_line", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "clearing", b"clearing", "concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "key_concurrency", b"key_concurrency", "keyed", b"keyed", "keyless_turns", b"keyless_turns", "next", b"next", "paused", b"paused", "rate", b"rate", "served", b"served", "source", b"source", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "clearing", b"clearing", "concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "key_concurrency", b"key_concurrency", "keyed", b"keyed", "keyless_turns", b"keyless_turns", "next", b"next", "paused", b"paused", "rate", b"rate", "refused", b"refused", "refused_line", b"refused_line", "served", b"served", "source", b"source", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
