@@ -1083,6 +1083,7 @@ class TaskCompleteRequest(_message.Message):
     RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
     TOOK_MS_FIELD_NUMBER: _builtins.int
     STORES_IDS_FIELD_NUMBER: _builtins.int
+    ACKS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     token: _builtins.int
@@ -1115,6 +1116,12 @@ class TaskCompleteRequest(_message.Message):
     def checkpoint(self) -> Global___Checkpoint:
         """Record a step of a workflow run instead of completing it. Needs feature level 5."""
 
+    @_builtins.property
+    def acks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAck]:
+        """If the task is a consumer group's message: up to 999 other messages of that group, which are acknowledged if and
+        only if it completes. If any of the attempts is stale, nothing is committed. Needs feature level 10.
+        """
+
     def __init__(
         self,
         *,
@@ -1128,10 +1135,11 @@ class TaskCompleteRequest(_message.Message):
         received_signals: _builtins.int | None = ...,
         took_ms: _builtins.int | None = ...,
         stores_ids: _builtins.bool = ...,
+        acks: _abc.Iterable[Global___TaskAck] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "_took_ms", b"_took_ms", "checkpoint", b"checkpoint", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "took_ms", b"took_ms", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "_took_ms", b"_took_ms", "checkpoint", b"checkpoint", "id", b"id", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "result", b"result", "stores_ids", b"stores_ids", "tasks", b"tasks", "token", b"token", "took_ms", b"took_ms", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "_took_ms", b"_took_ms", "acks", b"acks", "checkpoint", b"checkpoint", "id", b"id", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "result", b"result", "stores_ids", b"stores_ids", "tasks", b"tasks", "token", b"token", "took_ms", b"took_ms", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__received_signals: _TypeAlias = _typing.Literal["received_signals"]  # noqa: Y015
     _WhichOneofArgType__received_signals: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals"]  # noqa: Y015
@@ -1143,6 +1151,32 @@ class TaskCompleteRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__took_ms) -> _WhichOneofReturnType__took_ms | None: ...
 
 Global___TaskCompleteRequest: _TypeAlias = TaskCompleteRequest  # noqa: Y015
+
+@_typing.final
+class TaskAck(_message.Message):
+    """The acknowledgement of one message in a batch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The id of the message's task."""
+    token: _builtins.int
+    """The attempt's fencing token."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        token: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskAck: _TypeAlias = TaskAck  # noqa: Y015
 
 @_typing.final
 class TaskCompleteResponse(_message.Message):

@@ -74,6 +74,18 @@ def prepare_complete(max_ops: int, request: TaskCompleteRequest) -> None:
     _check_txn(max_ops, request)
     if request.HasField("checkpoint"):
         _prepare_checkpoint(request)
+    if request.acks:
+        _check_acks(request)
+
+
+def _check_acks(request: TaskCompleteRequest) -> None:
+    if request.HasField("checkpoint"):
+        raise bad_request("give either acks or a checkpoint")
+    message_count = 1 + len(request.acks)
+    if message_count > TASKS_MAX:
+        raise bad_request(f"a batch has {message_count} messages; at most {TASKS_MAX} are allowed")
+    for ack in request.acks:
+        check_id(ack.id)
 
 
 def _prepare_checkpoint(request: TaskCompleteRequest) -> None:
@@ -120,7 +132,7 @@ def prepare_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> Non
         has_txn = attempt.HasField("txn") or attempt.HasField("keys_txn")
         if has_txn:
             txns += txns_of(attempt)
-        if has_txn or attempt.tasks or attempt.HasField("checkpoint"):
+        if has_txn or attempt.tasks or attempt.acks or attempt.HasField("checkpoint"):
             writing_attempts.append(attempt)
 
     check_total_op_count(txns, max_ops)  # all txns of the request share one limit
@@ -142,6 +154,8 @@ def _check_batch_limits(writing_attempts: list[TaskCompleteRequest]) -> None:
         raise bad_request(f"these attempts submit {new_task_count} tasks; at most {FOLLOW_UP_TASKS_MAX} are allowed")
     if any(attempt.checkpoint.drop for attempt in writing_attempts):
         raise bad_request("a checkpoint that drops entries needs a call of Complete to itself")
+    if any(attempt.acks for attempt in writing_attempts):
+        raise bad_request("a completion with acks needs a call of Complete to itself")
 
 
 def txns_of(request: object) -> list[AnyTxn]:

@@ -89,6 +89,8 @@ def _needs_of_task_command(command: TaskCommand) -> Iterator[Need]:
         yield Need(levels.WORKFLOWS, "workflows")
     if command.complete.checkpoint.is_status:
         yield Need(levels.RUN_STATUS, "the status of a run")
+    if command.complete.acks:
+        yield Need(levels.EVENTS, "batches of messages")
     if command.retry.from_entry:
         yield Need(levels.RUN_STATUS, "from_entry")
     if command.cancel.if_state:

@@ -40,6 +40,7 @@ COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 STALE_ATTEMPT: Final = KvError(
     Code.FAILED_PRECONDITION, errors.STALE_ATTEMPT + "the task has finished or was reassigned"
 )
+MIXED_BATCH: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: a batch must consist of messages of one consumer group")
 
 
 def current_attempt(lifecycle: Lifecycle, id_: str, token: int) -> Delivery | None:
@@ -61,13 +62,18 @@ def is_completed(rows: TaskRows, request: TaskCompleteRequest) -> bool:
 async def complete(
     lifecycle: Lifecycle, group: WriteGroup, request: TaskCompleteRequest, needs_response: bool
 ) -> bytes | KvError:
-    """Complete a task together with its txn and follow-up tasks. Returns the encoded response. Raises KvError."""
+    """Complete a task together with its txn, follow-up tasks and `acks`. Returns the encoded response.
+
+    Raises KvError. Of a batch, only the first message keeps an outcome, which is enough to recognize a repeat.
+    """
     attempt = current_attempt(lifecycle, request.id, request.token)
     if attempt is None:
-        if not is_completed(lifecycle.rows, request):
+        has_open_acks = any(current_attempt(lifecycle, ack.id, ack.token) is not None for ack in request.acks)
+        if has_open_acks or not is_completed(lifecycle.rows, request):
             raise STALE_ATTEMPT.fresh()
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
 
+    rest_of_batch = _rest_of_batch(lifecycle, request, attempt.queue)
     prepare_follow_ups(lifecycle, group, request)
     txn_outcome = await run_txn(lifecycle, group, request, needs_response, attempt.queue, tasks_to_admit=())
     succeeded = txn_outcome is None or txn_outcome.succeeded  # None: the request has no txn
@@ -75,9 +81,25 @@ async def complete(
     if succeeded:
         unread_signals = finish(lifecycle, request, group.entry_time)
         response.unread_signals = unread_signals
+        if rest_of_batch:
+            _finish_acknowledged(lifecycle, rest_of_batch, group.entry_time)
         duplicates = create_follow_ups(lifecycle, request, group.entry_time)
         response.duplicates.extend(duplicates)
     return conclude_txn(lifecycle, group, request, txn_outcome, response)
+
+
+def _rest_of_batch(lifecycle: Lifecycle, request: TaskCompleteRequest, queue: str) -> dict[int, Delivery]:
+    """Return the attempts that `request.acks` names, by token. Raises KvError unless all can be acknowledged."""
+    deliveries: dict[int, Delivery] = {}
+    for ack in request.acks:
+        attempt = current_attempt(lifecycle, ack.id, ack.token)
+        if attempt is None:
+            raise STALE_ATTEMPT.fresh()
+        if attempt.queue != queue or not is_subscription(queue):  # permissions were checked for this queue alone
+            raise MIXED_BATCH.fresh()
+        deliveries[ack.token] = attempt
+    deliveries.pop(request.token, None)
+    return deliveries
 
 
 def finish(lifecycle: Lifecycle, request: TaskCompleteRequest, now: int) -> int:
@@ -114,6 +136,13 @@ def acknowledge(
         if refused is not None:
             raise refused.fresh()
 
+    _finish_acknowledged(lifecycle, deliveries, now)
+    lifecycle.assign_waiting(now)
+    return AppliedResult(group.latest_revision, b"")
+
+
+def _finish_acknowledged(lifecycle: Lifecycle, deliveries: dict[int, Delivery], now: int) -> None:
+    ledger = lifecycle.ledger
     freed_bytes = 0
     for token, delivery in deliveries.items():
         ledger.unassign(token)
@@ -131,8 +160,6 @@ def acknowledge(
         freed_bytes += definition_size + TASK_BYTES + delivery.error_bytes
         lifecycle.finished_ids.append(id_)
     ledger.totals.bytes -= freed_bytes
-    lifecycle.assign_waiting(now)
-    return AppliedResult(group.latest_revision, b"")
 
 
 def fail(lifecycle: Lifecycle, request: TaskFailRequest, now: int) -> bytes:
