@@ -13,7 +13,7 @@ from typing import Any, Final, final
 from kvstore.client import Client, KeyValue, txn
 from kvstore.client.errors import Compacted, OutOfBounds
 from kvstore.client.topics import VersionConflict
-from kvstore.tasks import App
+from kvstore.tasks import App, NotCommitted
 from tests.workloads.base import OUTAGES, Workload, persistently, unless_at_a_learner
 
 _TABLE: Final = b"counters/table/"
@@ -90,11 +90,16 @@ class Counters(Workload):
         return (await app.client.txn([is_unchanged], writes)).succeeded
 
     async def _collect(self, app: App, receipt: bytes) -> bool:
-        async with app.transaction() as change:
-            change.put(_FIRST, str(int(await change.aget(_FIRST) or 0) + 1))
-            change.put(receipt, self._padding)
-            change.increment(_LAST, 3)
-            change.increment(_LAST, -2)
+        try:
+            async with app.transaction() as change:
+                change.put(_FIRST, str(int(await change.aget(_FIRST) or 0) + 1))
+                change.put(receipt, self._padding)
+                change.increment(_LAST, 3)
+                change.increment(_LAST, -2)
+        except NotCommitted:
+            self.expect(self.app_defaults, "a transaction without must_commit has raised NotCommitted")
+            return False
+        self.expect(change.succeeded or not self.app_defaults, "a transaction has failed silently")
         return bool(change.succeeded)
 
     # Reads

@@ -29,7 +29,7 @@ from kvstore.cli.worker import worker
 from kvstore.client import SyncClient
 from kvstore.contrib.django import KvstoreBackend, records
 from kvstore.contrib.django.api import InvalidTask, base, exceptions, signals, task_backends
-from kvstore.tasks import NonRetryable, Retry, TaskCancelled, TaskFailed, TimeLimitExceeded, current
+from kvstore.tasks import LateWrite, NonRetryable, Retry, TaskCancelled, TaskFailed, TimeLimitExceeded, current
 from kvstore.tasks.attempt.signals import restoring_stop_signals
 from kvstore.tasks.function import make_task
 from tests.support.waiting import growing_timeouts, wait_for
@@ -346,6 +346,20 @@ def test_sigterm_lets_the_running_task_finish():
     call_command("kvstore_worker", verbosity=0)
     assert stop_worker.get_result(result.id).return_value == "finished"
     assert signal.getsignal(signal.SIGTERM) == before
+
+
+@base.task
+def leak_attempt():
+    seen.append(current())
+
+
+def test_defaults_reach_the_worker(configure):
+    configure(defaults="0.6")
+    work(leak_attempt.enqueue())
+    with pytest.raises(LateWrite):
+        seen.pop().put("late", "1")
+    configure(defaults=0.6)
+    assert [(error.id, "defaults must be" in error.msg) for error in checks.run_checks()] == [("kvstore.E002", True)]
 
 
 def test_errors_name_the_invalid_setting_or_flag(configure):

@@ -86,21 +86,28 @@ def slow_threads(monkeypatch):
 @both_modes
 @pytest.mark.usefixtures("slow_threads")
 @pytest.mark.parametrize(
-    ("options", "timeout", "refund_seconds"),
+    ("defaults", "options", "timeout", "refund_seconds"),
     [
-        ({}, 5, 15),
-        ({"run_timeout": 2}, None, 2),
-        ({"run_timeout": 8}, 5, 8),
-        ({"grace": 60}, 5, 65),
-        ({"grace": 60, "run_timeout": 8}, 5, 65),
-        ({"grace": math.inf}, 5, 3600),
-        ({"grace": math.inf, "run_timeout": 2}, None, 3600),
-        ({"grace": math.inf, "run_timeout": 2}, 5, 3600),
-        ({"grace": math.inf, "run_timeout": 8}, 5, 3600),
+        (None, {}, 5, 15),
+        (None, {"run_timeout": 2}, None, 2),
+        (None, {"run_timeout": 8}, 5, 8),
+        (None, {"grace": 60}, 5, 65),
+        (None, {"grace": 60, "run_timeout": 8}, 5, 65),
+        (None, {"grace": math.inf}, 5, 3600),
+        (None, {"grace": math.inf, "run_timeout": 2}, None, 3600),
+        (None, {"grace": math.inf, "run_timeout": 2}, 5, 3600),
+        (None, {"grace": math.inf, "run_timeout": 8}, 5, 3600),
+        ("0.6", {}, 5, 3600),
+        ("0.6", {"run_timeout": 2}, None, 2),
+        ("0.6", {"run_timeout": 100}, 5, 100),
+        ("0.6", {"grace": 0}, 5, 5),
+        ("0.6", {"grace": 60}, 5, 65),
     ],
 )
 @in_virtual_time
-async def test_refund_waits_for_a_slow_charge_as_long_as_its_grace(history, strict, options, timeout, refund_seconds):
+async def test_refund_waits_for_a_slow_charge_as_long_as_its_grace(
+    history, strict, defaults, options, timeout, refund_seconds
+):
     started = history.loop.time()
 
     def charge(): ...
@@ -115,6 +122,7 @@ async def test_refund_waits_for_a_slow_charge_as_long_as_its_grace(history, stri
         return await wf.step(refund)
 
     history.is_strict = strict
+    history.defaults = defaults
     assert await history.finish(order) == refund_seconds
 
 
