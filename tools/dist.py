@@ -62,7 +62,7 @@ def install(package: Path, scratch: Path) -> Path:
 
 def shell(command: str, programs: Path, port: int = FIRST_PORT) -> str:
     """Run a command beside the environment of `programs`, and print it with its output."""
-    variables = (f"PATH={programs}:/usr/bin:/bin", f"KVCTL_ENDPOINTS=127.0.0.1:{port}")
+    variables = (f"PATH={programs}:/usr/bin:/bin", f"KVSTORE_URL=kvstore://127.0.0.1:{port}")
     output = run("env", *variables, "bash", "-ec", command, folder=programs.parents[1])
     print(f"$ {command}\n{output}", end="", flush=True)
     return output
@@ -85,10 +85,9 @@ def run_commands(programs: Path, port: int) -> None:
 
 def run_python(programs: Path, port: int) -> None:
     [text] = blocks(QUICKSTART, "python")
-    program = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: str(int(found[0]) - FIRST_PORT + port), text)
-    (programs.parents[1] / "quickstart.py").write_text(program)
+    (programs.parents[1] / "quickstart.py").write_text(text)
     expected = re.findall(r"print\(.*\)  # (.*)", text)
-    if shell("python quickstart.py", programs).splitlines() != expected:
+    if shell("python quickstart.py", programs, port).splitlines() != expected:
         sys.exit(f"the quickstart shows another output: {expected}")
 
 

@@ -1,8 +1,8 @@
 """The examples in README.md and docs/ work as written, and print the output that the pages show.
 
 A page is run from top to bottom: its shell commands in one bash, its Python in one program. All pages use the same
-member, whose address replaces every 127.0.0.1:PORT. The expected output is the text below a `$ command`, or the comment
-after a print().
+member, whose address is in KVSTORE_URL and replaces every 127.0.0.1:PORT. The expected output is the text below a
+`$ command`, or the comment after a print().
 
 Lines that need more than one member, a folder and a few seconds are skipped (see pages.py). The pages of
 docs/operations start members of their own, so test_operating.py runs those pages.
@@ -90,7 +90,7 @@ def typed(
             **quiet.environment,
             "PATH": ":".join([*map(str, programs), f"{ETCDUTL.parent}:{sys.prefix}/bin:/usr/bin:/bin"]),
             "HOME": str(folder),
-            "KVCTL_ENDPOINTS": member.target,
+            "KVSTORE_URL": f"kvstore://{member.target}",
         },
     )
     quiet.read_output(result.stderr)

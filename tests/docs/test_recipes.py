@@ -110,8 +110,7 @@ def test_recipe_runs_and_passes_its_check(name: str, cluster: Cluster, tmp_path:
             member.wait_ready()
     section = PAGE.split(f"\n## {name}\n")[1].split("\n## ")[0]
     [program] = re.findall(r"^```python\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
-    for port, member in zip((2379, 2381, 2383), cluster.members, strict=True):
-        program = program.replace(f"127.0.0.1:{port}", member.target)
+    url = "kvstore://" + ",".join(member.target for member in cluster.members)
     check = f"\nimport time\nfrom kvstore.client import txn\nLEADER = {cluster.wait_leader().pid}{WAIT}{CHECKS[name]}"
     done = subprocess.run(
         [sys.executable, "-c", program + check],
@@ -120,6 +119,6 @@ def test_recipe_runs_and_passes_its_check(name: str, cluster: Cluster, tmp_path:
         timeout=110,
         check=False,
         cwd=tmp_path,
-        env={**clean_environment(), **quiet.environment},
+        env={**clean_environment(), **quiet.environment, "KVSTORE_URL": url},
     )
     assert done.returncode == 0, done.stdout + done.stderr

@@ -10,5 +10,5 @@ INSTALLED_APPS = ["shop", "kvstore.contrib.django"]
 if django.VERSION < (6, 0):
     INSTALLED_APPS += ["django_tasks"]
 
-# Without the option "endpoints", the backend uses KVSTORE_ENDPOINTS, or else 127.0.0.1:2379.
-TASKS = {"default": {"BACKEND": "kvstore.contrib.django.KvstoreBackend"}}
+# Without the option "endpoints", the backend uses KVSTORE_ENDPOINTS, KVSTORE_URL, or else 127.0.0.1:2379.
+TASKS = {"default": {"BACKEND": "kvstore.contrib.django.KvstoreBackend", "OPTIONS": {"defaults": "0.6"}}}
