@@ -1,19 +1,23 @@
 """Lets a long-running client follow the cluster when the members that it was configured with are replaced.
 
-The client periodically reads the list of members from any member that it knows. Once a configured member has left the
-cluster, the client uses all current voters as its endpoints. If no member advertises a configured endpoint at the first
-poll, that endpoint may be a proxy, and the members may not be reachable directly. The client then stops polling and
-keeps its endpoints.
+The client periodically reads the list of members from any member that it knows. Once a configured member has *left*,
+the client uses all current voters as its endpoints. A member has left if it was removed, or if it is a learner that the
+client has lost, since a replaced machine stays listed as a learner.
+
+A configured endpoint that no member advertises at the first poll may be a proxy, and stays in use. If all are such, the
+members may not be reachable directly, and the client stops polling. A client that was given only read replicas stays
+with them until one is removed.
 """
 
 import asyncio
 import weakref
+from collections.abc import Iterator
 from typing import Final, final
 
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool, with_jitter
 from kvstore.client.calls.statuses import rpc_error, to_client_error
-from kvstore.client.errors import ClientError, Overloaded, QuotaExceeded, Unavailable, Unimplemented
+from kvstore.client.errors import ClientError, Overloaded, PreconditionFailed, QuotaExceeded, Unavailable, Unimplemented
 from kvstore.common.urls import is_secure
 from kvstore.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
 from kvstore.rpc.address import host_port
@@ -30,11 +34,14 @@ class Membership:
 
     def __init__(self, pool: EndpointPool, *, has_tls: bool) -> None:
         self._pool_ref = weakref.ref(pool)
-        self._configured_urls = list(pool.configured_urls)
+        self._member_urls = list(pool.configured_urls)  # the first poll takes out those that may be proxies
         self._is_secure = any(_uses_tls(str(url), has_tls) for url in pool.configured_urls)
         self._cluster_id = 0  # 0 until the first poll has succeeded
         self._voters: list[str] = []  # the URLs of the voters at the last poll
-        self._removed_urls: set[str] = set()  # the URLs of former members
+        self._learners: list[str] = []
+        self._left_urls: set[str] = set()  # the URLs of the members that have left
+        self._was_given_voter = False  # whether any poll has listed a configured member as a voter
+        self._follows_voters = False
         self._timer: asyncio.TimerHandle | None = None  # starts the next poll
         self._running_poll: asyncio.Task[None] | None = None
         self._is_stopped = False
@@ -43,7 +50,11 @@ class Membership:
         """Adopt what another client has learned about the members."""
         self._cluster_id = other._cluster_id
         self._voters = other._voters
-        self._removed_urls = set(other._removed_urls)
+        self._learners = other._learners
+        self._member_urls = other._member_urls
+        self._left_urls = other._left_urls
+        self._was_given_voter = other._was_given_voter
+        self._follows_voters = other._follows_voters
         pool = self._pool_ref()
         if pool is not None:
             self._switch_to_voters(pool)
@@ -96,7 +107,7 @@ class Membership:
             self.schedule_poll()
 
     async def _stop_redialling_former_members(self, pool: EndpointPool) -> None:
-        for url in self._removed_urls:
+        for url in sorted(self._left_urls):
             is_in_use = any(endpoint.url == url for endpoint in pool.endpoints)
             if not is_in_use:
                 await pool.connections.discard_if_disconnected(url)
@@ -106,7 +117,7 @@ class Membership:
         for endpoint in self._endpoints_to_query(pool):
             try:
                 response = await _fetch_members(endpoint)
-            except (Unavailable, Overloaded, QuotaExceeded):
+            except (Unavailable, Overloaded, QuotaExceeded, PreconditionFailed):  # the last is from a learner
                 continue
             if self._is_first_poll or response.header.cluster_id == self._cluster_id:
                 self._apply(pool, response)
@@ -116,29 +127,49 @@ class Membership:
     def _is_first_poll(self) -> bool:
         return not self._cluster_id
 
-    def _endpoints_to_query(self, pool: EndpointPool) -> list[Endpoint]:
-        """Return the endpoints to query, beginning with those that are most likely to respond."""
-        in_use = sorted(pool.endpoints, key=lambda endpoint: not endpoint.has_live_channel)
-        urls_in_use = {endpoint.url for endpoint in in_use}
-        other_voters = [pool.endpoint_at(url) for url in self._voters if url not in urls_in_use]
-        if in_use[0].has_live_channel:
-            return in_use + other_voters
-        return other_voters + in_use
+    def _endpoints_to_query(self, pool: EndpointPool) -> Iterator[Endpoint]:
+        """Yield the endpoints to query, beginning with those that are most likely to respond."""
+        in_use = [endpoint.url for endpoint in pool.endpoints]
+        connected = [endpoint.url for endpoint in pool.endpoints if endpoint.has_live_channel]
+        other_voters = [url for url in self._voters if url not in in_use]
+        # A learner may have been promoted since the last poll, or be the only member that this client can reach.
+        urls = connected + other_voters + in_use + self._learners
+        return map(pool.endpoint_at, dict.fromkeys(urls))
 
     def _apply(self, pool: EndpointPool, response: MemberListResponse) -> None:
-        """Adopt a list of members, or stop polling if the first list lacks a configured endpoint."""
+        """Adopt a list of members, or stop polling if the first list has none of the configured endpoints."""
         members = self._members_by_url(response)
-        advertised = set(map(host_port, members))
-        known_urls = {*self._configured_urls, *self._voters, *self._removed_urls}
-        removed = {url for url in known_urls if host_port(url) not in advertised}
-        if self._is_first_poll and removed:  # a configured endpoint may be a proxy
-            self._is_stopped = True
-            return
+        if self._is_first_poll:
+            advertised = set(map(host_port, members))
+            self._member_urls = [url for url in self._member_urls if host_port(url) in advertised]
+            if not self._member_urls:
+                self._is_stopped = True
+                return
 
+        # A configured URL may be spelled differently from the advertised one, and must keep its one connection.
+        configured = {host_port(url): url for url in self._member_urls}
+        members = {configured.get(host_port(url), url): member for url, member in members.items()}
+        known_urls = {*configured.values(), *self._voters, *self._learners, *self._left_urls}
+        self._left_urls = {url for url in known_urls if self._has_left(pool, url, members.get(url))}
         self._cluster_id = response.header.cluster_id
         self._voters = [url for url, member in members.items() if not member.isLearner]
-        self._removed_urls = removed
+        self._learners = [url for url, member in members.items() if member.isLearner]
+        self._was_given_voter |= any(url in self._voters for url in self._member_urls)
         self._switch_to_voters(pool)
+
+    def _has_left(self, pool: EndpointPool, url: str, member: Member | None) -> bool:
+        """Whether to stop using a URL, given the member that now advertises it."""
+        if member is None:
+            return True
+        if not member.isLearner:
+            return False
+        if url not in self._member_urls:
+            return True
+        endpoint = pool.endpoint_at(url)
+        if endpoint.has_live_channel or not self._was_given_voter:
+            return False
+        # A read replica that the client has not needed yet stays among its endpoints.
+        return endpoint.failures > 0 or url in self._voters or url in self._left_urls
 
     def _members_by_url(self, response: MemberListResponse) -> dict[str, Member]:
         members = {}
@@ -151,10 +182,12 @@ class Membership:
         return members
 
     def _switch_to_voters(self, pool: EndpointPool) -> None:
-        """Switch the pool to the current voters if a configured or learned endpoint has left the cluster."""
+        """Switch the pool to the current voters if a configured or learned endpoint has ever left."""
         urls_in_use = [endpoint.url for endpoint in pool.endpoints]
-        if self._removed_urls.intersection(self._configured_urls + urls_in_use):
-            pool.learn(self._voters, self._removed_urls)
+        if self._left_urls.intersection(self._member_urls + urls_in_use):
+            self._follows_voters = True
+        if self._follows_voters:
+            pool.learn(self._voters, self._left_urls)
 
 
 def _uses_tls(url: str, has_tls: bool) -> bool:
