@@ -87,7 +87,8 @@ class Leadership:
             return TIMEOUT_LEADER_FAIL
         connected = self._transport.connected()
         if self._replica.leads:
-            lacks_quorum = len(connected) + 1 <= len(self._peers.table()) // 2
+            voters = {voter.id for voter in self._peers.voters()}
+            lacks_quorum = len(voters & connected) + 1 <= len(voters) // 2
             return TIMEOUT_CONNECTION_LOST if lacks_quorum else TIMEOUT
         if self._replica.leader_id != NO_NODE and self._replica.leader_id not in connected:
             return TIMEOUT_CONNECTION_LOST

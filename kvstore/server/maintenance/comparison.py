@@ -3,7 +3,8 @@
 The keys are compared in parts of a few ranges each. This member chooses the ranges of a part, and all members hash
 them. If the hashes of a range differ, all members then hash each key of that range.
 
-The data of a majority of all members is considered correct. Without a majority, the corrupt member is unknown.
+The data of a majority is considered correct. Without a majority, the corrupt member is unknown. All voters count, but
+only those learners that have sent a hash, because replaced machines stay listed as learners.
 """
 
 from collections import Counter
@@ -19,6 +20,7 @@ from kvstore.server.maintenance.range_hashes import FIRST_KEY, RangeHashes
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.members import Member
 
 WRONG_MAX: Final = 10  # maximum number of differing keys reported per member
 ATTEMPTS: Final = 5  # a comparison starts again if a compaction or an erasure interrupts it
@@ -128,16 +130,22 @@ class Comparison:
         """Return the members whose data differs from the majority's or is internally inconsistent."""
         damaged = {member for member, range_hash in hashes.items() if range_hash.damaged}
         others = {member: range_hash.hash for member, range_hash in hashes.items() if member not in damaged}
-        return damaged | dissenting_members(others, len(self._peers.table()))
+        return damaged | dissenting_members(others, self._peers.voters())
 
 
-def dissenting_members(hashes: dict[int, int], cluster_size: int) -> set[int]:
+def majority_size(compared: Iterable[int], voters: list[Member]) -> int:
+    """Return how many of the compared members must agree for their data to count as correct."""
+    counted = {voter.id for voter in voters}.union(compared)
+    return len(counted) // 2 + 1
+
+
+def dissenting_members(hashes: dict[int, int], voters: list[Member]) -> set[int]:
     """Return the members whose hash differs from the majority's, or {NOBODY} if no hash has a majority."""
     counts = Counter(hashes.values())
     if len(counts) <= 1:
         return set()
     [(commonest, count)] = counts.most_common(1)
-    if count <= cluster_size // 2:
+    if count < majority_size(hashes, voters):
         return {NOBODY}
     return {member for member, value in hashes.items() if value != commonest}
 

@@ -101,7 +101,7 @@ class CorruptionMonitor:
             return
 
         task_hashes = await self.task_hashes.compare()
-        corrupt |= dissenting_members(task_hashes, len(self._peers.table()))
+        corrupt |= dissenting_members(task_hashes, self._peers.voters())
         if not corrupt:
             return
         if self._replica.config.repair_from_peers:

@@ -122,12 +122,13 @@ class Rejections:
         self._replica.fail(PeerRefused(REMOVED))
 
     def exit_if_rejected(self) -> None:
-        """Exit if so many peers reject this member that the rest cannot be a quorum."""
+        """Exit if so many voters reject this member that the rest cannot be a quorum."""
         is_member = self._replica.member_id in self._lists.applied
         if not is_member or not self._refusals:
             return
-        accepting = len(self._lists.known) - len(self._refusals)
-        if accepting <= len(self._lists.known) // 2:
+        # Replaced machines stay listed as learners, and another cluster may have their addresses by now.
+        voters = {member.id for member in self._lists.known.values() if not member.is_learner}
+        if len(voters - self._refusals.keys()) <= len(voters) // 2:
             first_refusal = next(iter(self._refusals.values()))
             text = str(first_refusal)
             if _OF_ANOTHER_CLUSTER in text:
