@@ -9,8 +9,8 @@ from kvstore.pb import peer_pb2 as kvstore_dot_v1_dot_peer__pb2
 
 
 class LeaderStub:
-    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
-    members fail with etcd's "not leader". Every member serves the other RPCs.
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, PrepareStop, KeepAliveLeases, TimeToLive and
+    AdvanceTime; other members fail with etcd's "not leader". Every member serves the other RPCs.
 
     The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
     join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
@@ -27,6 +27,11 @@ class LeaderStub:
                 '/kvstore.v1.Leader/ChangeMembers',
                 request_serializer=kvstore_dot_v1_dot_command__pb2.MemberChange.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.ChangeMembersResponse.FromString,
+                _registered_method=True)
+        self.PrepareStop = channel.unary_unary(
+                '/kvstore.v1.Leader/PrepareStop',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.PrepareStopRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.PrepareStopResponse.FromString,
                 _registered_method=True)
         self.KeepAliveLeases = channel.unary_unary(
                 '/kvstore.v1.Leader/KeepAliveLeases',
@@ -106,8 +111,8 @@ class LeaderStub:
 
 
 class LeaderServicer:
-    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
-    members fail with etcd's "not leader". Every member serves the other RPCs.
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, PrepareStop, KeepAliveLeases, TimeToLive and
+    AdvanceTime; other members fail with etcd's "not leader". Every member serves the other RPCs.
 
     The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
     join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
@@ -117,6 +122,15 @@ class LeaderServicer:
     def ChangeMembers(self, request, context):
         """Validates, replicates and applies one membership change, at most once. A caller that gets no response must read the
         membership to learn the outcome.
+        """
+        import grpc
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PrepareStop(self, request, context):
+        """Sent by a member that is stopping. If the voters that remain would be no quorum, the leader gives votes to learners
+        before it responds.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -254,6 +268,11 @@ def add_LeaderServicer_to_server(servicer, server):
                     request_deserializer=kvstore_dot_v1_dot_command__pb2.MemberChange.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.ChangeMembersResponse.SerializeToString,
             ),
+            'PrepareStop': grpc.unary_unary_rpc_method_handler(
+                    servicer.PrepareStop,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.PrepareStopRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.PrepareStopResponse.SerializeToString,
+            ),
             'KeepAliveLeases': grpc.unary_unary_rpc_method_handler(
                     servicer.KeepAliveLeases,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.KeepAliveLeasesRequest.FromString,
@@ -338,8 +357,8 @@ def add_LeaderServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Leader:
-    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
-    members fail with etcd's "not leader". Every member serves the other RPCs.
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, PrepareStop, KeepAliveLeases, TimeToLive and
+    AdvanceTime; other members fail with etcd's "not leader". Every member serves the other RPCs.
 
     The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
     join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
@@ -364,6 +383,34 @@ class Leader:
             '/kvstore.v1.Leader/ChangeMembers',
             kvstore_dot_v1_dot_command__pb2.MemberChange.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.ChangeMembersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PrepareStop(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        import grpc
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Leader/PrepareStop',
+            kvstore_dot_v1_dot_peer__pb2.PrepareStopRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.PrepareStopResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -33,8 +33,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LeaderStub:
-    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
-    members fail with etcd's "not leader". Every member serves the other RPCs.
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, PrepareStop, KeepAliveLeases, TimeToLive and
+    AdvanceTime; other members fail with etcd's "not leader". Every member serves the other RPCs.
 
     The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
     join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
@@ -48,6 +48,10 @@ class LeaderStub:
     ChangeMembers: _grpc.UnaryUnaryMultiCallable[_command_pb2.MemberChange, _peer_pb2.ChangeMembersResponse]
     """Validates, replicates and applies one membership change, at most once. A caller that gets no response must read the
     membership to learn the outcome.
+    """
+    PrepareStop: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PrepareStopRequest, _peer_pb2.PrepareStopResponse]
+    """Sent by a member that is stopping. If the voters that remain would be no quorum, the leader gives votes to learners
+    before it responds.
     """
     KeepAliveLeases: _grpc.UnaryUnaryMultiCallable[_peer_pb2.KeepAliveLeasesRequest, _peer_pb2.KeepAliveLeasesResponse]
     """Renews all leases for which a member has received keep-alives during one tick."""
@@ -86,8 +90,8 @@ class LeaderStub:
 
 @_typing.type_check_only
 class LeaderAsyncStub(LeaderStub):
-    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
-    members fail with etcd's "not leader". Every member serves the other RPCs.
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, PrepareStop, KeepAliveLeases, TimeToLive and
+    AdvanceTime; other members fail with etcd's "not leader". Every member serves the other RPCs.
 
     The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
     join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
@@ -98,6 +102,10 @@ class LeaderAsyncStub(LeaderStub):
     ChangeMembers: _aio.UnaryUnaryMultiCallable[_command_pb2.MemberChange, _peer_pb2.ChangeMembersResponse]  # type: ignore[assignment]
     """Validates, replicates and applies one membership change, at most once. A caller that gets no response must read the
     membership to learn the outcome.
+    """
+    PrepareStop: _aio.UnaryUnaryMultiCallable[_peer_pb2.PrepareStopRequest, _peer_pb2.PrepareStopResponse]  # type: ignore[assignment]
+    """Sent by a member that is stopping. If the voters that remain would be no quorum, the leader gives votes to learners
+    before it responds.
     """
     KeepAliveLeases: _aio.UnaryUnaryMultiCallable[_peer_pb2.KeepAliveLeasesRequest, _peer_pb2.KeepAliveLeasesResponse]  # type: ignore[assignment]
     """Renews all leases for which a member has received keep-alives during one tick."""
@@ -135,8 +143,8 @@ class LeaderAsyncStub(LeaderStub):
     """Returns the member's progress with erasures."""
 
 class LeaderServicer(metaclass=_abc_1.ABCMeta):
-    """Internal: served on the peer port. Only the leader serves ChangeMembers, KeepAliveLeases and TimeToLive; other
-    members fail with etcd's "not leader". Every member serves the other RPCs.
+    """Internal: served on the peer port. Only the leader serves ChangeMembers, PrepareStop, KeepAliveLeases, TimeToLive and
+    AdvanceTime; other members fail with etcd's "not leader". Every member serves the other RPCs.
 
     The metadata of a call identifies the caller and the intended member, as on a Raft stream. A member that is about to
     join has no id yet, and may call only Members and Join. An error is a gRPC status with the text that the client sees.
@@ -151,6 +159,16 @@ class LeaderServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_peer_pb2.ChangeMembersResponse, _abc.Awaitable[_peer_pb2.ChangeMembersResponse]]:
         """Validates, replicates and applies one membership change, at most once. A caller that gets no response must read the
         membership to learn the outcome.
+        """
+
+    @_abc_1.abstractmethod
+    def PrepareStop(
+        self,
+        request: _peer_pb2.PrepareStopRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.PrepareStopResponse, _abc.Awaitable[_peer_pb2.PrepareStopResponse]]:
+        """Sent by a member that is stopping. If the voters that remain would be no quorum, the leader gives votes to learners
+        before it responds.
         """
 
     @_abc_1.abstractmethod

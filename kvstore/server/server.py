@@ -459,8 +459,10 @@ class KvServer:
         self._spawn(self.eraser.local.run_files(self.compactor, self.shipper))  # and then from the files
 
     async def hand_over(self) -> None:
-        """Prepare to stop: if this member leads, hand leadership to another one that can be reached."""
+        """Prepare to stop: let learners take the votes that the quorum needs, and hand over the leadership."""
         self.peers.is_stopping = True
+        if self.published.is_set():
+            await self.membership.stops.prepare()
         if self.leads and self.transport.connected():
             logger.info("transferring leadership")
             if not await self.node.transfer_leadership(self.autopilot.successor()):

@@ -90,6 +90,7 @@ class ServerConfig:
     counts_sleep: bool = False  # the cluster time includes this machine's sleep; only embedded members set this
     leader_priority: int = 0
     replace_after: float = 300.0  # seconds that a voter must be unreachable before it is replaced; 0: never
+    remove_after: float = 0.0  # seconds that a member must be unreachable before it is removed; 0: never
 
     # --- Raft
     heartbeat_interval: int = 100  # milliseconds; also the length of a Raft tick
@@ -231,6 +232,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         single_clock=values.boolean("single-clock"),
         leader_priority=values.integer("leader-priority", low=0, high=1000),
         replace_after=values.seconds("replace-after"),
+        remove_after=values.seconds("remove-after"),
         # --- Raft
         heartbeat_interval=heartbeat,
         election_timeout=election,

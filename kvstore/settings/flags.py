@@ -230,7 +230,14 @@ _CLUSTERING: Final = [
         "duration",
         "5m",
         "How long a voter must be unreachable before this member's autopilot replaces it with a standby learner; 0 "
-        "means never. The replaced voter becomes a learner.",
+        "means never. The replaced voter becomes a learner. A clean stop that would lose the quorum ends the wait.",
+    ),
+    Setting(
+        "remove-after",
+        "duration",
+        "0",
+        "How long a voter or learner must be unreachable before this member's autopilot removes it from the cluster; 0 "
+        "means never. A removed member can return only as a new one, with an empty data directory.",
     ),
     Setting(
         "voters-max",

@@ -3,6 +3,7 @@
     a learner with --vote-after that has kept up for that long --------> becomes a voter
     a voter that has long been unreachable, if there is such a learner -> becomes a learner and is replaced by it
     a voter beyond the target number ----------------------------------> becomes a learner, and can be promoted again
+    any member that has been unreachable for --remove-after -----------> is removed
 
 A voter that does not respond to the leader is *disconnected*, which is enough to hold up other changes. To be replaced
 or demoted, it must be *unreachable*: according to gossip (failure_detector.py), no other member reaches it either. The
@@ -25,7 +26,7 @@ briefly one voter too many, and then a voter of the zone with the most voters is
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, final
 
 CUT_OFF: Final = "the leader does not reach it, but others do"
@@ -59,18 +60,24 @@ class Plan:
     member: int
     promote: bool = False  # whether to promote it now
     demote: bool = False  # whether to demote it now
+    remove: bool = False  # whether to remove it now
     lead: bool = False  # whether to hand leadership to it now (leader_priority.py)
     text: str  # describes the step and its reason
     replaces: int = 0  # the voter that the promoted member replaces; 0 if the promotion adds a voter
 
+    @property
+    def changes_membership(self) -> bool:
+        return self.promote or self.demote or self.remove
+
 
 @final
 class Autopilot:
-    def __init__(self, voters_max: int, replace_after: float = 0.0) -> None:
-        """replace_after: how many seconds a voter must be unreachable before it is replaced; 0: never."""
+    def __init__(self, voters_max: int, replace_after: float = 0.0, remove_after: float = 0.0) -> None:
+        """An unreachable member is replaced and removed after these numbers of seconds; 0 means never."""
         self._voters_max = voters_max
         self._replace_after = replace_after
-        self._unreachable_since: dict[int, float] = {}  # keyed by voter
+        self._remove_after = remove_after
+        self._unreachable_since: dict[int, float] = {}  # keyed by member
         self._polled_at = float("-inf")
         self._previous_last_index = 0  # the leader's last log index at the previous poll
         # For each member that kept up at the last poll: the time since which it has done so.
@@ -79,8 +86,8 @@ class Autopilot:
     def make_plans(self, now: float, last_index: int, members: Iterable[ObservedMember], target: int = 0) -> list[Plan]:
         """Return a plan for each learner, each disconnected voter and one surplus voter.
 
-        At most one of the plans promotes or demotes. `target` is the target number of voters; 0 if none is set, which
-        allows up to `voters_max`.
+        At most one of the plans changes the membership. `target` is the target number of voters; 0 if none is set,
+        which allows up to `voters_max`.
         """
         members = list(members)
         self._observe(now, last_index, members)
@@ -93,10 +100,10 @@ class Autopilot:
             plans.append(self._plan_surplus(now, voters, target))
         learners.sort(key=lambda learner: self._voters_in_zone(now, learner, voters))
         plans += [self._plan_learner(now, last_index, learner, voters, target) for learner in learners]
-        return _one_at_a_time(plans)
+        return _one_at_a_time([self._with_removal(now, plan) for plan in plans])
 
     def _observe(self, now: float, last_index: int, members: list[ObservedMember]) -> None:
-        """Note since when each member has kept up, and since when each voter has been unreachable."""
+        """Note since when each member has kept up, or has been unreachable."""
         if now - self._polled_at > PAUSE_SECONDS:
             self.keeping_up_since.clear()
             self._unreachable_since.clear()
@@ -108,13 +115,22 @@ class Autopilot:
             if member.is_connected:
                 if member.match_index >= self._previous_last_index:
                     keeping_up_since[member.id] = self.keeping_up_since.get(member.id, now)
-            elif not member.is_learner and not member.is_reached_by_any:
+            elif not member.is_reached_by_any:
                 unreachable_since[member.id] = self._unreachable_since.get(member.id, now)
 
         self.keeping_up_since = keeping_up_since
         self._unreachable_since = unreachable_since
         self._polled_at = now
         self._previous_last_index = last_index
+
+    def _with_removal(self, now: float, plan: Plan) -> Plan:
+        """Remove the plan's member if it has been unreachable for long enough, or add when that will happen."""
+        if self._remove_after <= 0 or plan.member not in self._unreachable_since:
+            return plan
+        seconds = now - self._unreachable_since[plan.member]
+        if seconds < self._remove_after:
+            return replace(plan, text=f"{plan.text}; it is removed in {self._remove_after - seconds:.0f} s")
+        return Plan(member=plan.member, remove=True, text=f"is removed: it has been unreachable for {seconds:.0f} s")
 
     def _voters_in_zone(self, now: float, learner: ObservedMember, voters: list[ObservedMember]) -> int:
         """Return the number of voters in the learner's zone, not counting those that are due for replacement."""
@@ -250,12 +266,14 @@ def _improves_spread(learner: ObservedMember, voters: list[ObservedMember]) -> b
 
 
 def _one_at_a_time(plans: list[Plan]) -> list[Plan]:
-    """Keep the first promotion or demotion, and postpone the others to be reconsidered at a later poll."""
-    changes = [plan for plan in plans if plan.promote or plan.demote]
+    """Keep the first change of the membership, and postpone the others to be reconsidered at a later poll."""
+    changes = [plan for plan in plans if plan.changes_membership]
     return [_postponed(plan) if plan in changes[1:] else plan for plan in plans]
 
 
 def _postponed(plan: Plan) -> Plan:
+    if plan.remove:
+        return Plan(member=plan.member, text="is removed after the others")
     role = "voter" if plan.promote else "learner"
     return Plan(member=plan.member, text=f"becomes a {role} after the others")
 

@@ -58,7 +58,8 @@ class AutopilotLoop:
         return NO_NODE
 
     def _new_autopilot(self) -> Autopilot:
-        return Autopilot(self._replica.config.voters_max, self._replica.config.replace_after)
+        config = self._replica.config
+        return Autopilot(config.voters_max, config.replace_after, config.remove_after)
 
     async def run(self) -> None:
         while True:
@@ -138,11 +139,14 @@ class AutopilotLoop:
         return "it is catching up" if view.index < self._applied_at_last_poll else ""
 
     async def _act(self, observed: list[ObservedMember]) -> None:
-        """Change the voters if a plan says so. Only otherwise may leadership be transferred."""
-        changes = [plan for plan in self.plans if plan.promote or plan.demote]
+        """Change the membership if a plan says so. Only otherwise may leadership be transferred."""
+        changes = [plan for plan in self.plans if plan.changes_membership]
         voters = {member.id: member.is_connected for member in observed if not member.is_learner}
         for plan in changes:
-            await self._change_voters(plan, voters)
+            if plan.remove:
+                await self._remove(plan)
+            else:
+                await self._change_voters(plan, voters)
         if changes or self._peers.is_stopping:
             return
 
@@ -156,6 +160,15 @@ class AutopilotLoop:
         self._priority.handing_over(self._replica.now(), plan.member)
         if not await self._replica.node.transfer_leadership(plan.member):
             log.warning("leadership transfer failed", peer=peer)
+
+    async def _remove(self, plan: Plan) -> None:
+        peer = self._peers.name_of(plan.member)
+        log.info("autopilot is removing a member", peer=peer, next=plan.text)
+        try:
+            with recording("AutopilotRemove", request={"ID": f"{plan.member:x}"}):
+                await self._membership.roles.remove(plan.member)
+        except KvError as error:
+            log.info("could not remove the member yet", peer=peer, reason=error.message)
 
     async def _change_voters(self, plan: Plan, voters: dict[int, bool]) -> None:
         """Execute a plan. `voters` says which voters were reachable when the plan was made."""

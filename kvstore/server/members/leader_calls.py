@@ -49,6 +49,7 @@ M = TypeVar("M", bound=Message)
 
 SERVICE: Final = "kvstore.v1.Leader"
 CHANGE_MEMBERS: Final = "ChangeMembers"
+PREPARE_STOP: Final = "PrepareStop"
 KEEP_ALIVE_LEASES: Final = "KeepAliveLeases"
 TIME_TO_LIVE: Final = "TimeToLive"
 ADVANCE_TIME: Final = "AdvanceTime"
@@ -81,7 +82,7 @@ ANSWERED_BY_ALL: Final = (
     REPAIR,
     CATCH_UP,
 )
-METHODS: Final = (CHANGE_MEMBERS, KEEP_ALIVE_LEASES, TIME_TO_LIVE, ADVANCE_TIME, *ANSWERED_BY_ALL)
+METHODS: Final = (CHANGE_MEMBERS, PREPARE_STOP, KEEP_ALIVE_LEASES, TIME_TO_LIVE, ADVANCE_TIME, *ANSWERED_BY_ALL)
 FOR_JOINING_MEMBERS: Final = (MEMBERS, JOIN)  # the RPCs that are accepted without a cluster id and member id
 FORMAT: Final = 1  # the version of this service's protocol
 

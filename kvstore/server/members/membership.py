@@ -20,6 +20,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import ChangeMembersResponse
 from kvstore.server.members.changes.checks import ChangeChecks
+from kvstore.server.members.changes.clean_stops import CleanStops
 from kvstore.server.members.changes.learner_joins import LearnerJoins, new_member_id
 from kvstore.server.members.changes.reconfigurer import Reconfigurer
 from kvstore.server.members.changes.roles import RoleChanges
@@ -48,6 +49,7 @@ class Membership:
         # The changes for --join and for the autopilot wait in the same line as those of operators.
         self.joins = LearnerJoins(replica, peers, failure_detector, self._reconfigurer)
         self.roles = RoleChanges(replica, calls, peers, failure_detector, self._checks, self._reconfigurer)
+        self.stops = CleanStops(replica, calls, peers, self._checks, self._reconfigurer)
         calls.methods[CHANGE_MEMBERS] = self._serve_rpc
 
     async def stop(self) -> None:

@@ -179,11 +179,11 @@ class Peers:
             learner_forwards=self.forwards_as_learner,
             leader_priority=config.leader_priority,
             is_stopping=self.is_stopping,
-            lacks_majority=not self._reaches_majority(),
+            lacks_majority=not self.reaches_majority(),
             chosen_term=self.views.chosen_term,
         )
 
-    def _reaches_majority(self) -> bool:
+    def reaches_majority(self) -> bool:
         voters = self.voters()
         connected = [voter for voter in voters if self.is_connected(voter.id)]
         return len(connected) > len(voters) // 2

@@ -105,12 +105,8 @@ class ChangeChecks:
         member = self._peers.row(promoted_id)
         if member is None:
             raise MEMBER_NOT_FOUND.fresh()
-
-        progress = replica.node.status().progress
-        if promoted_id in progress:
-            leader_index = progress[replica.member_id].match_index
-            if progress[promoted_id].match_index * 100 < leader_index * READY_PERCENT:
-                raise LEARNER_NOT_READY.fresh()
+        if self.is_behind(promoted_id):
+            raise LEARNER_NOT_READY.fresh()
 
         voters = self._peers.voters()
         if replica.config.strict_reconfig_check:
@@ -119,6 +115,14 @@ class ChangeChecks:
                 _reject("not enough members have started", NOT_ENOUGH_STARTED)
         if not member.is_learner:
             raise NOT_A_LEARNER.fresh()
+
+    def is_behind(self, member_id: int) -> bool:
+        """Whether the member has too little of the leader's log to be promoted."""
+        progress = self._replica.node.status().progress
+        if member_id not in progress:
+            return False
+        leader_index = progress[self._replica.member_id].match_index
+        return progress[member_id].match_index * 100 < leader_index * READY_PERCENT
 
     # Counting voters
 

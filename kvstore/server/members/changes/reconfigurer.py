@@ -94,6 +94,11 @@ class Reconfigurer:
         except Stopped:
             raise STOPPED.fresh() from None
 
+    async def commit_replacement(self, voter: int, learner: int) -> None:
+        """Promote the learner and demote the voter in one change."""
+        change = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner), replaces=voter)
+        await self.commit(change, voters=(learner,), learners=(voter,))
+
     async def commit_removal(self, member: int) -> None:
         change = MemberChange(op=MemberChange.REMOVE, member=rpc_pb2.Member(ID=member))
         await self.commit(change, removed=(member,))

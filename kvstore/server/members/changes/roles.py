@@ -1,4 +1,4 @@
-"""On the leader, carries out the autopilot's decisions: makes learners voters, and voters learners.
+"""On the leader, carries out the autopilot's decisions: promotes, demotes and removes members.
 
 A decision may be seconds old when its turn comes, so each method first checks that its reason still holds.
 """
@@ -40,7 +40,7 @@ class RoleChanges:
         self._reconfigurer = reconfigurer
 
     async def promote(self, learner_id: int) -> None:
-        """Promote a learner, if it and all voters respond now. Raises KvError.
+        """Promote a learner, if it and all voters respond now and are not stopping. Raises KvError.
 
         The larger quorum is required as soon as the change is in the log. So if a voter and the learner were both dead,
         the cluster might not even be able to undo the change.
@@ -57,8 +57,11 @@ class RoleChanges:
         """Query the members, because a connection can seem open after its peer has died."""
         views = await query_members(self._calls, self._peers, member_ids)
         for member in member_ids:
-            if views.get(member) is None:
+            view = views.get(member)
+            if view is None:
                 raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {self._peers.name_of(member)} does not respond")
+            if view.is_stopping:
+                raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {self._peers.name_of(member)} is stopping")
 
     async def replace(self, voter_id: int, learner_id: int) -> None:
         """Promote a learner and demote an unreachable voter in one change. Raises KvError."""
@@ -67,9 +70,16 @@ class RoleChanges:
             is_voter = voter_id in [voter.id for voter in self._peers.voters()]
             if not is_voter or self._failure_detector.is_reached(voter_id):
                 raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {voter_id:x} is not an unreachable voter")
-            promotion = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner_id), replaces=voter_id)
-            await self._reconfigurer.commit(promotion, voters=(learner_id,), learners=(voter_id,))
+            await self._reconfigurer.commit_replacement(voter_id, learner_id)
             log.info("replaced an unreachable voter with a learner", learner=f"{learner_id:x}", voter=f"{voter_id:x}")
+
+    async def remove(self, member_id: int) -> None:
+        """Remove an unreachable member. Raises KvError."""
+        async with self._reconfigurer.exclusive():
+            self._checks.check_remove(member_id)
+            if self._failure_detector.is_reached(member_id):
+                raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {member_id:x} is reachable again")
+            await self._reconfigurer.commit_removal(member_id)
 
     async def demote(self, voter_id: int, reachability: dict[int, bool]) -> None:
         """Demote a voter to a learner. Raises KvError.
