@@ -11,7 +11,7 @@ const CONCURRENCY = 4; // leaves some of the browser's six connections to the po
 /**
  * The button first lists the tasks, so that the user confirms exactly those. Besides its texts, an action has:
  *
- *   selects(status)           whether it applies to a task
+ *   selects(status, request)  whether it applies to a task
  *   summary(status)           what it must remember of the task
  *   prepare(request, found)   returns the function that takes one task out of those that are left, and changes it
  */
@@ -63,7 +63,8 @@ export class BulkButton {
     Object.assign(this, { found, phase: "listing", outcome: "" });
     await listing.fill(Infinity, Infinity, signal, () => {
       // Payloads and results are dropped, because 100,000 of them might not fit into memory.
-      found.push(...listing.tasks.splice(0).filter(selects).map(summary));
+      const selected = listing.tasks.splice(0).filter((status) => selects(status, listing.request));
+      found.push(...selected.map(summary));
       update();
     });
     if (listing.refusal)

@@ -8,7 +8,7 @@ async function cancelTask({ id, parent }, request) {
   const { state } = request;
   // A cancelled run cancels its children itself, and may start others to compensate.
   const run = parent && !request.parent && (await statusOf(parent));
-  if (run && !isFinished(run)) throw refusal(`The run ${parent} of ${id} has not finished.`);
+  if (run && (run.is_astray || !isFinished(run))) throw refusal(`The run ${parent} of ${id} has not finished.`);
   if (state && (await statusOf(id))?.state !== state) throw refusal(`The state of ${id} has changed.`);
   const response = await call("tasks/cancel", { id, is_exact: true }).catch(unless([NOT_FOUND], {}));
   if (!["CANCELLED", "RUNNING"].includes(response.state)) throw refusal(`${id} has finished meanwhile.`);
@@ -17,7 +17,8 @@ async function cancelTask({ id, parent }, request) {
 /** The action of a BulkButton that cancels. */
 export const CANCELLATION = {
   words: { verb: "Cancel", doing: "cancelling", done: "Cancelled", kind: "unfinished", back: "Back" },
-  selects: (status) => !isFinished(status),
+  // An astray run is unfinished. As in kvctl, a filter for dead letters cancels nothing.
+  selects: (status, { state }) => !isFinished(status) || (status.is_astray && !state),
   summary: ({ task }) => ({ id: task.id, parent: task.parent?.id }),
   extent: () => "",
   // The newest task goes first, so that none starts because its predecessor was cancelled.

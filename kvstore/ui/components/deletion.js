@@ -2,6 +2,7 @@
 
 import { call } from "../lib/api.js";
 import { fromBase64, fromUtf8, prefixEnd, toBase64 } from "../lib/bytes.js";
+import { plural } from "../lib/format.js";
 import { readJournal } from "../lib/journal.js";
 import { isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, refusal, statusOf, unless } from "../lib/tasks.js";
 import { featureLevel } from "../lib/writes.js";
@@ -101,14 +102,16 @@ export async function deleteTask({ task, state, attempt: attempts }, level, spar
 export const DELETION = {
   words: { verb: "Delete", doing: "deleting", done: "Deleted", kind: "finished", back: "Cancel" },
   selects: isFinished,
-  summary({ task, state, attempt }) {
+  summary({ task, state, attempt, is_astray }) {
     const { id, name, is_workflow, then, waits_for } = task;
-    return { task: { id, name, is_workflow, then, waits_for, is_django: isDjango(task) }, state, attempt };
+    return { task: { id, name, is_workflow, then, waits_for, is_django: isDjango(task) }, state, attempt, is_astray };
   },
   extent(found) {
     const descendants = found.some(({ task }) => task.is_workflow) ? " and their descendants" : "";
     const groups = found.some(({ task }) => task.waits_for) ? " with their groups" : "";
-    return groups + descendants;
+    const astray = found.filter((status) => status.is_astray).length;
+    const warning = astray ? `, including ${plural(astray, "astray run")} that could still be resumed` : "";
+    return groups + descendants + warning;
   },
   async prepare(request) {
     const level = await featureLevel();

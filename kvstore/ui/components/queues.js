@@ -20,24 +20,26 @@ export function countLink(number, href, tone = "") {
   return html`<a class=${Number(number) ? tone : "zero"} href=${href}>${count(number)}</a>`;
 }
 
-export function retryAllButton(queue, reload) {
+/** filters: the `key` and `only_astray` of a list, or null. */
+export function retryAllButton(queue, reload, filters = null) {
   if (!mayChangeQueue(utf8(queue))) return nothing;
   if (retrying.has(queue)) return html`<button disabled>Retried ${count(retrying.get(queue))} …</button>`;
-  const retry = () => attempt(() => retryAll(queue).then(() => reload()));
-  return confirmButton(`retry ${queue}`, "Retry all", "Retry all dead letters, whatever the filters", retry);
+  const retry = () => attempt(() => retryAll(queue, filters).then(() => reload()));
+  const question = filters ? "Retry all that match the filters" : "Retry all dead letters, whatever the filters";
+  return confirmButton(`retry ${queue} ${JSON.stringify(filters)}`, "Retry all", question, retry);
 }
 
 /**
  * Retry all dead letters, oldest first. Their IDs are read first, so that a task which fails again is not retried twice.
  * A run that has compensated needs a confirmation of its own.
  */
-async function retryAll(queue) {
+async function retryAll(queue, filters) {
   retrying.set(queue, 0);
   unfinished.add(queue);
   let compensated = 0;
   const refusals = [];
   try {
-    const [level, ids, listing] = [await featureLevel(), [], new Listing({ queue, state: "FAILED" })];
+    const [level, ids, listing] = [await featureLevel(), [], new Listing({ ...filters, queue, state: "FAILED" })];
     await listing.fill(Infinity, Infinity, undefined, () => {
       for (const { task, has_compensated: hasCompensated } of listing.tasks.splice(0)) {
         if (hasCompensated) compensated += 1;
@@ -55,7 +57,10 @@ async function retryAll(queue) {
       }
       update();
     }
-    record(kvctl(["task", "retry", "--all", "--queue", quoted(utf8(queue))]));
+    const words = ["task", "retry", "--all", "--queue", quoted(utf8(queue))];
+    if (filters?.key) words.push(quoted(utf8(`--task-key=${filters.key}`)));
+    if (filters?.only_astray) words.push("--astray");
+    record(kvctl(words));
   } catch (error) {
     throw new Error(`Stopped after retrying ${plural(retrying.get(queue), "dead letter")}. ${messageOf(error)}`);
   } finally {

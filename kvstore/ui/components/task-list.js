@@ -12,6 +12,7 @@ import { FAILED_PRECONDITION, isMessage, Listing, NOT_FOUND, PERMISSION_DENIED, 
 import { BulkButton } from "./bulk-button.js";
 import { CANCELLATION } from "./cancellation.js";
 import { DELETION } from "./deletion.js";
+import { retryAllButton } from "./queues.js";
 import { STATES, taskTable } from "./task-parts.js";
 import { empty, loading, showMore, tabs } from "./widgets.js";
 
@@ -19,7 +20,7 @@ const PAGE = 50;
 const REQUESTS = 10; // for one page of the list; each scans up to 20,000 tasks
 const REST = 20; // a list that was slow to read is refreshed only after this many times as long
 const INVALID_ARGUMENT = 3;
-const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text"];
+const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text", "key", "astray"];
 const UNITS = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
 
 export class TaskList {
@@ -50,10 +51,11 @@ export class TaskList {
 
   /** Return the filters as options of kvctl. */
   options() {
-    const { state, since, until, ...others } = this.filters;
+    const { state, since, until, key, astray, ...others } = this.filters;
     const [from, to] = [since, until].map((at) => (Number(at) ? new Date(Number(at)).toISOString() : ""));
-    const given = Object.entries({ ...others, state: STATES[state]?.[0], since: from, until: to });
+    const given = Object.entries({ ...others, "task-key": key, state: STATES[state]?.[0], since: from, until: to });
     const options = given.flatMap(([name, value]) => (value ? [quoted(utf8(`--${name}=${value}`))] : []));
+    if (astray) options.push("--astray");
     return this.name === "runs" ? ["--workflows", ...options] : options;
   }
 
@@ -64,9 +66,10 @@ export class TaskList {
   }
 
   newListing() {
-    const { state, since, until, ...others } = this.filters;
+    const { state, since, until, astray, ...others } = this.filters;
     const times = { since_ms: since || 0, until_ms: until || 0 };
     const request = { ...others, ...times, state: state || 0, only_workflows: this.name === "runs" };
+    if (astray) request.only_astray = true;
     return new Listing(request, ({ task }) => this.group !== null || !isMessage(task));
   }
 
@@ -78,10 +81,12 @@ export class TaskList {
   };
 
   async readTasks() {
-    const [{ signal }, { text }, listing, began] = [this, this.filters, this.newListing(), Date.now()];
+    const [{ signal }, { text, key }, listing, began] = [this, this.filters, this.newListing(), Date.now()];
     if (text) {
       const missing = unless([NOT_FOUND, PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION], {});
       this.exact = (await call("tasks/get", { id: text }, signal).catch(missing)).status ?? null;
+    }
+    if (text || key) {
       this.readAt = began;
       attempt(() => this.extend(listing)); // the poll does not wait for it, because a long search is no hung member
       return;
@@ -116,12 +121,15 @@ export class TaskList {
     const { group, filters } = this;
     const noun = group !== null ? "message" : this.name === "runs" ? "run" : "task";
     const label = (state) => (state === "DELAYED" && group === null ? "delayed or suspended" : STATES[state]?.[0]);
-    const tab = (state) => [label(state) ?? "all", this.link({ state }), state === filters.state];
+    const isCurrent = (state) => state === filters.state && !filters.astray;
+    const tab = (state) => [label(state) ?? "all", this.link({ state, astray: "" }), isCurrent(state)];
+    const stateTabs = ["", ...Object.keys(STATES)].map(tab);
+    if (noun === "run") stateTabs.push(["astray", this.link({ state: "", astray: "1" }), Boolean(filters.astray)]);
     const heading = noun === "run" ? "Workflow runs" : "Tasks";
     return html`
       <div class="bar section">
         <h1>${group === null ? heading : html`Messages of consumer group <bdi>${shown(utf8(group))}</bdi>`}</h1>
-        ${tabs("State", ["", ...Object.keys(STATES)].map(tab))}
+        ${tabs("State", stateTabs)}
       </div>
       ${this.form()} ${this.listing ? this.results(noun) : loading()}
     `;
@@ -155,6 +163,7 @@ export class TaskList {
           ? [
               field("name", "Name", "any", filters.name, this.names),
               field("queue", "Queue", "any", filters.queue, queues),
+              field("key", "Key", "any"),
               field("parent", "Parent run", "its ID"),
               time("since", "Submitted from", "2h, or a time"),
               time("until", "Submitted before", "now"),
@@ -168,6 +177,7 @@ export class TaskList {
 
   apply(form) {
     const typed = Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()]));
+    if (typed.key) typed.key = form.elements.key.value; // spaces are a part of a key
     for (const name of ["since", "until"].filter((one) => typed[one])) {
       const [, number, unit] = /^(\d+) ?(s|m|min|h|d)$/.exec(typed[name]) ?? [];
       const at = unit ? Date.now() - number * UNITS[unit] : parseMoment(typed[name]);
@@ -176,6 +186,14 @@ export class TaskList {
     }
     if (location.hash === this.link(typed)) return this.reload();
     location.hash = this.link(typed);
+  }
+
+  /** As in kvctl, only the key and "astray" narrow a queue's dead letters, so other filters hide the button. */
+  retryButton() {
+    const { queue, state, key, astray, ...others } = this.filters;
+    const isNarrowed = astray || (key && state === "FAILED" && this.name === "tasks");
+    if (!queue || !isNarrowed || Object.values(others).some(Boolean) || !this.listing.tasks.length) return nothing;
+    return retryAllButton(queue, this.reload, { key, only_astray: Boolean(astray) });
   }
 
   results(noun) {
@@ -200,6 +218,7 @@ export class TaskList {
         <span class="note grow"
           >${isById ? "By ID." : "Newest first."} ${this.dueAt === Infinity && !isReading ? refresh : nothing}</span
         >
+        ${active.length ? nothing : this.retryButton()}
         ${this.mayChange() && !refusal ? buttons.map((button) => button.view(noun)) : nothing}
       </div>
       ${others.length ? taskTable(others, queues, heading) : nothing}

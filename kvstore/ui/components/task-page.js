@@ -4,7 +4,7 @@ import { html, nothing } from "../lit-html.js";
 import { call } from "../lib/api.js";
 import { fromBase64, fromUtf8, toBase64, utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
-import { count, duration, shown, shownText } from "../lib/format.js";
+import { count, duration, plural, shown, shownText } from "../lib/format.js";
 import { operationsOf, readJournal } from "../lib/journal.js";
 import { formatArguments } from "../lib/json.js";
 import { mayChangeQueue } from "../lib/permissions.js";
@@ -29,16 +29,24 @@ import {
 import { confirmButton, empty, loading } from "./widgets.js";
 
 const PAGE = 50;
+const REST = 20; // a slow search for the holders of a key is repeated only after this many times as long
 
 const fact = (name, content) =>
   content && content !== nothing ? [html`<dt>${name}</dt>`, html`<dd>${content}</dd>`] : nothing;
 const section = (name, content) => (content ? [html`<h3>${name}</h3>`, content] : nothing);
+
+function holderLinks({ ids, total }) {
+  const parts = ids.map((id) => taskLink(utf8(id)));
+  if (total > ids.length) parts.push(plural(total - ids.length, "other task"));
+  return parts.map((part, at) => [at ? ", " : "", part]);
+}
 
 export class TaskPage {
   status = undefined; // null: there is no such task
   reason = ""; // why there is none
   queue = undefined;
   children = null;
+  holders = null; // of the key for which the task waits
   journal = [];
   rows = [];
   limit = PAGE;
@@ -57,6 +65,8 @@ export class TaskPage {
     if (status?.state === "WAITING") {
       [this.queue] = (await call("tasks/queues", { names: [status.task.queue] }, signal)).queues ?? [];
     }
+    if (!status?.waits_for_key) this.holders = null;
+    else if (Date.now() >= (this.holders?.dueAt ?? 0)) await this.readHolders(status.task.id);
     const journal = status?.task.is_workflow ? await readJournal(id, this.journal, signal) : [];
     if (journal !== this.journal) this.rows = operationsOf(journal);
     const hasChildren = this.rows.some(({ kind }) => kind === "CHILD");
@@ -65,6 +75,13 @@ export class TaskPage {
     else if (!this.children?.refusal) this.children = await new Listing({ parent: id }).fill(PAGE, 1, signal);
     Object.assign(this, { status, reason, journal });
   };
+
+  async readHolders(id) {
+    const began = Date.now();
+    const { status } = await call("tasks/get", { id, is_exact: true, with_key_holders: true }, this.signal);
+    const { key_holders: ids = [], key_holder_count: total = 0 } = status;
+    this.holders = { ids, total, dueAt: Date.now() + REST * (Date.now() - began) };
+  }
 
   view() {
     const { id, status, rows, limit } = this;
@@ -110,6 +127,7 @@ export class TaskPage {
     const isRetrying = status.is_suspended && progress?.includes("retry of ");
     const failure = isRetrying ? this.rows.findLast(({ last }) => last.kind === "RETRY")?.last.error : error;
     const inQueue = html`<a href=${address("tasks", { queue: queueOf(task) })}>${shown(group ?? queueOf(task))}</a>`;
+    const withKey = address("tasks", { queue: queueOf(task), key: utf8(task.key ?? "") });
     return html`<div class="pair">
       <dl class="facts">
         ${fact("Waits for", waitsFor(status, queue))}
@@ -118,7 +136,8 @@ export class TaskPage {
         ${fact("Progress", state === "RUNNING" && progress && shownText(progress))}
         ${fact("ID", html`<span class="mono">${shown(id)}</span>`)}
         ${fact(group === null ? "Queue" : "Consumer group", inQueue)}
-        ${fact("Key", task.key && shownText(task.key))}
+        ${fact("Key", task.key && html`<a href=${withKey}>${shownText(task.key)}</a>`)}
+        ${fact("Key held by", this.holders?.total && holderLinks(this.holders))}
         ${fact("Parent", task.parent && taskLink(utf8(task.parent.id), "runs"))}
         ${fact("Attempts", !task.is_workflow && `${count(attempts)} of ${count((task.retries ?? 3) + 1)}`)}
         ${fact("Compensated", status.has_compensated && "yes; resuming the run does not undo that")}

@@ -57,7 +57,8 @@ export class Listing {
       if (!this.#spare.length) {
         this.#page = await this.#read(this.#isSparse ? PAGE_MAX : missing, signal);
         const { tasks = [], is_newest_first: isFiltered } = this.#page;
-        this.#spare = tasks.filter((one) => this.isWanted(one) && (isFiltered || this.#matches(one)));
+        const matches = (one) => this.#matchesNewFilters(one) && (isFiltered || this.#matches(one));
+        this.#spare = tasks.filter((one) => this.isWanted(one) && matches(one));
         this.#isSparse ||= this.#spare.length < tasks.length;
       }
       this.tasks.push(...this.#spare.splice(0, missing));
@@ -81,6 +82,12 @@ export class Listing {
       }
     }
     return call("tasks/list", { queue, state, after, limit }, signal);
+  }
+
+  /** Behind a load balancer, a member of 0.5 may have responded. It ignores these filters. */
+  #matchesNewFilters({ task, is_astray: isAstray }) {
+    const { key, only_astray: onlyAstray } = this.request;
+    return (!key || task.key === key) && (!onlyAstray || isAstray);
   }
 
   /** In ID order, the member filters only by queue and state. */

@@ -13,6 +13,7 @@ from kvstore.client.tasks.group_ids import enroll
 from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.function import make_task
+from tests.kvstore.tasks.astray_runs import submit_astray_run
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.ui.support import MARKUP, OVERRIDE, column, command, go, post, texts
 from tests.support.browser import PROGRAM
@@ -420,3 +421,48 @@ def test_a_task_shows_its_key_and_that_it_waits_for_it(browser, client, app):
     go(browser, "#/runs?id=held")
     browser.wait_text("its key <b>acme, which is at its limit", "main")
     assert facts(browser)["Key"] == "<b>acme"
+    assert facts(browser)["Key held by"] == "holds"
+    client.tasks.submit([hold.using(id="bolt", key="bolt").task()])
+    browser.click(".facts a", "<b>acme")
+    browser.wait_text("As of", "main")
+    assert sorted(column(browser, "ID")) == ["held", "holds"]
+    assert "'--task-key=<b>acme'" in command(browser)
+
+
+def test_astray_runs_are_selected_even_if_the_member_ignores_the_filters(browser, client, app):
+    async def submit():
+        async with app:
+            await submit_astray_run(app.client, "stray-acme", "strays", "acme")
+            await submit_astray_run(app.client, "stray-bolt", "strays", "bolt")
+            await submit_astray_run(app.client, "refunded", "strays", "acme", is_astray=False)
+
+    asyncio.run(submit())
+    browser.run("""{
+      const send = fetch;
+      const older = (body) => JSON.stringify({ ...JSON.parse(body), key: undefined, only_astray: undefined });
+      fetch = (url, init) => send(url, String(url).endsWith("tasks/list") ? { ...init, body: older(init.body) } : init);
+    }""")
+    go(browser, "#/runs?queue=strays&key=acme")
+    browser.click("button", "Delete finished")
+    browser.wait_text("Delete 2 finished runs and their descendants, including 1 astray run", "main")
+    browser.click("main .bar a", "Astray")
+    browser.click("button", "Retry all")
+    browser.click("button", "Retry all that match")
+    browser.wait_text("No matching runs", "main")
+    assert [task.id for task in client.tasks.find_all(queue="strays", state="waiting")] == ["stray-acme"]
+    go(browser, "#/runs?queue=strays&astray=1")
+    browser.wait_text("stray-bolt", "main")
+    browser.click("button", "Cancel unfinished")
+    browser.wait_text("Cancel 1 unfinished run", "main")
+
+
+def test_no_label_covers_its_value_on_a_phone(browser, client):
+    client.tasks.set_queue("narrow", paused=True)
+    browser.look(width=390)
+    go(browser, "#/tasks")
+    browser.wait_text("narrow", ".queues")
+    assert browser.run("""[...document.querySelectorAll(".queues td")].every((cell) => {
+      const label = getComputedStyle(cell, "::before");
+      return parseFloat(label.width) < parseFloat(getComputedStyle(cell).paddingLeft)
+        && parseFloat(label.height) <= cell.offsetHeight;
+    })""")
