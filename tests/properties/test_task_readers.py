@@ -118,15 +118,22 @@ async def check_key_holders(world, _app):
 
 async def check_counts(world, app):
     server = world.server
-    counts = Counter((task.queue, task.state) for task in world.scan())
+    tasks = world.scan()
+    counts = Counter((task.queue, task.state) for task in tasks)
     infos = {info.name: info for info in await world.client.tasks.queues()}
     metrics = {metric.name: metric.samples for metric in task_metrics(server.tasks.ledger, server.log_time())}
     gauges = {(sample.labels["queue"], sample.labels["state"]): sample.value for sample in metrics["kvstore_tasks"]}
+    behind = {sample.labels["queue"]: sample.value for sample in metrics["kvstore_tasks_behind_key"]}
     for queue in QUEUES:
         info = infos.get(queue)
         for label, state in COUNTED_STATES.items():
             assert (getattr(info, label) if info else 0) == counts[queue, state], (queue, label)
             assert gauges.get((queue, label), 0) == counts[queue, state], (queue, label)
+
+        # Each key offers one task unless it is at its limit. After the limit was lowered, it may still offer one.
+        keyed = [task for task in matching(tasks, queue=queue, state="waiting") if task.key]
+        open_keys = {task.key for task in keyed if not task.waits_for_key}
+        assert len(open_keys) <= len(keyed) - behind.get(queue, 0) <= len({task.key for task in keyed})
 
         messages, _consumers = await celery_queues.count(world.client, queue)
         assert messages == counts[queue, "waiting"]

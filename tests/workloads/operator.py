@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from kvstore.client import Client
 from kvstore.client.tasks import TaskInfo
-from kvstore.tasks import NonRetryable, TaskCancelled, TaskFailed, Worker
+from kvstore.tasks import NonRetryable, TaskCancelled, TaskFailed, Worker, workflows
 from tests.workloads.base import OUTAGES, Workload, persistently
 
 FOREVER: Final = 50 * 365 * 86400  # seconds that outlast a wrong clock
@@ -34,9 +34,16 @@ class Operator(Workload):
         self.numbers = count()
         self.has_started = asyncio.Event()
         self.queue = ""
-        self.model: dict[str, dict[str, str]] = {}  # by id: the value of each filter that selects the task
+        self.model: dict[str, dict[str, Any]] = {}  # by id: the value of each filter that selects the task
         for name in CHOICES["name"]:
             self.own_app.task(name=name)(self._reach)
+        self.own_app.workflow(name="stray", strict=True)(self._stray)
+
+    async def _stray(self, _state: str, _customer: str) -> None:
+        """Go astray at the first replay, because the step's argument has changed."""
+        await workflows.step(self._reach, "done", str(next(self.numbers)))
+        while True:
+            await workflows.sleep(2)
 
     async def _reach(self, state: str, _customer: str) -> None:
         if state == "failed":
@@ -48,7 +55,7 @@ class Operator(Workload):
     async def run(self) -> None:
         while not self.testbed.is_stopping:
             with suppress(*OUTAGES):
-                await self._manage_queue(["done", "failed"] * 2, commands=12)
+                await self._manage_queue(["done", "failed"] * 2 + ["astray"], commands=12)
             await self.think(2)
 
     async def check(self) -> None:
@@ -85,9 +92,12 @@ class Operator(Workload):
             row = {option: self.rng.choice(values) for option, values in CHOICES.items()}
             cancelled = self._select({"prefix": row["prefix"]}, ["cancelled"])  # Their ids are free again.
             id_ = self.rng.choice([*cancelled, f"{row['prefix']}{next(self.numbers)}"])
-            self.model[id_] = row | {"queue": self.queue, "state": state}
-            options = {"id": id_, "key": self.rng.choice(["", "x", "x", "y"]), "priority": self.rng.choice([0, 0, 1])}
-            function = self.own_app.functions[row["name"]].using(queue=self.queue, **options)
+            key = self.rng.choice(["", "x", "x", "y"])
+            self.model[id_] = row | {"queue": self.queue, "state": state, "key": key}
+            options = {"id": id_, "key": key, "priority": self.rng.choice([0, 0, 1])}
+            if state == "astray":
+                self.model[id_] |= {"state": "failed", "name": "stray", "only_astray": True}
+            function = self.own_app.functions[self.model[id_]["name"]].using(queue=self.queue, **options)
             tasks.append(function.using(delay=FOREVER if state == "delayed" else 0).task(state, row["text"]))
         submitted = await self.calls.submit(tasks)
         self.expect(not submitted.duplicates, f"free ids were taken: {submitted}")
@@ -98,8 +108,10 @@ class Operator(Workload):
                 await self.own_app.handle(id_).result()
 
     def _draw_filters(self, states: Sequence[str]) -> dict[str, Any]:
-        choices = CHOICES | {"state": states}
+        choices = CHOICES | {"state": states, "key": ("x", "y")}
         filters = {option: self.rng.choice(values) for option, values in choices.items() if self.rng.chance(0.3)}
+        if self.rng.chance(0.1):
+            filters["only_astray"] = True
         return filters | {"queue": self.queue}
 
     def _select(self, filters: dict[str, Any], states: Sequence[str] = STATES) -> list[str]:
@@ -113,7 +125,7 @@ class Operator(Workload):
             await self._submit(["waiting", "waiting", "delayed"])
         elif self.rng.chance(0.7):
             await self.calls.retry(ids[0])
-            self.model[ids[0]]["state"] = "waiting"
+            self.model[ids[0]] |= {"state": "waiting", "only_astray": False}
         else:
             await self.calls.dismiss(ids[0])
             del self.model[ids[0]]
@@ -122,6 +134,10 @@ class Operator(Workload):
         command, states = self.rng.choice([(self.calls.cancel_all, UNFINISHED), (self.calls.delete_all, FINISHED)])
         filters = self._draw_filters(states)
         ids = self._select(filters, states)
+        if states == UNFINISHED:
+            ids = sorted(ids + self._select(filters | {"only_astray": True}))
+            # In a paused queue, a run that has begun could never compensate.
+            filters["force"] = any(self.model[id_]["name"] == "stray" for id_ in ids)
         report = await command(dry_run=True, **filters)
         self.expect(sorted(report.ids) == ids, f"a dry run with {filters} reports {report}, not {ids}")
         if self.rng.chance(0.3):
@@ -133,7 +149,7 @@ class Operator(Workload):
             if states == FINISHED:
                 del self.model[id_]
             else:
-                self.model[id_]["state"] = "cancelled"
+                self.model[id_] |= {"state": "cancelled", "only_astray": False}
 
     async def _list(self, client: Client, limit: int, **filters: Any) -> list[TaskInfo]:
         tasks: list[TaskInfo] = []
@@ -156,7 +172,7 @@ class Operator(Workload):
             listed = sorted((task.id, task.state) for task in tasks)
             expected = [(id_, self.model[id_]["state"]) for id_ in self._select(filters)]
             self.expect(listed == expected, f"the list with {filters} has {listed}, not {expected}")
-            is_by_time = newest_first or filters.keys() & {"name", "text"}
+            is_by_time = newest_first or filters.keys() & {"name", "text", "key", "only_astray"}
             order = [-task.submitted_ms if is_by_time else task.id for task in tasks]
             self.expect(order == sorted(order), f"the list with {filters} has the order {order}")
         if tasks:
