@@ -88,7 +88,7 @@ def _role_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None
 def _retention_policy(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
     """Every user may see the retention policy, but only root may change it."""
     parsed = HistoryBudgetRequest.FromString(request)
-    if parsed.HasField("budget") or parsed.HasField("unread_bytes"):
+    if parsed.ListFields():
         return table.refuse_root(who)
     return table.refuse_user(who)
 

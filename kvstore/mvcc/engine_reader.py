@@ -5,6 +5,7 @@ These attributes say how far back the history reaches:
     first_revision     the oldest revision that any key retains, or 0 if nothing is pruned
     horizon            the same for each key, since a prefix may have a shorter retention
     pruned             like `horizon`, but also counts the messages that topics have dropped because of their limits
+    kept               the prefixes whose horizon no longer moves
     indexed_revision   from here on, changes can be looked up by key; `first_revision`, unless that index is incomplete
 
 The table `latest` has the current KeyValue of each key. A row is *stale* if it remains after its lease was revoked.
@@ -18,6 +19,7 @@ from kvstore.common.key_ranges import contains
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.latest import LatestScan, StaleRange, StoredScan, hides
 from kvstore.mvcc.reader import NOTHING_EXPIRED, Reader
 from kvstore.mvcc.scans import Scan, ScanBack
@@ -32,6 +34,7 @@ class EngineReader(Reader):
     first_revision: int
     horizon: Horizon
     pruned: Horizon
+    kept: KeptPrefixes
     indexed_revision: int
     stale_range: StaleRange  # the part of `latest` that may have stale rows
 

@@ -29,6 +29,7 @@ from kvstore.mvcc import quotas, schema
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse
 from kvstore.mvcc.engine_reader import EngineReader
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.latest import ANYWHERE, NOWHERE, load_stale_leases
 from kvstore.mvcc.live import LiveBytes, load_live
 from kvstore.mvcc.meta_rows import (
@@ -163,6 +164,8 @@ class MvccStore(ViewedStore):
         # A read fails before `horizon`, and skips the events before `pruned` (history/records/bounds.py).
         self.horizon = Horizon.decode(self.history.horizon, min_revision=self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
+        self.kept = KeptPrefixes(self.history.kept)
+        self.first_prunable_revision = self.kept.lowest_of_others(self.horizon)  # where the retention policy begins
 
         self.erasures = load_number(self.engine, schema.ERASURES)  # how many were requested
         self.erased = load_number(self.engine, schema.META_ERASED)  # how many have finished

@@ -51,6 +51,7 @@ class ReadView(EngineReader):
         self.first_revision = store.first_revision
         self.horizon = store.horizon  # a read of the history fails before this
         self.pruned = store.pruned  # a read of the history skips the events before this
+        self.kept = store.kept
         self.indexed_revision = store.indexed_revision  # from here on, changes can be looked up by key
         self.ended = store.ended  # leases whose deleted keys still have rows, which reads skip
         self.stale_range = store.stale_range  # where such rows may be

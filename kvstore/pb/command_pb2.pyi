@@ -800,9 +800,13 @@ class HistoryCommand(_message.Message):
     ERASE_FIELD_NUMBER: _builtins.int
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
     PRUNE_DROPPED_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    STOP_KEEPING_FIELD_NUMBER: _builtins.int
+    KEPT_SIZE_FIELD_NUMBER: _builtins.int
     forget: _builtins.int
     """Prune everything before this revision."""
     unread_bytes: _builtins.int
+    stop_keeping: _builtins.bytes
     @_builtins.property
     def budget(self) -> _history_pb2.HistoryBudget: ...
     @_builtins.property
@@ -817,6 +821,16 @@ class HistoryCommand(_message.Message):
     def prune_dropped(self) -> Global___HistoryHorizon:
         """Raises HistoryState.pruned. From feature level 4 on."""
 
+    @_builtins.property
+    def keep(self) -> _history_pb2.KeptPrefix:
+        """The following exist from feature level 10 on.
+        Apply raises its `from_revision` past what has been pruned.
+        """
+
+    @_builtins.property
+    def kept_size(self) -> _history_pb2.KeptPrefix:
+        """The leader's measurement of a prefix that is kept."""
+
     def __init__(
         self,
         *,
@@ -826,12 +840,15 @@ class HistoryCommand(_message.Message):
         erase: _history_pb2.Erasure | None = ...,
         unread_bytes: _builtins.int = ...,
         prune_dropped: Global___HistoryHorizon | None = ...,
+        keep: _history_pb2.KeptPrefix | None = ...,
+        stop_keeping: _builtins.bytes = ...,
+        kept_size: _history_pb2.KeptPrefix | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "prune_dropped", b"prune_dropped", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "op", b"op", "prune_dropped", b"prune_dropped", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "erase", "unread_bytes", "prune_dropped"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "erase", "unread_bytes", "prune_dropped", "keep", "stop_keeping", "kept_size"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -851,6 +868,7 @@ class HistoryState(_message.Message):
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     PRUNED_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
     first_revision: _builtins.int
     """The oldest retained revision. 0: nothing has been pruned."""
     unread_bytes: _builtins.int
@@ -873,6 +891,10 @@ class HistoryState(_message.Message):
         Unset: equal to `horizon`.
         """
 
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.KeptPrefix]:
+        """Ordered by prefix."""
+
     def __init__(
         self,
         *,
@@ -882,10 +904,11 @@ class HistoryState(_message.Message):
         unread_bytes: _builtins.int | None = ...,
         topics: _abc.Iterable[_quota_pb2.TopicLimits] | None = ...,
         pruned: Global___HistoryHorizon | None = ...,
+        kept: _abc.Iterable[_history_pb2.KeptPrefix] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "horizon", b"horizon", "pruned", b"pruned", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "pruned", b"pruned", "topics", b"topics", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "kept", b"kept", "pruned", b"pruned", "topics", b"topics", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
     _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015

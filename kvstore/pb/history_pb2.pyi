@@ -629,7 +629,7 @@ class FollowResponse(_message.Message):
     caught_up: _builtins.bool
     """Set in exactly one response: all later changes were made after the request."""
     warning: _builtins.str
-    """Set if the result may lack messages that the limit of a topic has dropped."""
+    """Set if the stream lacks changes that were requested, or if its start lies in the future."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -719,6 +719,48 @@ class PrefixAge(_message.Message):
 Global___PrefixAge: _TypeAlias = PrefixAge  # noqa: Y015
 
 @_typing.final
+class KeptPrefix(_message.Message):
+    """A prefix whose history is never pruned. The prefix of a topic is "kvstore/topics/NAME/"."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    FROM_REVISION_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    MEASURED_REVISION_FIELD_NUMBER: _builtins.int
+    MEASURED_TIME_FIELD_NUMBER: _builtins.int
+    DAILY_BYTES_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
+    """1 to 1,024 bytes."""
+    from_revision: _builtins.int
+    """Every change from this revision on is kept. 1: all changes."""
+    bytes: _builtins.int
+    """Size of those changes up to `measured_revision`, as they were written."""
+    measured_revision: _builtins.int
+    """Follows the compaction revision. Later changes count towards the storage quota."""
+    measured_time: _builtins.int
+    """When `measured_revision` was committed. 0: unknown."""
+    daily_bytes: _builtins.int
+    """The growth of `bytes` per day, averaged over about a day before `measured_time`."""
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.bytes = ...,
+        from_revision: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        measured_revision: _builtins.int = ...,
+        measured_time: _builtins.int = ...,
+        daily_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "daily_bytes", b"daily_bytes", "from_revision", b"from_revision", "measured_revision", b"measured_revision", "measured_time", b"measured_time", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptPrefix: _TypeAlias = KeptPrefix  # noqa: Y015
+
+@_typing.final
 class HistoryBudgetRequest(_message.Message):
     """The request of History.Budget."""
 
@@ -726,8 +768,16 @@ class HistoryBudgetRequest(_message.Message):
 
     BUDGET_FIELD_NUMBER: _builtins.int
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    STOP_KEEPING_FIELD_NUMBER: _builtins.int
     unread_bytes: _builtins.int
     """Sets HistoryBudgetResponse.unread_bytes. Unset: no change."""
+    keep: _builtins.bytes
+    """Never prune the history of this prefix, whatever the policy. Needs feature level 10. Older members ignore this
+    field, so check that the response lists the prefix.
+    """
+    stop_keeping: _builtins.bytes
+    """Return this kept prefix to the policy. Any other prefix changes nothing."""
     @_builtins.property
     def budget(self) -> Global___HistoryBudget:
         """Replaces the whole retention policy. Unset: no change."""
@@ -737,13 +787,24 @@ class HistoryBudgetRequest(_message.Message):
         *,
         budget: Global___HistoryBudget | None = ...,
         unread_bytes: _builtins.int | None = ...,
+        keep: _builtins.bytes | None = ...,
+        stop_keeping: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keep", b"_keep", "_stop_keeping", b"_stop_keeping", "_unread_bytes", b"_unread_bytes", "budget", b"budget", "keep", b"keep", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep", b"_keep", "_stop_keeping", b"_stop_keeping", "_unread_bytes", b"_unread_bytes", "budget", b"budget", "keep", b"keep", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__keep: _TypeAlias = _typing.Literal["keep"]  # noqa: Y015
+    _WhichOneofArgType__keep: _TypeAlias = _typing.Literal["_keep", b"_keep"]  # noqa: Y015
+    _WhichOneofReturnType__stop_keeping: _TypeAlias = _typing.Literal["stop_keeping"]  # noqa: Y015
+    _WhichOneofArgType__stop_keeping: _TypeAlias = _typing.Literal["_stop_keeping", b"_stop_keeping"]  # noqa: Y015
     _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
     _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keep) -> _WhichOneofReturnType__keep | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stop_keeping) -> _WhichOneofReturnType__stop_keeping | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unread_bytes) -> _WhichOneofReturnType__unread_bytes | None: ...
 
 Global___HistoryBudgetRequest: _TypeAlias = HistoryBudgetRequest  # noqa: Y015
@@ -764,6 +825,8 @@ class HistoryBudgetResponse(_message.Message):
     FULL_SECONDS_FIELD_NUMBER: _builtins.int
     WHOLE_REVISION_FIELD_NUMBER: _builtins.int
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    KEPT_BYTES_FIELD_NUMBER: _builtins.int
     is_default: _builtins.bool
     """No policy has been set, so the size limit follows the storage quota."""
     bytes: _builtins.int
@@ -776,7 +839,7 @@ class HistoryBudgetResponse(_message.Message):
     """Size of the whole store on the responding member."""
     full_seconds: _builtins.int
     """Estimated time until that member's disk is full, at the last day's rate of growth. 0: no estimate, because the
-    policy has a limit or nothing is being written.
+    history does not grow. If the policy has a limit, only kept prefixes count as growth.
     """
     whole_revision: _builtins.int
     """The oldest revision that is retained for all keys. 0: the member predates retention by prefix."""
@@ -784,11 +847,17 @@ class HistoryBudgetResponse(_message.Message):
     """Maximum bytes of extra history to keep, beyond the retention policy, for subscriptions that have not read it yet.
     Default: the storage quota.
     """
+    kept_bytes: _builtins.int
+    """Size of the compacted history of all kept prefixes, which no limit applies to."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
     def budget(self) -> Global___HistoryBudget:
         """The retention policy in force."""
+
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeptPrefix]:
+        """The kept prefixes that the caller may read, in key order."""
 
     def __init__(
         self,
@@ -803,10 +872,12 @@ class HistoryBudgetResponse(_message.Message):
         full_seconds: _builtins.int = ...,
         whole_revision: _builtins.int = ...,
         unread_bytes: _builtins.int | None = ...,
+        kept: _abc.Iterable[Global___KeptPrefix] | None = ...,
+        kept_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "header", b"header", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "bytes", b"bytes", "disk_bytes", b"disk_bytes", "first_revision", b"first_revision", "first_time", b"first_time", "full_seconds", b"full_seconds", "header", b"header", "is_default", b"is_default", "unread_bytes", b"unread_bytes", "whole_revision", b"whole_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "bytes", b"bytes", "disk_bytes", b"disk_bytes", "first_revision", b"first_revision", "first_time", b"first_time", "full_seconds", b"full_seconds", "header", b"header", "is_default", b"is_default", "kept", b"kept", "kept_bytes", b"kept_bytes", "unread_bytes", b"unread_bytes", "whole_revision", b"whole_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
     _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015

@@ -105,7 +105,8 @@ class HistoryServicer:
 
     def Budget(self, request, context):
         """Returns the retention policy, the size of the history and its oldest revision. It can also set the policy.
-        Permission: any user to read; the root role to set `budget` or `unread_bytes`.
+        Permission: any user to read; the root role to change anything.
+        Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

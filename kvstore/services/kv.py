@@ -125,8 +125,8 @@ class KvService:
                 Op.COMPACTION, call.request, who.user, who.revision, request_id=request_id_of(call), tag=tag
             )
             call.leave_place()
-            target = self._server.store.first_revision
-            while self._server.compactor.done_revision < target and not call.cancelled:  # noqa: ASYNC110
+            target = self._server.store.horizon
+            while not self._server.compactor.has_deleted(target) and not call.cancelled:  # noqa: ASYNC110
                 await asyncio.sleep(COMPACTION_POLL_SECONDS)
         except KvError as error:
             call.fail(error.with_traceback(None))

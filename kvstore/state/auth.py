@@ -43,7 +43,7 @@ def _allow_member_request(_: AuthTable, __: Identity, ___: Request) -> None:
 
 
 def _require_root_unless_pruning(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    if request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase"):  # an operator sets retention, or erases
+    if request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase", "keep", "stop_keeping"):
         return table.refuse_root(who)
     return None  # the leader's own pruning has no user
 

@@ -17,12 +17,15 @@ For example, with a horizon of 100, a topic whose limit has dropped its messages
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.store import history_state
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import HistoryCommand, HistoryState
 from kvstore.pb.history_pb2 import Erasure
+from kvstore.state.kept_prefixes import KEPT_OPS, apply_kept
 from kvstore.state.txn import AppliedResult
 
 _LEVEL_TOPIC_LIMITS: Final = schema.LEVEL_TRANSACTIONS
@@ -37,6 +40,8 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
         state.budget.CopyFrom(command.budget)
     elif command.HasField("unread_bytes"):
         state.unread_bytes = command.unread_bytes  # how much extra history is kept for subscriptions that lag
+    elif command.WhichOneof("op") in KEPT_OPS and group.feature_level >= levels.EVENTS:
+        apply_kept(state, command)
     else:
         _apply_pruning(group, state, command)  # an erasure below LEVEL_DELIVERY ends here too, and prunes nothing
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
@@ -44,7 +49,8 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
 
 
 def _apply_pruning(group: WriteGroup, state: HistoryState, command: HistoryCommand) -> None:
-    proposed = _proposed_horizon(group, command)
+    # The leader may have made its proposal before a prefix was kept.
+    proposed = KeptPrefixes(state.kept).spared(_proposed_horizon(group, command))
     horizon = _advance_horizon(state, proposed)
     if group.feature_level >= _LEVEL_TOPIC_LIMITS:
         dropped = Horizon.decode(command.prune_dropped)

@@ -10,9 +10,10 @@ from typing import Final
 from kvstore import errors
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUEUE_KEYS
-from kvstore.common.topics import check_name
+from kvstore.common.topics import check_name, topic_key
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
 from kvstore.mvcc.store import history_state
 from kvstore.mvcc.transaction import WriteGroup
@@ -26,6 +27,7 @@ from kvstore.pb.quota_pb2 import (
     UserQuota,
 )
 from kvstore.state.cluster.limits import apply_limits
+from kvstore.state.kept_prefixes import limits_conflict
 from kvstore.state.prefix_quotas import prefix_bounds
 from kvstore.state.txn import AppliedResult
 
@@ -174,6 +176,8 @@ def _set_topic(group: WriteGroup, requested: TopicLimits) -> TopicLimits:
     has_limit = bool(limits.max_age_ms or limits.max_bytes or limits.max_messages)
     if has_limit and limits.keep_keys:
         raise LIMIT_DELETES_KEYS.fresh()
+    if has_limit and KeptPrefixes(state.kept).overlaps(topic_key(requested.topic)):
+        raise limits_conflict(requested.topic)
     if has_limit or limits.keep_keys:
         topics[requested.topic] = limits
     if len(topics) > TOPICS_MAX:

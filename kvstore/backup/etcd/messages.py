@@ -1,7 +1,8 @@
 """Selects the compacted events that a snapshot file keeps because they are messages.
 
-These are all retained messages of topics, which a new subscription can still read, and the changes of other keys that a
-subscription has yet to process. etcd's bucket `key` must not hold them, so they get a bucket of their own.
+These are all retained messages of topics, which a new subscription can still read, the history of kept prefixes, and
+the changes of other keys that a subscription has yet to process. etcd's bucket `key` must not hold them, so they get a
+bucket of their own.
 
 If one change of a key is kept, all later changes are kept too. Keeping a put without its later deletion would bring the
 deleted key back.
@@ -22,6 +23,7 @@ from kvstore.common.offsets import END_OF_REVISION, decode_offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.history.kept import bounds_of
 from kvstore.mvcc.latest import hides
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import ReadView
@@ -74,6 +76,8 @@ class Messages:
 
     async def _collect_needs(self) -> None:
         self._needed.add(Need(TOPIC_KEYS, schema.after(TOPIC_KEYS), first_revision=0))
+        for kept in self._view.kept.outermost:
+            self._needed.add(Need(*bounds_of(kept), first_revision=0))
         for needs in (self._unread_ranges(), self._unfinished_messages()):
             async for need in needs:
                 if need.first_revision < self._first_uncompacted and not _is_in_topics(need.low, need.high):

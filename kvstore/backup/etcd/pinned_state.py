@@ -131,7 +131,7 @@ class PinnedState:
 
     def _needs_feature_level(self) -> bool:
         """Whether the file has rows whose meaning depends on the feature level."""
-        if self._quotas or self._auth.workers_need_write:
+        if self._quotas or self._auth.workers_need_write or self.view.kept.outermost:
             return True
         if not self._feature_level:
             return False

@@ -11,7 +11,7 @@ resumes on another member after the last item.
 from kvstore.client.former_names import client_alias
 from kvstore.client.history.following import CaughtUp, follow_lists
 from kvstore.client.history.history_calls import ChangeKind, HistoryCalls
-from kvstore.client.history.retention import Ages, HistoryBudget, HistoryRetention
+from kvstore.client.history.retention import Ages, HistoryBudget, HistoryRetention, KeptHistory
 from kvstore.client.history.states import Difference, Differences, Past, PastKeys, T
 from kvstore.client.history.times import Time, nanoseconds
 
@@ -24,6 +24,7 @@ __all__ = [
     "HistoryBudget",
     "HistoryCalls",
     "HistoryRetention",
+    "KeptHistory",
     "Past",
     "PastKeys",
     "T",

@@ -9,11 +9,12 @@ from kvstore.client.calls import Calls
 from kvstore.client.errors import Unimplemented
 from kvstore.client.history.changes import read_changes
 from kvstore.client.history.following import CaughtUp, follow_lists
-from kvstore.client.history.retention import HistoryRetention
+from kvstore.client.history.retention import HistoryRetention, KeptHistory
 from kvstore.client.history.states import Differences, Past, PastKeys, differences_in, keys_in
 from kvstore.client.history.times import Time, nanoseconds
 from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, Change, key_range, to_bytes
+from kvstore.common.topics import topic_key
 from kvstore.pb import history_pb2 as pb
 
 ChangeKind: TypeAlias = Literal["PUT", "DELETE"]
@@ -197,7 +198,8 @@ class HistoryCalls:
 
         size: the limit in bytes for compacted changes. With 0, changes are pruned as soon as they are compacted.
         age: the maximum age of a change.
-        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies.
+        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies. `size` may prune
+            these keys sooner; only `keep_history` prevents that.
 
         A limit or a prefix that is left out is removed, so without arguments everything is retained. Revisions that
         have not been compacted are never pruned. If a policy with limits drops the age of a prefix, the call warns,
@@ -223,6 +225,30 @@ class HistoryCalls:
         if retention.unread_size is None:
             raise Unimplemented("the member runs an earlier version that does not keep unread messages")
         return retention
+
+    async def keep_history(self, prefix: Bytes = b"", *, topic: str = "", timeout: float | None = None) -> KeptHistory:
+        """Never prune the history of a prefix or of a topic, whatever the retention policy. Not in etcd.
+
+        prefix, topic: what to keep. Give one of them. A kept topic cannot have limits.
+
+        Pruned changes do not come back: the result's `from_revision` says where the kept history begins. The call
+        requires the role root, and repeating it changes nothing.
+        """
+        request = pb.HistoryBudgetRequest(keep=_kept_prefix(prefix, topic))
+        retention = await self._retention(request, timeout)
+        for kept in retention.kept:
+            if kept.prefix == request.keep:
+                return kept
+        raise Unimplemented("the member runs an earlier version that cannot keep the history of a prefix")
+
+    async def stop_keeping_history(
+        self, prefix: Bytes = b"", *, topic: str = "", timeout: float | None = None
+    ) -> HistoryRetention:
+        """Undo `keep_history`. The changes beyond the retention policy are then pruned permanently. Not in etcd.
+
+        prefix, topic: exactly what `keep_history` was given. Anything else changes nothing.
+        """
+        return await self._retention(pb.HistoryBudgetRequest(stop_keeping=_kept_prefix(prefix, topic)), timeout)
 
     history_budget = history_retention  # the former name
     set_history_budget = set_history_retention  # the former name
@@ -265,7 +291,8 @@ class HistoryCalls:
 
         After a failover, the stream resumes without gaps or duplicates. If the user's quota has no room for the
         stream, the start raises `QuotaExceeded`, whereas a stream that resumes waits for room. Raises `RevisionError`
-        if changes were pruned, or if the cluster's revision has gone back. It warns if only a topic's limit has pruned.
+        if changes were pruned, or if the cluster's revision has gone back. It warns if only a topic's limit has pruned,
+        if it starts at the first change and earlier ones are gone, or if `from_revision` lies in the future.
         """
         first, end = _selected_range(key, range_end, prefix, from_key)
         request = pb.FollowRequest(
@@ -286,6 +313,12 @@ class HistoryCalls:
 def _selected_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
     """Like `key_range`, but an empty key selects all keys."""
     return key_range(key, range_end, prefix or not key, from_key)
+
+
+def _kept_prefix(prefix: Bytes, topic: str) -> bytes:
+    if bool(prefix) == bool(topic):
+        raise ValueError("give either a prefix or a topic")
+    return topic_key(topic) if topic else to_bytes(prefix)
 
 
 def _wire_kind(only: ChangeKind | None) -> "pb.Change.Kind.ValueType":

@@ -11,6 +11,16 @@ Ages: TypeAlias = dict[bytes, timedelta]
 
 @final
 @dataclass(frozen=True, slots=True)
+class KeptHistory:
+    """A prefix or a topic whose history is never pruned."""
+
+    prefix: bytes  # for a topic, b"kvstore/topics/NAME/"
+    from_revision: int  # every change from this revision on is kept; 1 if that is all of them
+    size: int  # the bytes of its compacted changes, which no limit applies to
+
+
+@final
+@dataclass(frozen=True, slots=True)
 class HistoryRetention:
     """The history's retention policy and current size."""
 
@@ -22,9 +32,11 @@ class HistoryRetention:
     first_time_ns: int  # Unix time of that revision, or 0 if it is unknown
     disk_bytes: int  # the size of the whole store on the serving member
     disk_full: timedelta | None  # the time until the disk is full at the current growth rate, or None for never
-    prefixes: Ages  # the maximum age by key prefix
+    prefixes: Ages  # the maximum age by key prefix; `size` may prune these keys sooner
     whole_revision: int  # the oldest revision that is retained for all keys
     unread_size: int | None = None  # extra bytes allowed for unread messages; None if the member is too old
+    kept: tuple[KeptHistory, ...] = ()  # the kept prefixes and topics that the user may read
+    kept_bytes: int = 0  # the size of the compacted changes of all kept prefixes and topics
 
     @classmethod
     def of(cls, message: pb.HistoryBudgetResponse) -> "HistoryRetention":
@@ -41,6 +53,8 @@ class HistoryRetention:
             prefixes={rule.prefix: timedelta(seconds=rule.age_seconds) for rule in policy.prefixes},
             whole_revision=message.whole_revision or message.first_revision,
             unread_size=message.unread_bytes if message.HasField("unread_bytes") else None,
+            kept=tuple(KeptHistory(kept.prefix, kept.from_revision, kept.bytes) for kept in message.kept),
+            kept_bytes=message.kept_bytes,
         )
 
 

@@ -44,6 +44,11 @@ def history_metrics(server: KvServer) -> Iterable[Metric]:
         server.history.bytes,
     )
     yield gauge(
+        "kvstore_history_kept_bytes",
+        "Size in bytes of the compacted history of kept prefixes and topics. No limit applies to it.",
+        store.kept.total_bytes,
+    )
+    yield gauge(
         "kvstore_history_unread_bytes",
         "Size in bytes of the history kept beyond the retention policy for subscriptions. 0 except on the leader.",
         server.history.held_bytes,

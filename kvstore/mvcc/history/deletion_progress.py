@@ -96,8 +96,11 @@ class DeletionProgress:
         """Store that the pass is done, and delete the bookkeeping rows that precede every key's history."""
         await fail_async("compactBeforeFinish")
         batch = job.engine.batch()
-        oldest_retained = min(self.deleted.raised(work.selection).revisions)
+        deleted = self.deleted.raised(work.selection)
+        oldest_retained = min(deleted.revisions)
         if oldest_retained > work.start:
             batch.delete_range(schema.record_row(0), schema.record_row(oldest_retained))  # authors and times
-            delete_marks(batch, job.engine, oldest_retained)  # running totals of the bytes written
+        oldest_prunable = self._store.kept.lowest_of_others(deleted)
+        if oldest_prunable > work.start:
+            delete_marks(batch, job.engine, oldest_prunable)  # running totals of the bytes written
         await self.write(job, batch, completes=work.selection)

@@ -61,6 +61,11 @@ class Compactor:
         """The revision up to which all pruned history has been deleted."""
         return min(self._progress.deleted.revisions)
 
+    def has_deleted(self, horizon: Horizon) -> bool:
+        """Whether the history that `horizon` prunes has been deleted."""
+        deleted = self._progress.deleted
+        return deleted.raised(horizon) == deleted
+
     @property
     def pending(self) -> bool:
         return not self.running and self._has_work

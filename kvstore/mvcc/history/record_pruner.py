@@ -18,6 +18,7 @@ from kvstore.mvcc.history.deletion_progress import DeletionProgress
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.job import Job
 from kvstore.mvcc.history.size import retained_change_sizes
+from kvstore.mvcc.meta_rows import REVISION_FIRST_CHANGE
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import EntryRecord
 
@@ -65,7 +66,8 @@ class RecordPruner:
             row, _ = rows[bisect_left(last_revisions, revision)]
             return row
 
-        needed = {row_covering(history_start) for history_start in horizon.revisions if first <= history_start < end}
+        history_starts = {max(revision, REVISION_FIRST_CHANGE) for revision in horizon.revisions}
+        needed = {row_covering(history_start) for history_start in history_starts if first <= history_start < end}
         async for revision, _ in retained_change_sizes(self._store, horizon, first, end, self._job.budget):
             needed.add(row_covering(revision))
         return needed

@@ -5,6 +5,7 @@
 
 The history's size is the bytes written between its first revision and the compact revision; the quota counts everything
 later. Prefixes may have maximum ages of their own, so a `Horizon` has a revision for each range of keys.
+The first revision is that of the keys that are not kept (kept.py).
 """
 
 from functools import cache
@@ -36,14 +37,14 @@ def tolerated_excess(limit: int) -> int:
 
 
 def history_bytes(store: MvccStore) -> int:
-    if store.first_revision == store.compact_revision:
+    if store.first_prunable_revision == store.compact_revision:
         return 0
-    return max(bytes_written_up_to_compaction(store) - bytes_written_up_to(store, store.first_revision), 0)
+    return max(bytes_written_up_to_compaction(store) - bytes_written_up_to(store, store.first_prunable_revision), 0)
 
 
 def due_revision(store: MvccStore, policy: HistoryBudget, now: int) -> int:
     """Return the revision before which history must be pruned, or NOTHING_DUE. `now` is in ns since 1970."""
-    history_start = store.first_revision
+    history_start = store.first_prunable_revision
     new_start = history_start
     if policy.HasField("bytes"):
         new_start = _start_by_size(store, policy.bytes)
@@ -78,7 +79,7 @@ def _start_by_size(store: MvccStore, limit: int) -> int:
     if not limit:  # a limit of 0 retains no history
         return store.compact_revision
     if history_bytes(store) <= limit + tolerated_excess(limit):
-        return store.first_revision
+        return store.first_prunable_revision
     return revision_preceding_compaction(store, limit)
 
 
@@ -125,7 +126,7 @@ def held_bytes(store: MvccStore, due: Horizon) -> int:
 def daily_bytes(store: MvccStore, now: int) -> int:
     """Estimate the bytes written per day from the last day, or from a shorter time if the history is younger."""
     day_ago = now - _DAY_SECONDS * SECOND_NS
-    start_revision = max(newest_at(store, day_ago), store.first_revision)
+    start_revision = max(newest_at(store, day_ago), store.first_prunable_revision)
     written = store.live.written - bytes_written_up_to(store, start_revision)
 
     # The revision of the empty store has no timestamp, so use the time of the first change instead.

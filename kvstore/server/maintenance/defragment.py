@@ -56,8 +56,8 @@ class Defragmenter:
     async def _run(self) -> None:
         replica = self._replica
         # Wait until the rows of pruned history are deleted, since the merge would keep rows that still exist.
-        first_kept_revision = replica.store.first_revision
-        while self._compactor.done_revision < first_kept_revision:  # noqa: ASYNC110
+        horizon = replica.store.horizon
+        while not self._compactor.has_deleted(horizon):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
 
         engine = replica.store.engine
@@ -65,7 +65,8 @@ class Defragmenter:
         bytes_before = engine.size_bytes()
         # The old files stay until the merged files are written, so the disk needs room for both. The estimate doubles
         # the size of the keys because small values are stored twice.
-        needed = min(bytes_before, 2 * replica.store.size_bytes() + history_bytes(replica.store))
+        compacted_bytes = history_bytes(replica.store) + replica.store.kept.total_bytes
+        needed = min(bytes_before, 2 * replica.store.size_bytes() + compacted_bytes)
         require_disk("defragment", engine.path, needed)
         require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable
 

@@ -69,7 +69,7 @@ async def _prunable_topics(replica: Replica) -> dict[bytes, int]:
 def _limit_for_all_topics(store: MvccStore, bare_offsets: Sequence[Subscription]) -> int:
     """Pruning stops at the compact revision, and at the oldest bare offset whose history still exists."""
     revisions = [next_revision(offset.place) for offset in bare_offsets]
-    needed_revisions = [revision for revision in revisions if revision >= store.first_revision]
+    needed_revisions = [revision for revision in revisions if revision >= store.first_prunable_revision]
     return min([store.compact_revision, *needed_revisions])
 
 

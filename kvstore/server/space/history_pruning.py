@@ -15,12 +15,14 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common import levels
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.records import first_known
 from kvstore.mvcc.history.retention import daily_bytes, floor_of, history_bytes
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.pb.history_pb2 import HistoryBudget
+from kvstore.pb.history_pb2 import HistoryBudget, KeptPrefix
 from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
 from kvstore.server.members.own_limits import limits_of
 from kvstore.server.replica import Replica
@@ -120,6 +122,18 @@ class HistoryPruner:
         command = HistoryCommand(budget=budget)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
+    async def keep(self, prefix: builtins.bytes, user: str, auth_revision: int, tag: builtins.bytes) -> None:
+        """Exempt the history of a prefix from pruning. Raises KvError."""
+        await self._features.require_level("keeping the history of a prefix", levels.EVENTS, user)
+        command = HistoryCommand(keep=KeptPrefix(prefix=prefix, from_revision=first_known(self._replica.store)))
+        await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
+
+    async def stop_keeping(self, prefix: builtins.bytes, user: str, auth_revision: int, tag: builtins.bytes) -> None:
+        """Return a kept prefix to the policy. Raises KvError."""
+        await self._features.require_level("keeping the history of a prefix", levels.EVENTS, user)
+        command = HistoryCommand(stop_keeping=prefix)
+        await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
+
     # Pruning
 
     async def measure_as_follower(self) -> None:
@@ -158,7 +172,8 @@ class HistoryPruner:
         allowed = await self.holds.limit_pruning(policy_horizon, floor, unread_bytes)
         if _prunes_more(allowed, store.horizon):
             await self._replica.propose_one(Op.HISTORY, _prune_command(allowed).SerializeToString())
-            log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=bytes_before)
+            first_revision = store.first_prunable_revision
+            log.info("pruned old history", first_revision=first_revision, bytes=self.bytes, before=bytes_before)
         self._held_sizes = self.holds.measure_held(policy_horizon)
         self._log_slowest_subscription()
 
@@ -181,17 +196,23 @@ class HistoryPruner:
         current_policy = self.budget
         return horizon if current_policy == policy_at_start else _NO_PRUNING
 
-    # A history without limits
+    # History that no limit applies to
+
+    @property
+    def _has_limit(self) -> bool:
+        return self.budget.HasField("bytes") or self.budget.HasField("age_seconds")
 
     def full_seconds(self) -> int:
         """Estimate the seconds until the disk is full, at the last day's growth rate.
 
-        Returns 0 if the history has a limit or does not grow.
+        Returns 0 if the history does not grow. Under a policy with a limit, only kept prefixes do.
         """
-        has_limit = self.budget.HasField("bytes") or self.budget.HasField("age_seconds")
-        if has_limit or self._is_indexing:
+        if self._is_indexing:
             return 0
-        bytes_per_day = daily_bytes(self._replica.store, time_for_age_limits(self._replica))
+        if self._has_limit:
+            bytes_per_day = self._replica.store.kept.daily_bytes
+        else:
+            bytes_per_day = daily_bytes(self._replica.store, time_for_age_limits(self._replica))
         if bytes_per_day <= 0:
             return 0
         return shutil.disk_usage(self._replica.config.data_dir).free * DAY_SECONDS // bytes_per_day
@@ -201,7 +222,16 @@ class HistoryPruner:
             return
         self._warn_at = self._replica.now() + WARN_SECONDS
         days = self.full_seconds() / DAY_SECONDS
-        if 0 < days < FULL_DAYS:  # 0 means that the history will not fill the disk
+        if not 0 < days < FULL_DAYS:  # 0 means that the history will not fill the disk
+            return
+        if self._has_limit:
+            log.warning(
+                "the history of kept prefixes will fill up the disk",
+                in_days=round(days, 1),
+                kept_bytes=self._replica.store.kept.total_bytes,
+                what_to_do="enlarge the disk, or see `kvctl history retention`",
+            )
+        else:
             log.warning(
                 "history has no retention policy and the disk will fill up",
                 in_days=round(days, 1),

@@ -15,6 +15,7 @@ from kvstore.mvcc import schema
 from kvstore.server.replica import Replica
 from kvstore.server.space import compaction, old_levels
 from kvstore.server.space.history_pruning import HistoryPruner
+from kvstore.server.space.kept_sizes import report_kept_sizes
 from kvstore.server.space.meter import Meter
 from kvstore.server.space.quota import Quota
 from kvstore.server.space.retention import Deletions, Policies, plan
@@ -160,5 +161,6 @@ class SpaceJobs:
         self._history.warn_if_filling()
         if self._replica.leads:
             await self._history.prune(self._plan().history)
+            await report_kept_sizes(self._replica)
         else:
             await self._history.measure_as_follower()

@@ -53,7 +53,7 @@ class HorizonFinder:
         prunes_counters = for_counters.highest() > 0  # revision 0 prunes nothing
         revision = self._revision_for_all_keys(policy, self.measured_size, now, prunes_counters=prunes_counters)
         for_all_keys = Horizon(revisions=(revision,))
-        return for_some_keys.raised(for_all_keys)
+        return store.kept.spared(for_some_keys.raised(for_all_keys))
 
     async def measure(self, horizon: Horizon) -> None:
         """Set `measured_size` to the size of the history that would remain after pruning to `horizon`.
@@ -62,6 +62,8 @@ class HorizonFinder:
         also so below LEVEL_TRANSACTIONS, where pruning only some keys leaves the records of their changes on disk.
         """
         store = self._store
+        # Earlier revisions have only kept changes, which the policy neither counts nor reads.
+        horizon = horizon.raised(Horizon(revisions=(store.first_prunable_revision,)))
         size = None
         differs_by_key = len(horizon.keys) > 1
         if differs_by_key and store.feature_level >= schema.LEVEL_TRANSACTIONS:

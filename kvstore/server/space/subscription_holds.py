@@ -98,7 +98,7 @@ class SubscriptionHolds:
         holds = []
         for offset in offsets:
             revision = next_revision(offset.place)
-            if revision >= self._replica.store.first_revision:  # otherwise the offset is already pruned
+            if revision >= self._replica.store.first_prunable_revision:  # otherwise the offset is already pruned
                 holds.append(Hold(revision, low=b"", high=None, name=offset.name))
         return holds
 

@@ -6,12 +6,15 @@ for consistency, because a past event changes only when its value is erased.
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from itertools import count
 from typing import Any, Final
 
+from kvstore.auth.table import Identity
 from kvstore.common.slots import Slots
 from kvstore.errors import FUTURE_REVISION, KEY_NOT_PROVIDED
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.history.erasing import preview, read_erasure
+from kvstore.mvcc.history.kept import bounds_of
 from kvstore.mvcc.history.records import (
     first_known,
     time_of,
@@ -27,6 +30,7 @@ from kvstore.services.history.requests import authorized_stream, invalid_argumen
 from kvstore.services.history.states import read_diff, read_state
 from kvstore.services.permissions import check, check_root, check_user, identify
 from kvstore.services.refusals import refuse_unless_applied
+from kvstore.state.kept_prefixes import check_kept_prefix
 
 DIGEST_SLOTS: Final = (16, 32)  # concurrent digests: per client, and in total
 ERASURES_MAX: Final = 100  # maximum number of erasures per response
@@ -66,19 +70,29 @@ class HistoryService(HistoryServicer):
         """Change the retention policy (`budget`) if the request has one, and report the policy and the usage."""
         server = self._server
         tag = idempotency_tag_of(ContextCaller(context), b"budget", request.SerializeToString())
+        tags = (part_tag(tag, position) for position in count())
+        # Keeping comes first, so that a new policy in the same request cannot prune the prefix.
+        if request.HasField("keep"):
+            check_kept_prefix(request.keep)
+            who = await check_root(server, context)
+            await server.history.keep(request.keep, who.user, who.revision, next(tags))
+        if request.HasField("stop_keeping"):
+            check_kept_prefix(request.stop_keeping)
+            who = await check_root(server, context)
+            await server.history.stop_keeping(request.stop_keeping, who.user, who.revision, next(tags))
+
         if request.HasField("unread_bytes"):  # how much history subscriptions may hold beyond the policy
             who = identify(server, context)
-            await server.history.set_unread_bytes(request.unread_bytes, who.user, who.revision, tag)
-            tag = part_tag(tag, 1)
+            await server.history.set_unread_bytes(request.unread_bytes, who.user, who.revision, next(tags))
 
         if request.HasField("budget"):
             who = identify(server, context)
-            await server.history.set(request.budget, who.user, who.revision, tag)
+            await server.history.set(request.budget, who.user, who.revision, next(tags))
         else:
             await check_user(server, context)
-        return self._retention_report()
+        return self._retention_report(identify(server, context))
 
-    def _retention_report(self) -> pb.HistoryBudgetResponse:
+    def _retention_report(self, who: Identity) -> pb.HistoryBudgetResponse:
         server = self._server
         store = server.store
         first = first_known(store)
@@ -93,7 +107,13 @@ class HistoryService(HistoryServicer):
             disk_bytes=store.engine.size_bytes(),
             full_seconds=server.history.full_seconds(),  # the estimated time until the disk is full
             unread_bytes=server.history.unread_bytes,
+            kept=[kept for kept in store.history.kept if self._may_read(who, kept)],
+            kept_bytes=store.kept.total_bytes,
         )
+
+    def _may_read(self, who: Identity, kept: pb.KeptPrefix) -> bool:
+        low, high = bounds_of(kept)
+        return self._server.store.auth.refuse_read(who, low, high or _OPEN_END) is None
 
     async def Digest(self, request: pb.HistoryDigestRequest, context: Any) -> pb.HistoryDigestResponse:
         """Return a SHA-256 of all changes between two revisions."""

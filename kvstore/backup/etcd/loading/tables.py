@@ -15,6 +15,7 @@ from kvstore.backup.etcd.bbolt.reader import BboltError
 from kvstore.backup.etcd.loading.rows import SnapshotSource, StoreWriter, parse_row
 from kvstore.backup.etcd.quotas import quota_rows
 from kvstore.mvcc import schema as store_schema
+from kvstore.mvcc.history.kept import KEPT_MAX
 from kvstore.mvcc.leases import LeaseRow
 from kvstore.pb.auth_pb2 import Role, User
 from kvstore.pb.command_pb2 import HistoryState
@@ -143,6 +144,9 @@ def load_retention(meta: dict[bytes, bytes], writer: StoreWriter, compact_revisi
     state = parse_row(HistoryState, etcd_schema.HISTORY, meta[etcd_schema.HISTORY])
     if not _is_valid_history(state, compact_revision):
         raise BboltError("the record of pruned history is invalid")
+    kept = [entry.prefix for entry in state.kept]
+    if not all(kept) or kept != sorted(set(kept)) or len(kept) > KEPT_MAX:
+        raise BboltError("the list of kept prefixes is invalid")
 
     if state.budget.prefixes or state.HasField("horizon"):
         writer.raise_format(store_schema.FORMAT_PREFIX_RETENTION)

@@ -9,6 +9,7 @@ import typer
 
 from kvstore.common.durations import parse_duration
 from kvstore.common.sizes import parse_bytes
+from kvstore.common.topics import topic_key
 from kvstore.kvctl.changes import revision_text
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import base64_text, counted, quote, say, write, write_json
@@ -43,11 +44,24 @@ async def history_retention(
             metavar="BYTES", help="Keep up to this much more history for messages that subscriptions have not read."
         ),
     ] = "",
+    keep: Annotated[
+        list[str] | None, typer.Option(metavar="PREFIX", help="Never prune the history of this prefix. Repeatable.")
+    ] = None,
+    keep_topic: Annotated[
+        list[str] | None, typer.Option(metavar="TOPIC", help="Never prune the messages of this topic. Repeatable.")
+    ] = None,
+    stop_keeping: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PREFIX", help="Let the policy prune a kept prefix, as this command lists it. Repeatable."
+        ),
+    ] = None,
 ) -> None:
     """Show or set the history retention policy, and show how much history is stored.
 
     The policy applies only to compacted revisions. They are pruned permanently on all members, oldest first. Setting
-    any option replaces the whole policy, except for --unread-size, which is set on its own.
+    any option replaces the whole policy, except for --unread-size and the options for keeping, which stand alone.
+    --size also prunes a prefix that has an age, but never one that is kept.
 
     Examples:
 
@@ -56,6 +70,8 @@ async def history_retention(
     kvctl history retention --size 10GB --age 30d
 
     kvctl history retention --age 7d --prefix audit/=52w --prefix locks/=1h
+
+    kvctl history retention --keep accounts/ --keep-topic ledger
     """
     has_limits = any((size, age, prefix))
     if none and has_limits:
@@ -64,6 +80,7 @@ async def history_retention(
     max_age = parse_age(age) if age else None
     prefixes = _parse_prefixes(prefix or [])
 
+    await _change_kept(session, keep or [], keep_topic or [], stop_keeping or [])
     if unread_size:
         await session.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
     if has_limits or none:  # --none sets a policy without limits
@@ -79,8 +96,25 @@ async def history_retention(
         _write_retention(session, retention)
 
 
+async def _change_kept(session: Session, prefixes: list[str], topics: list[str], to_stop: list[str]) -> None:
+    if not all(prefixes):
+        raise usage("--keep needs a prefix; --none keeps the history of all keys")
+    with as_usage("--keep-topic: "):
+        to_keep = [os.fsencode(prefix) for prefix in prefixes] + [topic_key(topic) for topic in topics]
+    for key in to_keep:
+        await session.client.keep_history(key)
+    for prefix in to_stop:
+        if not prefix:
+            raise usage("--stop-keeping needs a prefix")
+        await session.client.stop_keeping_history(os.fsencode(prefix))
+
+
 def _retention_json(retention: "HistoryRetention") -> dict[str, Any]:
     prefixes = [{"prefix": base64_text(key), "age_seconds": _seconds(age)} for key, age in retention.prefixes.items()]
+    kept = [
+        {"prefix": base64_text(entry.prefix), "from_revision": entry.from_revision, "bytes": entry.size}
+        for entry in retention.kept
+    ]
     return {
         "size": retention.size,
         "age_seconds": _seconds(retention.age),
@@ -93,6 +127,8 @@ def _retention_json(retention: "HistoryRetention") -> dict[str, Any]:
         "first_time": retention.first_time_ns,
         "disk_bytes": retention.disk_bytes,
         "disk_full_seconds": _seconds(retention.disk_full),
+        "kept": kept,
+        "kept_bytes": retention.kept_bytes,
     }
 
 
@@ -105,6 +141,10 @@ def _write_retention(session: Session, retention: "HistoryRetention") -> None:
     write(f"{session.name}: {_policy_text(retention)}")
     for key, age in retention.prefixes.items():
         write(f"  keys that begin with {quote(key)}: {_age_text(age)}")
+    if retention.prefixes and retention.size is not None:
+        write(f"  or less: the limit of {shown_size(retention.size)} prunes these keys too, unless you --keep them")
+    for kept in retention.kept:
+        write(f"kept: {quote(kept.prefix)} from revision {kept.from_revision}, {shown_size(kept.size)} compacted")
     first = revision_text(retention.first_revision, retention.first_time_ns)
     write(f"history takes {shown_size(retention.bytes)}, and begins at {first}")
     # `whole_revision` is the oldest revision that is retained for all keys.
@@ -114,7 +154,9 @@ def _write_retention(session: Session, retention: "HistoryRetention") -> None:
     if retention.unread_size is not None:
         write(f"subscriptions can keep {shown_size(retention.unread_size)} more for their unread messages")
     if retention.disk_full is not None:
-        write(f"its disk will be full in about {_age_text(retention.disk_full)}; set a retention policy: --size 10GB")
+        has_limit = retention.size is not None or retention.age is not None
+        advice = "enlarge it, or keep less" if has_limit else "set a retention policy: --size 10GB"
+        write(f"its disk will be full in about {_age_text(retention.disk_full)}; {advice}")
 
 
 def parse_size(text: str, option_name: str = "--size") -> int:

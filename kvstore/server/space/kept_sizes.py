@@ -1,0 +1,61 @@
+"""The leader measures the history of kept prefixes as it is compacted, which is when it leaves the quota.
+
+The totals are part of the replicated state, so each change is read once, whichever members restart or lead.
+"""
+
+from contextlib import aclosing
+from typing import Final
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.history.kept import bounds_of
+from kvstore.mvcc.history.log import events_of
+from kvstore.mvcc.history.records import time_of
+from kvstore.mvcc.history.retention import SECOND_NS
+from kvstore.mvcc.history.size import CHANGE_BYTES
+from kvstore.mvcc.meta_rows import REVISION_FIRST_CHANGE
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.pb.history_pb2 import KeptPrefix
+from kvstore.server.replica import Replica
+from kvstore.state.command import Op
+
+_DAY_NS: Final = 86_400 * SECOND_NS
+
+
+async def report_kept_sizes(replica: Replica) -> None:
+    """Bring the size of each kept prefix up to the compact revision. Raises KvError."""
+    store = replica.store
+    for kept in list(store.history.kept):
+        first = max(kept.from_revision, kept.measured_revision + 1)
+        if first <= store.compact_revision:
+            command = HistoryCommand(kept_size=await _measured(store, kept, first, store.compact_revision))
+            await replica.propose_one(Op.HISTORY, command.SerializeToString())
+
+
+async def _measured(store: MvccStore, kept: KeptPrefix, first: int, last: int) -> KeptPrefix:
+    """Return `kept` with the changes of the revisions from `first` to `last` added."""
+    low, high = bounds_of(kept)
+    added = 0
+    async with aclosing(events_of(store, low, high, schema.event_from(first), schema.event_from(last + 1))) as pages:
+        async for events in pages:
+            added += sum([len(event) + len(event_key(event)) + CHANGE_BYTES for _, event in events])
+
+    time = time_of(store, last)
+    return KeptPrefix(
+        prefix=kept.prefix,
+        from_revision=kept.from_revision,
+        bytes=kept.bytes + added,
+        measured_revision=last,
+        measured_time=time,
+        daily_bytes=_daily_bytes(store, kept, added, time),
+    )
+
+
+def _daily_bytes(store: MvccStore, kept: KeptPrefix, added: int, time: int) -> int:
+    """Return the growth per day. The previous rate stands in for the part of the last day that was measured before."""
+    began = time_of(store, max(kept.from_revision, REVISION_FIRST_CHANGE))
+    previous_time = max(kept.measured_time, began)
+    elapsed = max(time - previous_time, 0)
+    earlier = min(max(_DAY_NS - elapsed, 0), previous_time - began)
+    return (kept.daily_bytes * earlier + added * _DAY_NS) // max(earlier + elapsed, SECOND_NS)
