@@ -59,7 +59,7 @@ MODULES: Final = {
     "kvstore/services/tasks": "changes checks completions new_tasks old_levels service waiters workers write_requests",
     "kvstore/services/tasks/worker": "attempt_encoder connection outbox reports stream subscription_notices",
     "kvstore/state": "applier checks command compares counters duplicate_keys expiry operations origins plain_puts "
-    "queue_commands receipts task_admission task_routing txn txn_encoding txn_execution txn_plan",
+    "queue_commands receipts streams task_admission task_routing txn txn_encoding txn_execution txn_plan",
     "kvstore/state/apply": "batch_applier put_receipts request_applier run_applier run_parser shortcuts task_shortcuts",
     "kvstore/state/tasks": "lifecycle rows task_store timer_rows",
     "kvstore/state/tasks/admission": "quotas",

@@ -216,6 +216,14 @@ def quota_exceeded(reason: str) -> KvError:
 OUT_OF_BOUNDS: Final = "kvstore: increment out of bounds: "
 NOT_A_NUMBER: Final = "kvstore: not a number: "
 
+VERSION_CONFLICT: Final = "kvstore: version conflict: "
+
+
+def version_conflict(what: str, expected: int, actual: int) -> KvError:
+    """Return the error that refuses an append. Clients read the numbers from its text, so that cannot change."""
+    message = f"{VERSION_CONFLICT}{what} is at version {actual}, not at the expected version {expected}"
+    return KvError(Code.FAILED_PRECONDITION, message)
+
 
 def unimplemented(method: str) -> KvError:
     """Return the error for an RPC that this version does not serve."""
@@ -250,6 +258,7 @@ class Reason(StrEnum):
     DELETE_TOO_LARGE = "delete-too-large"
     OUT_OF_BOUNDS = "out-of-bounds"
     NOT_A_NUMBER = "not-a-number"
+    VERSION_CONFLICT = "version-conflict"
     STALE_ATTEMPT = "stale-attempt"
     JOURNAL_FULL = "journal-full"
     RESULT_PRUNED = "result-pruned"
@@ -268,6 +277,7 @@ _REASONS: Final = {  # the first prefix that matches counts
     DELETE_TOO_LARGE: Reason.DELETE_TOO_LARGE,
     OUT_OF_BOUNDS: Reason.OUT_OF_BOUNDS,
     NOT_A_NUMBER: Reason.NOT_A_NUMBER,
+    VERSION_CONFLICT: Reason.VERSION_CONFLICT,
     STALE_ATTEMPT: Reason.STALE_ATTEMPT,
     JOURNAL_FULL: Reason.JOURNAL_FULL,
     RESULT_PRUNED: Reason.RESULT_PRUNED,

@@ -5,6 +5,7 @@ range. A compare reveals something about its keys, so it needs READ. Both branch
 refusal does not reveal which one would have been taken.
 
 An increment returns the value, so it needs WRITE and READ. Setting a TTL needs WRITE, and reading one needs READ.
+An append needs both for its stream's version key, and for every key that an event of the stream can have.
 
 A put with a lease also needs WRITE for every key already attached to that lease. That depends on the state and is
 checked by kvstore/state/auth.py. A signal needs WRITE for its task's queue, which also depends on the state
@@ -14,6 +15,7 @@ Each `refuse_*` returns the reason for a refusal, or None if the request is allo
 """
 
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common.streams import event_range, version_key
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.errors import KvError
 from kvstore.pb.keys_pb2 import KeysOp
@@ -62,10 +64,19 @@ def refuse_op(table: AuthTable, who: Identity, op: AnyOp) -> KvError | None:
     return None
 
 
+def _refuse_append(table: AuthTable, who: Identity, stream: bytes) -> KvError | None:
+    for key, range_end in (event_range(stream), (version_key(stream), b"")):
+        if refused := table.refuse_write(who, key, range_end) or table.refuse_read(who, key, range_end):
+            return refused
+    return None
+
+
 def _refuse_keys_op(table: AuthTable, who: Identity, op: KeysOp) -> KvError | None:
     if op.HasField("request_increment"):
         key = op.request_increment.key
         return table.refuse_write(who, key) or table.refuse_read(who, key)
+    if op.HasField("request_append"):
+        return _refuse_append(table, who, op.request_append.stream)
     if op.HasField("request_signal"):
         return table.refuse_user(who)
     if op.HasField("request_expire"):

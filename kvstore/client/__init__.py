@@ -13,7 +13,14 @@ if TYPE_CHECKING:
     from kvstore.client import errors, txn
     from kvstore.client.client import Client
     from kvstore.client.consumer import DeadLetter
-    from kvstore.client.errors import ClientError, KvstoreWarning, MessagesPruned, NotANumber, OutOfBounds
+    from kvstore.client.errors import (
+        ClientError,
+        KvstoreWarning,
+        MessagesPruned,
+        NotANumber,
+        OutOfBounds,
+        VersionConflict,
+    )
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
     from kvstore.client.lease import KeepAlive
@@ -25,6 +32,7 @@ if TYPE_CHECKING:
     from kvstore.client.types import (
         Alarm,
         AlarmList,
+        AppendResult,
         Change,
         ClusterTime,
         CompactResult,
@@ -54,6 +62,7 @@ if TYPE_CHECKING:
         SignalResult,
         SnapshotPart,
         Status,
+        StreamEvent,
         SubmitResult,
         TtlChange,
         TtlResult,
@@ -68,6 +77,7 @@ sys.meta_path.insert(0, FormerNames())
 __all__ = [
     "Alarm",
     "AlarmList",
+    "AppendResult",
     "CaughtUp",
     "Change",
     "Client",
@@ -121,6 +131,7 @@ __all__ = [
     "SnapshotPart",
     "Status",
     "SignalResult",
+    "StreamEvent",
     "SubmitResult",
     "SyncClient",
     "TopicLimits",
@@ -128,6 +139,7 @@ __all__ = [
     "TtlResult",
     "TxnResult",
     "UserQuota",
+    "VersionConflict",
     "Watch",
     "WatchResponse",
     "errors",

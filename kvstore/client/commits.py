@@ -2,7 +2,7 @@
 
     The transaction has        RPC             Request
     only etcd's operations     KV.Txn          TxnRequest
-    TTLs or increments         Keys.Txn        KeysTxnRequest
+    TTLs, increments, appends  Keys.Txn        KeysTxnRequest
     tasks to submit            Tasks.Submit    the tasks, and one of those two requests for the other operations
 
 Tasks.Complete embeds a transaction in the same way as Tasks.Submit. A cluster's *feature level* says which features all
@@ -22,7 +22,7 @@ from kvstore.client.task_ids import is_generated, warn_if_reused
 from kvstore.client.types import Header, SubmitResult, TxnResult
 from kvstore.common import levels
 from kvstore.common.task_rules import newest_option
-from kvstore.common.transactions import AnyTxn, has_signals, keeps_ttl
+from kvstore.common.transactions import AnyTxn, has_appends, has_signals, keeps_ttl
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
@@ -85,11 +85,14 @@ async def _submit_with_transaction(
 
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:
-    """Raise `UpgradeRequired` if the cluster is too old for an option of the tasks, or for a signal in `request`."""
+    """Raise `UpgradeRequired` if the cluster is too old for an option of the tasks, or an operation of `request`."""
     needed_level, feature_name = newest_option(tasks)  # such as (levels.WORKFLOWS, "workflows")
     if needed_level < levels.WORKFLOWS and has_signals(request):
         needed_level = levels.WORKFLOWS
         feature_name = "signals"
+    if needed_level < levels.EVENTS and has_appends(request):
+        needed_level = levels.EVENTS
+        feature_name = "appends in transactions"
     if needed_level != _ANY_LEVEL:
         await calls.require_level(needed_level, feature_name, timeout)
 

@@ -6,7 +6,8 @@
       +- RevisionError
       |    +- Compacted, FutureRevision, MessagesPruned
       +- PreconditionFailed
-      |    +- OutOfBounds, NotANumber, StaleAttempt, DeleteTooLarge, IdempotencyKeyExpired, UpgradeRequired
+      |    +- OutOfBounds, NotANumber, StaleAttempt, DeleteTooLarge, IdempotencyKeyExpired, UpgradeRequired,
+      |       VersionConflict
       +- NotFound
       |    +- LeaseNotFound
       +- PermissionDenied, Unauthenticated, Unimplemented
@@ -140,6 +141,21 @@ class OutOfBounds(PreconditionFailed):
 
 class NotANumber(PreconditionFailed):
     """The value of the key to increment is not a decimal integer of 64 bits."""
+
+
+class VersionConflict(PreconditionFailed):
+    """A stream or a topic's key is at the version `actual` instead of `expected`. Nothing was written."""
+
+    __module__ = "kvstore.client.topics"  # the journals of workflow runs record an error's class under this name
+
+    def __init__(self, what: str, expected: int, actual: int) -> None:
+        super().__init__(f"{what} is at version {actual}, not at the expected version {expected}")
+        self.expected = expected
+        self.actual = actual
+        self.args = (what, expected, actual)  # for pickle
+
+    def __str__(self) -> str:
+        return self.message
 
 
 class StaleAttempt(PreconditionFailed):
@@ -305,6 +321,10 @@ _BY_CODE: Final[dict[Code, type[ClientError]]] = {
 }
 # Such as "grpc: received message larger than max (3000000 vs. 2097152)". The group is the limit.
 _TOO_LARGE: Final = re.compile(r"(?:grpc: r|SERVER: R)eceived message larger than max \(\d+ vs\. (\d{1,10})\)")
+_VERSION_CONFLICT: Final = re.compile(
+    table.VERSION_CONFLICT
+    + r"(?P<what>.*) is at version (?P<actual>\d+), not at the expected version (?P<expected>-?\d+)"
+)
 _RESPONSE_BYTES_MAX: Final = 2**31 - 1  # the client accepts every response that gRPC can encode
 # With these codes the server has refused the request, so nothing was applied.
 _REFUSALS: Final = frozenset(
@@ -332,13 +352,15 @@ def from_status(code: Code, message: str, *, mutation: bool, reason: str = "") -
     return error
 
 
-def _error_for(code: Code, message: str, reason: str, mutation: bool) -> ClientError:
+def _error_for(code: Code, message: str, reason: str, mutation: bool) -> ClientError:  # noqa: PLR0911
     if code == Code.RESOURCE_EXHAUSTED and reason == Reason.APPLIED:
         return ResponseDropped(message, outcome_unknown=True)
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
     if code == Code.RESOURCE_EXHAUSTED and _is_request_too_large(message):
         return RequestTooLarge(message, code)
+    if conflict := _VERSION_CONFLICT.fullmatch(message):
+        return VersionConflict(conflict["what"], int(conflict["expected"]), int(conflict["actual"]))
 
     refusal = _BY_REASON.get(reason)
     if refusal is not None and code == refusal.code:

@@ -27,7 +27,7 @@ from kvstore.pb import keys_pb2, rpc_pb2
 from kvstore.pb.tasks_pb2 import Task
 
 Request: TypeAlias = rpc_pb2.RangeRequest | rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest
-# `AnyRequest` adds the operations on TTLs, counters and workflows, which etcd does not have.
+# `AnyRequest` adds the operations on TTLs, counters, streams and workflows, which etcd does not have.
 AnyRequest: TypeAlias = (
     Request
     | keys_pb2.KeysPutRequest
@@ -35,6 +35,7 @@ AnyRequest: TypeAlias = (
     | keys_pb2.ExpireRequest
     | keys_pb2.TimeToLiveRequest
     | keys_pb2.SignalRequest
+    | keys_pb2.AppendRequest
     | keys_pb2.KeysTxnRequest
 )
 Operation: TypeAlias = AnyRequest | Task  # tasks are allowed only in the `then` of the outermost transaction
@@ -208,6 +209,24 @@ def _encode_message(topic: str, value: Bytes, key: Bytes, headers: Mapping[str, 
     return topics.topic_key(topic, _message_part("key", key)), body
 
 
+def append(stream: Bytes, *events: Bytes, expected: int | None = None) -> keys_pb2.AppendRequest:
+    """Build an operation that appends events to a stream. The arguments are those of `Client.append`.
+
+    If the stream's version is not `expected`, the whole transaction raises `VersionConflict` and commits nothing. Each
+    event counts as one operation of the transaction. It needs feature level 10.
+    """
+    if not isinstance(stream, str | bytes):
+        raise InvalidOption(f"stream must be a str, not {type(stream).__name__}")
+    for event in events:
+        if not isinstance(event, str | bytes):
+            raise InvalidOption(f"each event must be an argument that is str or bytes, not {type(event).__name__}")
+    return keys_pb2.AppendRequest(
+        stream=to_bytes(stream),
+        events=[to_bytes(event) for event in events],
+        expected=None if expected is None else _int64("expected", expected),
+    )
+
+
 def submit(task: Task) -> Task:
     """Build an operation that submits a task, such as `send_invoice.task(7)`, unless its id or unique key is taken."""
     if not isinstance(task, Task):
@@ -311,6 +330,7 @@ _FIELDS: Final[dict[type, str]] = {
     keys_pb2.ExpireRequest: "request_expire",
     keys_pb2.TimeToLiveRequest: "request_time_to_live",
     keys_pb2.SignalRequest: "request_signal",
+    keys_pb2.AppendRequest: "request_append",
 }
 
 _NumberField: TypeAlias = Literal["version", "create_revision", "mod_revision", "lease"]

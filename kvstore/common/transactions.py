@@ -8,7 +8,7 @@ numbers, so the same code reads it without a conversion. Permissions, costs and 
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest, SignalRequest
+from kvstore.pb.keys_pb2 import AppendRequest, KeysOp, KeysPutRequest, KeysTxnRequest, SignalRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSubmitRequest
 
@@ -61,6 +61,26 @@ def keeps_ttl(txn: AnyTxn | None) -> bool:
     if not isinstance(txn, KeysTxnRequest):
         return False
     return any(isinstance(op, KeysOp) and op.request_put.keep_ttl for op in all_ops(txn))
+
+
+def appends_in(ops: Sequence[AnyOp]) -> list[AppendRequest]:
+    return [op.request_append for op in ops if isinstance(op, KeysOp) and op.HasField("request_append")]
+
+
+def has_appends(txn: AnyTxn | None) -> bool:
+    """Whether the txn may append to a stream, which needs feature level 10."""
+    return isinstance(txn, KeysTxnRequest) and bool(appends_in(all_ops(txn)))
+
+
+def conditions_of(txn: AnyTxn | None) -> list[bytes]:
+    """Return the txn's compares and the versions that its appends expect, encoded so that two txns can be compared."""
+    if txn is None:
+        return []
+    conditions = [compare.SerializeToString() for compare in txn.compare]
+    for append in appends_in(all_ops(txn)):
+        if append.HasField("expected"):
+            conditions.append(AppendRequest(stream=append.stream, expected=append.expected).SerializeToString())
+    return conditions
 
 
 def signals_in(ops: Sequence[AnyOp]) -> list[SignalRequest]:

@@ -63,6 +63,7 @@ _NEXT_STEPS_BY_CLASS: Final[dict[type[errors.ClientError], str]] = {
     errors.QuotaExceeded: "`kvctl quota list` prints the quotas and their usage",
     errors.Unimplemented: "the server does not support it; `kvctl endpoint status` prints its version",
     errors.OutOfBounds: "nothing was changed",
+    errors.VersionConflict: "nothing was changed",
     errors.NotANumber: "nothing was changed; `kvctl get KEY` prints the value",
     errors.KeyNotFound: "put the key with a value first",
 }

@@ -12,6 +12,7 @@ from dataclasses import asdict
 from typing import Any
 
 from kvstore.client.types import (
+    AppendResult,
     Change,
     DeleteResult,
     Event,
@@ -49,6 +50,7 @@ _RESPONSE_NAMES: dict[type[OpResult], str] = {
     ExpireResult: "response_expire",
     TtlResult: "response_time_to_live",
     SignalResult: "response_signal",
+    AppendResult: "response_append",
 }
 _EVENT_TYPES = {"PUT": 0, "DELETE": 1}  # the numbers of etcd's enum
 
@@ -99,9 +101,11 @@ def result_json(result: OpResult) -> dict[str, Any]:
 
 
 def _extension_values(result: OpResult) -> dict[str, Any]:
-    """Return the values in the result of an operation that etcd lacks: increment, expire, ttl or signal."""
+    """Return the values in the result of an operation that etcd lacks: append, increment, expire, ttl or signal."""
     if isinstance(result, SignalResult):
         return {}
+    if isinstance(result, AppendResult):
+        return {"version": result.version}
     assert isinstance(result, IncrementResult | ExpireResult | TtlResult), "kvctl's txns submit no tasks"
     if isinstance(result, IncrementResult):
         return {"value": result.value}
@@ -159,6 +163,8 @@ def write_result_simple(result: OpResult) -> None:
             write_result_simple(op)
     elif isinstance(result, IncrementResult):
         write(str(result.value))
+    elif isinstance(result, AppendResult):
+        write(str(result.version))
     elif isinstance(result, ExpireResult | TtlResult) and not result.exists:
         write("no such key")
     elif isinstance(result, TtlResult):

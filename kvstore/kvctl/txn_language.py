@@ -10,7 +10,7 @@
 
 A blank line or the end of the input ends each part. A comparison is TARGET("KEY") OPERATOR "VALUE". Targets are value,
 version, create, mod and lease; operators are =, !=, < and >. An operation is put, get or del with its options, or
-kvctl's own increment, ttl, expire or signal. Words may be quoted: "..." may have escapes, '...' may not.
+kvctl's own append, increment, ttl, expire or signal. Words may be quoted: "..." may have escapes, '...' may not.
 """
 
 import argparse
@@ -157,10 +157,12 @@ def operation(line: str) -> txn.AnyRequest:
         "ttl": _parse_ttl_query,
         "expire": _parse_expire,
         "signal": _parse_signal,
+        "append": _parse_append,
     }
     if subcommand not in parsers:
         raise Failure(
-            f"invalid txn request: {line}; it must begin with put, get or del, or with increment, ttl, expire or signal"
+            f"invalid txn request: {line}; it must begin with put, get or del, "
+            "or with increment, ttl, expire, signal or append"
         )
     return parsers[subcommand](arguments)
 
@@ -278,6 +280,15 @@ def _parse_expire(arguments: list[str]) -> txn.AnyRequest:
     parser.add_argument("ttl", nargs="?")
     options = parser.parse_args(arguments)
     return txn.expire(os.fsencode(options.key), new_ttl(options.ttl, options.persist))
+
+
+def _parse_append(arguments: list[str]) -> txn.AnyRequest:
+    parser = _Parser("append")
+    parser.add_argument("stream")
+    parser.add_argument("events", nargs="*")
+    parser.add_argument("--expected", type=int)
+    options = parser.parse_intermixed_args(arguments)
+    return txn.append(os.fsencode(options.stream), *map(os.fsencode, options.events), expected=options.expected)
 
 
 def _parse_signal(arguments: list[str]) -> txn.AnyRequest:

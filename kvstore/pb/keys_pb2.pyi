@@ -531,6 +531,75 @@ class SignalResponse(_message.Message):
 Global___SignalResponse: _TypeAlias = SignalResponse  # noqa: Y015
 
 @_typing.final
+class AppendRequest(_message.Message):
+    """Appends events to a stream. The member puts each event at STREAM/NUMBER, where NUMBER has 16 digits and counts from 1,
+    and the last number at kvstore/streams/STREAM. Appends of one transaction to the same stream continue each other.
+    Needs feature level 10.
+    Permission: read and write on kvstore/streams/STREAM, and on the range from STREAM/0000000000000000 to
+    STREAM/0001000000000000.
+    Errors: FAILED_PRECONDITION if the stream's version is not `expected`, or would reach 10^12. INVALID_ARGUMENT if
+    another operation of the transaction writes or deletes a key that the append writes.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STREAM_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    stream: _builtins.bytes
+    """The stream's name: 1 to 1,024 bytes, outside the keys of topics and subscriptions."""
+    expected: _builtins.int
+    """The version that the stream must have; 0 for a new stream. Default: any version."""
+    @_builtins.property
+    def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Each counts as one operation of the transaction. Empty: nothing is written."""
+
+    def __init__(
+        self,
+        *,
+        stream: _builtins.bytes = ...,
+        events: _abc.Iterable[_builtins.bytes] | None = ...,
+        expected: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "expected", b"expected"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "events", b"events", "expected", b"expected", "stream", b"stream"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expected: _TypeAlias = _typing.Literal["expected"]  # noqa: Y015
+    _WhichOneofArgType__expected: _TypeAlias = _typing.Literal["_expected", b"_expected"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected) -> _WhichOneofReturnType__expected | None: ...
+
+Global___AppendRequest: _TypeAlias = AppendRequest  # noqa: Y015
+
+@_typing.final
+class AppendResponse(_message.Message):
+    """The response to an AppendRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The number of the stream's last event. Always set, so that JSON also shows a 0."""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        version: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_version", b"_version", "header", b"header", "version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_version", b"_version", "header", b"header", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__version: _TypeAlias = _typing.Literal["version"]  # noqa: Y015
+    _WhichOneofArgType__version: _TypeAlias = _typing.Literal["_version", b"_version"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__version) -> _WhichOneofReturnType__version | None: ...
+
+Global___AppendResponse: _TypeAlias = AppendResponse  # noqa: Y015
+
+@_typing.final
 class KeysTxnRequest(_message.Message):
     """etcd's TxnRequest with more kinds of operations. The shared fields have the same names and numbers."""
 
@@ -618,6 +687,7 @@ class KeysOp(_message.Message):
     REQUEST_EXPIRE_FIELD_NUMBER: _builtins.int
     REQUEST_TIME_TO_LIVE_FIELD_NUMBER: _builtins.int
     REQUEST_SIGNAL_FIELD_NUMBER: _builtins.int
+    REQUEST_APPEND_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def request_range(self) -> _rpc_pb2.RangeRequest: ...
     @_builtins.property
@@ -634,6 +704,8 @@ class KeysOp(_message.Message):
     def request_time_to_live(self) -> Global___TimeToLiveRequest: ...
     @_builtins.property
     def request_signal(self) -> Global___SignalRequest: ...
+    @_builtins.property
+    def request_append(self) -> Global___AppendRequest: ...
     def __init__(
         self,
         *,
@@ -645,12 +717,13 @@ class KeysOp(_message.Message):
         request_expire: Global___ExpireRequest | None = ...,
         request_time_to_live: Global___TimeToLiveRequest | None = ...,
         request_signal: Global___SignalRequest | None = ...,
+        request_append: Global___AppendRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_expire", b"request_expire", "request_increment", b"request_increment", "request_put", b"request_put", "request_range", b"request_range", "request_signal", b"request_signal", "request_time_to_live", b"request_time_to_live", "request_txn", b"request_txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_append", b"request_append", "request_delete_range", b"request_delete_range", "request_expire", b"request_expire", "request_increment", b"request_increment", "request_put", b"request_put", "request_range", b"request_range", "request_signal", b"request_signal", "request_time_to_live", b"request_time_to_live", "request_txn", b"request_txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_expire", b"request_expire", "request_increment", b"request_increment", "request_put", b"request_put", "request_range", b"request_range", "request_signal", b"request_signal", "request_time_to_live", b"request_time_to_live", "request_txn", b"request_txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_append", b"request_append", "request_delete_range", b"request_delete_range", "request_expire", b"request_expire", "request_increment", b"request_increment", "request_put", b"request_put", "request_range", b"request_range", "request_signal", b"request_signal", "request_time_to_live", b"request_time_to_live", "request_txn", b"request_txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["request_range", "request_put", "request_delete_range", "request_txn", "request_increment", "request_expire", "request_time_to_live", "request_signal"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["request_range", "request_put", "request_delete_range", "request_txn", "request_increment", "request_expire", "request_time_to_live", "request_signal", "request_append"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -670,6 +743,7 @@ class KeysResponseOp(_message.Message):
     RESPONSE_EXPIRE_FIELD_NUMBER: _builtins.int
     RESPONSE_TIME_TO_LIVE_FIELD_NUMBER: _builtins.int
     RESPONSE_SIGNAL_FIELD_NUMBER: _builtins.int
+    RESPONSE_APPEND_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def response_range(self) -> _rpc_pb2.RangeResponse: ...
     @_builtins.property
@@ -686,6 +760,8 @@ class KeysResponseOp(_message.Message):
     def response_time_to_live(self) -> Global___TimeToLiveResponse: ...
     @_builtins.property
     def response_signal(self) -> Global___SignalResponse: ...
+    @_builtins.property
+    def response_append(self) -> Global___AppendResponse: ...
     def __init__(
         self,
         *,
@@ -697,12 +773,13 @@ class KeysResponseOp(_message.Message):
         response_expire: Global___ExpireResponse | None = ...,
         response_time_to_live: Global___TimeToLiveResponse | None = ...,
         response_signal: Global___SignalResponse | None = ...,
+        response_append: Global___AppendResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_expire", b"response_expire", "response_increment", b"response_increment", "response_put", b"response_put", "response_range", b"response_range", "response_signal", b"response_signal", "response_time_to_live", b"response_time_to_live", "response_txn", b"response_txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_append", b"response_append", "response_delete_range", b"response_delete_range", "response_expire", b"response_expire", "response_increment", b"response_increment", "response_put", b"response_put", "response_range", b"response_range", "response_signal", b"response_signal", "response_time_to_live", b"response_time_to_live", "response_txn", b"response_txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_expire", b"response_expire", "response_increment", b"response_increment", "response_put", b"response_put", "response_range", b"response_range", "response_signal", b"response_signal", "response_time_to_live", b"response_time_to_live", "response_txn", b"response_txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_append", b"response_append", "response_delete_range", b"response_delete_range", "response_expire", b"response_expire", "response_increment", b"response_increment", "response_put", b"response_put", "response_range", b"response_range", "response_signal", b"response_signal", "response_time_to_live", b"response_time_to_live", "response_txn", b"response_txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["response_range", "response_put", "response_delete_range", "response_txn", "response_increment", "response_expire", "response_time_to_live", "response_signal"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["response_range", "response_put", "response_delete_range", "response_txn", "response_increment", "response_expire", "response_time_to_live", "response_signal", "response_append"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

@@ -146,7 +146,7 @@ class KeysServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Txn(self, request, context):
-        """Runs a transaction that may also contain TTLs, increments and signals.
+        """Runs a transaction that may also contain TTLs, increments, appends and signals.
         Permission and errors: as for KV.Txn and for each operation. If an operation fails, nothing is written.
         """
         import grpc

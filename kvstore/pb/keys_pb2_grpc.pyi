@@ -77,7 +77,7 @@ class KeysStub:
     Permission: none.
     """
     Txn: _grpc.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]
-    """Runs a transaction that may also contain TTLs, increments and signals.
+    """Runs a transaction that may also contain TTLs, increments, appends and signals.
     Permission and errors: as for KV.Txn and for each operation. If an operation fails, nothing is written.
     """
 
@@ -125,7 +125,7 @@ class KeysAsyncStub(KeysStub):
     Permission: none.
     """
     Txn: _aio.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]  # type: ignore[assignment]
-    """Runs a transaction that may also contain TTLs, increments and signals.
+    """Runs a transaction that may also contain TTLs, increments, appends and signals.
     Permission and errors: as for KV.Txn and for each operation. If an operation fails, nothing is written.
     """
 
@@ -224,7 +224,7 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
         request: _keys_pb2.KeysTxnRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_keys_pb2.KeysTxnResponse, _abc.Awaitable[_keys_pb2.KeysTxnResponse]]:
-        """Runs a transaction that may also contain TTLs, increments and signals.
+        """Runs a transaction that may also contain TTLs, increments, appends and signals.
         Permission and errors: as for KV.Txn and for each operation. If an operation fails, nothing is written.
         """
 

@@ -14,8 +14,10 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.common.reserved import is_internal
+from kvstore.common.streams import STREAM_NAME_BYTES_MAX
 from kvstore.common.task_rules import SIGNAL_NAME_BYTES_MAX
-from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
+from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, appends_in
 from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest
@@ -36,6 +38,11 @@ TTL_AND_PERSIST: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either tt
 BAD_BOUNDS: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the minimum of an increment is above its maximum")
 BAD_SIGNAL: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: a signal's name must have 1 to {SIGNAL_NAME_BYTES_MAX} bytes"
+)
+BAD_STREAM: Final = KvError(
+    Code.INVALID_ARGUMENT,
+    f"kvstore: a stream's name must have 1 to {STREAM_NAME_BYTES_MAX} bytes, "
+    "and lie outside the keys of topics and subscriptions",
 )
 
 # A txn that reads this many values counts as costly, since each value may be as large as a whole request.
@@ -102,6 +109,15 @@ def _has_several_ops(branch: list[AnyOp]) -> bool:
     return len(branch) > 1
 
 
+def _op_count(branch: Sequence[AnyOp]) -> int:
+    """Count the operations of one level, where each event of an append is an operation."""
+    count = len(branch)
+    if count and isinstance(branch[0], KeysOp):
+        for append in appends_in(branch):
+            count += max(0, len(append.events) - 1)
+    return count
+
+
 def check_total_op_count(txns: Sequence[AnyTxn], max_ops: int) -> None:
     """Limit the total number of compares and operations in a request, across all txns, levels and branches.
 
@@ -113,7 +129,7 @@ def check_total_op_count(txns: Sequence[AnyTxn], max_ops: int) -> None:
     unseen = list(txns)
     while unseen:
         txn = unseen.pop()
-        ops_left -= len(txn.compare) + len(txn.success) + len(txn.failure)
+        ops_left -= len(txn.compare) + _op_count(txn.success) + _op_count(txn.failure)
         if ops_left < 0:
             raise errors.TOO_MANY_OPS.fresh()
         for branch in (txn.success, txn.failure):
@@ -129,7 +145,7 @@ def _check_ops_and_count_reads(request: AnyTxn, success: list[AnyOp], failure: l
     compare_count = len(compares)
     max_nested_ops = None
     if max_ops is not None:
-        max_nested_ops = max_ops - max(compare_count, len(success), len(failure))
+        max_nested_ops = max_ops - max(compare_count, _op_count(success), _op_count(failure))
         if max_nested_ops < 0:
             raise errors.TOO_MANY_OPS.fresh()
 
@@ -203,6 +219,12 @@ def _check_keys_op(op: KeysOp, kind: str) -> None:
         # on the Unicode tables of a member's Python.
         if not 0 < len(op.request_signal.name.encode()) <= SIGNAL_NAME_BYTES_MAX:
             raise BAD_SIGNAL.fresh()
+        return
+
+    if kind == "request_append":
+        stream = op.request_append.stream
+        if not 0 < len(stream) <= STREAM_NAME_BYTES_MAX or is_internal(stream + b"/"):
+            raise BAD_STREAM.fresh()
         return
 
     if not single_key(op):

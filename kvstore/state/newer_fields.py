@@ -37,6 +37,7 @@ _KEYS_TXN: Final = 15
 # Of KeysOp and its txn:
 _REQUEST_TXN: Final = 4
 _REQUEST_SIGNAL: Final = 8
+_REQUEST_APPEND: Final = 9
 _SUCCESS: Final = 2
 _FAILURE: Final = 3
 # Of acknowledgements and quota commands:
@@ -47,6 +48,9 @@ _TOPIC: Final = 3
 _SIGNALS_IN_OP: Final[Paths] = {_REQUEST_SIGNAL: _STRIP}
 _SIGNALS_IN_TXN: Final[Paths] = {_SUCCESS: _SIGNALS_IN_OP, _FAILURE: _SIGNALS_IN_OP}
 _SIGNALS_IN_OP[_REQUEST_TXN] = _SIGNALS_IN_TXN  # this makes the tree cyclic, since txns nest
+_APPENDS_IN_OP: Final[Paths] = {_REQUEST_APPEND: _STRIP}
+_APPENDS_IN_TXN: Final[Paths] = {_SUCCESS: _APPENDS_IN_OP, _FAILURE: _APPENDS_IN_OP}
+_APPENDS_IN_OP[_REQUEST_TXN] = _APPENDS_IN_TXN
 
 # The string, list and message fields that each level added to a Request. Numeric and boolean fields need no stripping,
 # because they cannot be malformed; apply just ignores them.
@@ -70,6 +74,14 @@ _PATHS: Final[dict[int, Paths]] = {
         },
         Op.ACK: {_ATTEMPTS: {_CHECKPOINT: _STRIP, _KEYS_TXN: _SIGNALS_IN_TXN}},
         Op.KEYS: _SIGNALS_IN_OP,
+    },
+    levels.EVENTS: {
+        Op.TASK: {
+            _SUBMIT: {_KEYS_TXN: _APPENDS_IN_TXN},
+            _COMPLETE: {_KEYS_TXN: _APPENDS_IN_TXN},
+        },
+        Op.ACK: {_ATTEMPTS: {_KEYS_TXN: _APPENDS_IN_TXN}},
+        Op.KEYS: _APPENDS_IN_OP,
     },
 }
 ALL_FIELDS_LEVEL: Final = max(_PATHS)  # from this level on, no field is stripped

@@ -2,8 +2,9 @@
 
 from typing import Final
 
+from kvstore.common.streams import event_key, version_key
 from kvstore.common.transactions import AnyOp, AnyTxn, txn_of
-from kvstore.pb.keys_pb2 import KeysOp
+from kvstore.pb.keys_pb2 import AppendRequest, KeysOp
 from kvstore.pb.tasks_pb2 import TaskCommand
 
 PUT_OVERHEAD: Final = 256  # bytes
@@ -32,12 +33,23 @@ def txn_cost(request: AnyTxn | None) -> int:
     return max(success_cost, failure_cost)
 
 
+def append_cost(request: AppendRequest) -> int:
+    """Return the cost of the puts that an append becomes."""
+    if not request.events:
+        return 0
+    key_cost = PUT_OVERHEAD + len(event_key(request.stream, 0))
+    events_cost = sum([key_cost + len(event) for event in request.events])
+    return events_cost + PUT_OVERHEAD + len(version_key(request.stream))
+
+
 def op_cost(op: AnyOp) -> int:
     """Return the cost of one operation. Setting a TTL costs nothing, since it is a way to free space."""
     if isinstance(op, KeysOp) and op.HasField("request_increment"):
         return PUT_OVERHEAD + len(op.request_increment.key)
     if isinstance(op, KeysOp) and op.HasField("request_signal"):
         return PUT_OVERHEAD + op.request_signal.ByteSize()
+    if isinstance(op, KeysOp) and op.HasField("request_append"):
+        return append_cost(op.request_append)
     if op.HasField("request_put"):
         return PUT_OVERHEAD + len(op.request_put.key) + len(op.request_put.value)
     if op.HasField("request_txn"):

@@ -1,7 +1,7 @@
 """Evaluates transactions, in the same steps as etcd (server/etcdserver/txn/txn.go).
 
 1. The compares of all levels are evaluated on the state before the txn. Their results are its *path*.
-2. Every operation on the path is validated, so that a refused txn changes nothing.
+2. Appends become puts, and every operation on the path is validated, so that a refused txn changes nothing.
 3. The operations are executed. A range sees the changes of the operations before it.
 
 Two limits apply. `cost` bounds what every member must read, and exceeding it refuses the request. `meter` bounds what
@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, final
 
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.transactions import AnyOp, AnyTxn
+from kvstore.common.transactions import AnyOp, AnyTxn, appends_in
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.entry_cost import EntryCost
@@ -26,6 +26,7 @@ from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.state.checks import check_op, check_txn
 from kvstore.state.duplicate_keys import written_key
+from kvstore.state.streams import NumberedAppend, number_appends, with_puts
 from kvstore.state.txn_execution import Execution
 from kvstore.state.txn_plan import (
     charge_put,
@@ -95,6 +96,10 @@ async def txn(
     ops = list(ops_on_path(request, iter(path)))
 
     # 2. Validate the operations.
+    numbered: list[NumberedAppend] = []
+    if appends := appends_in(ops):
+        numbered = await number_appends(group, appends, cost)
+        ops = with_puts(ops, numbered)
     if check is not None:
         check(succeeded, ops)
     await check_writes(group, ops, cost, completed_queue)
@@ -104,7 +109,7 @@ async def txn(
     group.txn_succeeded = succeeded  # for the receipt, if the request has an idempotency key
     _delete_expired(group, ops)
     meter = group.meter(cost.ranges) if needs_response else None
-    execution = Execution(group, meter)
+    execution = Execution(group, meter, numbered)
     parts = await execution.run_txn(group, request, iter(path))
 
     if execution.error is not None:
@@ -119,6 +124,8 @@ async def txn(
 async def single(group: WriteGroup, op: AnyOp, needs_response: bool) -> AppliedResult | KvError:
     """Like `txn`, for a request that is a single operation. The response is that operation's response."""
     check_op(op, max_nested_ops=None)
+    if op.WhichOneof("request") == "request_append":
+        raise errors.MALFORMED.fresh()  # no RPC sends an append outside a txn
     cost = group.begin_metered_request()
     await check_writes(group, [op], cost)
     if group.feature_level >= schema.LEVEL_ISOLATION:

@@ -27,6 +27,7 @@ RESPONSE_INCREMENT: Final = b"\x2a"
 RESPONSE_EXPIRE: Final = b"\x32"
 RESPONSE_TIME_TO_LIVE: Final = b"\x3a"
 RESPONSE_SIGNAL: Final = b"\x42"
+RESPONSE_APPEND: Final = b"\x4a"
 
 
 def nested_header(revision: int) -> bytes:

@@ -4,7 +4,7 @@ Every member makes the writes, but only the member on which the caller waits bui
 what is read and kept for it. If the response grows too costly, it is dropped, and the writes continue.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import final
 
 from kvstore.common.key_ranges import range_bounds
@@ -19,12 +19,14 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.ttls import MILLISECOND, NEVER
-from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
+from kvstore.pb.keys_pb2 import AppendResponse, KeysOp, KeysPutRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from kvstore.state.counters import increment
 from kvstore.state.expiry import expire, time_to_live
+from kvstore.state.streams import NumberedAppend
 from kvstore.state.txn_encoding import (
+    RESPONSE_APPEND,
     RESPONSE_DELETE,
     RESPONSE_EXPIRE,
     RESPONSE_INCREMENT,
@@ -94,8 +96,9 @@ class _DeletedKeys:
 class Execution:
     """Carries out one request's operations."""
 
-    def __init__(self, reader: Reader, meter: Meter | None) -> None:
-        """`meter` is None if no caller on this member waits for the response."""
+    def __init__(self, reader: Reader, meter: Meter | None, appends: Sequence[NumberedAppend] = ()) -> None:
+        """`meter` is None if no caller on this member waits for the response. `appends` are in the txn's order."""
+        self._appends = iter(appends)
         self._reader = reader
         self._response_meter = meter  # None whenever no response is being built, also after it was dropped
         self.error: KvError | None = None  # why there is no response
@@ -121,6 +124,12 @@ class Execution:
         if request.prev_kv and prev is not None and self.reserve([prev]):
             return field(KVS_TAG, prev)
         return b""
+
+    def _append(self, group: WriteGroup) -> bytes:
+        append = next(self._appends)
+        for op in append.puts:
+            put_key(group, op.request_put)
+        return AppendResponse(version=append.version).SerializeToString()
 
     def _delete_key(self, group: WriteGroup, request: DeleteRangeRequest) -> bytes:
         prev = group.get_unexpired(request.key)
@@ -178,6 +187,8 @@ class Execution:
             return RESPONSE_INCREMENT, increment(group, op.request_increment)
         if isinstance(op, KeysOp) and kind == "request_expire":
             return RESPONSE_EXPIRE, expire(group, op.request_expire)
+        if kind == "request_append":
+            return RESPONSE_APPEND, self._append(group)
         if kind == "request_signal":
             return RESPONSE_SIGNAL, b""  # the caller sends the signals after the txn
 

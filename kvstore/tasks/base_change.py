@@ -73,6 +73,7 @@ class Change:
         self._app = app
         self._limits = limits
         self._encoded_bytes = 0  # the encoded size of all that has been collected
+        self._further_events = 0  # the events after the first of each append, which count as operations too
 
         # Indexes of `operations`, for merging writes and for refusing those that conflict
         self._writes: dict[bytes, Write] = {}  # by key: its put, delete or increment in `operations`
@@ -151,6 +152,18 @@ class Change:
         if put.key in self._writes:
             raise InvalidOption(f"a transaction can publish only one message to {topic!r} with the key {key!r:.200}")
         self._write(put)
+
+    def append(self, stream: Bytes, *events: Bytes, expected: int | None = None) -> None:
+        """Append events to a stream with the commit. The arguments are those of `Client.append`.
+
+        If the stream's version is not `expected`, nothing is committed. A transaction then raises `VersionConflict`,
+        and a task or a step runs again, as it does if a key that it has read has changed.
+        """
+        append = ops.append(stream, *events, expected=expected)
+        operation_count = max(1, len(events))
+        self._reserve(append.ByteSize(), operations=operation_count)
+        self._further_events += operation_count - 1
+        self.operations.append(append)
 
     def signal(self, run_id: str, name: str, value: object = None, *, kind: Any = None) -> None:
         """Send a signal to a workflow run with the commit. The arguments are those of `txn.signal`."""
@@ -273,7 +286,7 @@ class Change:
         """Count an addition towards the limits, or raise RequestTooLarge. An unknown limit is 0, and is not checked."""
         if self._is_over:
             self._report_late_write()
-        operation_count = len(self.operations) + operations
+        operation_count = len(self.operations) + self._further_events + operations
         condition_count = len(self.compares) + len(self._reads) + compares
         if self._limits.txn_ops and max(operation_count, condition_count) > self._limits.txn_ops:
             raise RequestTooLarge(

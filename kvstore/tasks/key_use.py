@@ -7,8 +7,9 @@ from typing import Any, Final
 
 from kvstore.client import txn as ops
 from kvstore.client.durations import InvalidOption
-from kvstore.common.transactions import AnyPut, AnyTxn, all_ops
-from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, SignalRequest
+from kvstore.common.streams import belongs_to
+from kvstore.common.transactions import AnyPut, AnyTxn, all_ops, appends_in
+from kvstore.pb.keys_pb2 import AppendRequest, IncrementRequest, KeysOp, SignalRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 
 _OPEN_END: Final = b"\0"  # as a `range_end`: all keys from the first one on
@@ -20,6 +21,8 @@ def uses_key(operation: Any, key: bytes) -> bool:
         return any(uses_key(_request_of(op), key) for op in all_ops(operation))
     if isinstance(operation, SignalRequest):
         return False
+    if isinstance(operation, AppendRequest):
+        return belongs_to(operation.stream, key)
     if key == operation.key:
         return True
     if key < operation.key:
@@ -41,7 +44,7 @@ def may_write(nested: AnyTxn, key: bytes) -> bool:
             return True
         if isinstance(op, KeysOp) and op.request_increment.key == key:
             return True
-    return False
+    return any(uses_key(append, key) for append in appends_in(all_ops(nested)))
 
 
 def refuse_write_in_range(delete: DeleteRangeRequest, write: ops.AnyRequest) -> None:

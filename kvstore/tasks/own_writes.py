@@ -13,7 +13,7 @@ from typing import NamedTuple
 from kvstore.client import txn as ops
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import NotANumber
-from kvstore.pb.keys_pb2 import IncrementRequest, KeysPutRequest, KeysTxnRequest
+from kvstore.pb.keys_pb2 import AppendRequest, IncrementRequest, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.tasks.key_use import may_write, uses_key
 from kvstore.tasks.merging import Write
@@ -36,6 +36,8 @@ def written_value(operations: Sequence[ops.AnyRequest], writes: Mapping[bytes, W
                 # An increment can follow the deletion of an open-ended range, and then counts from 0.
                 value = incremented(writes, key, stored=None) if is_incremented_later else None
                 return Written(value)
+            case AppendRequest() if operation.events and uses_key(operation, key):
+                raise InvalidOption(f"cannot read {key!r:.200}, because an append may write it; read it before that")
             case TxnRequest() | KeysTxnRequest() if may_write(operation, key):
                 raise InvalidOption(f"cannot read {key!r:.200}, because a nested transaction may write it")
     return None

@@ -62,6 +62,16 @@ class Calls:
         """Whether the client has seen the cluster at this feature level or a higher one."""
         return self._features.level >= level
 
+    async def has_level(self, level: int, timeout: float | None) -> bool:
+        """Like `is_at_level`, but query a member if the client's knowledge is old. It never raises the level."""
+
+        async def refresh(endpoint: Endpoint, _request: None, /, *, timeout: float, metadata: Headers) -> None:
+            await self._features.refresh(endpoint, timeout)
+
+        if not self.is_at_level(level) and not self._features.is_fresh():
+            await self.read_small(lambda endpoint: partial(refresh, endpoint), None, timeout)
+        return self.is_at_level(level)
+
     async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
         """Raise `UpgradeRequired` unless the cluster has this feature level, or the next request can raise it.
 

@@ -166,6 +166,7 @@ class SyncClient(Blocking[Client], FixedSettings):
     publish = blocking(Client.publish)
     topics = blocking(Client.topics)
     append = blocking(Client.append)
+    read_stream = iterating(Client.read_stream)
     diff = blocking_wrapping_result(Client.diff, SyncDifferences)
 
     lease_grant = blocking(Client.lease_grant)

@@ -147,8 +147,9 @@ class ReportingCalls(TaskCallsBase):
             await self._calls.require_level(levels.RUN_STATUS, "set_status", timeout=None)
         if request.checkpoint.drop:  # this checkpoint only deletes journal entries
             return await self._write(lambda e: e.tasks.Complete, request, timeout=None)
+        if request.tasks or request.HasField("keys_txn"):
+            await require_features(self._calls, request.tasks, request.keys_txn, timeout=None)
         if request.tasks:
-            await require_features(self._calls, request.tasks, request=None, timeout=None)
             request.stores_ids = mentions_skippable_task_id(request)
         with tracing.sending(request, self._calls):
             return await self._completions.complete(request, timeout=None)

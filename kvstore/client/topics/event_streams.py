@@ -1,41 +1,30 @@
-"""Event streams: numbered keys under a prefix, to which writers append with optimistic concurrency."""
+"""Event streams: numbered keys under a prefix (kvstore/common/streams.py).
 
-from collections.abc import Sequence
+A member numbers the events of an append. Where it cannot, as with etcd, the client does so with optimistic concurrency.
+"""
+
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from kvstore.client import txn
 from kvstore.client.errors import (
     ClientError,
+    InvalidRequest,
+    PermissionDenied,
     PreconditionFailed,
     TooManyOperations,
+    Unimplemented,
+    VersionConflict,
 )
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
-from kvstore.client.types import Bytes, to_bytes
-from kvstore.common.reserved import STREAM_KEYS
+from kvstore.client.types import AppendResult, Bytes, GetResult, StreamEvent, to_bytes
+from kvstore.common.streams import EVENTS_MAX, event_key, event_number, event_range, version_key
+from kvstore.errors import Reason
 
-_EVENT_DIGITS: Final = 16
-# Event numbers stay below this bound, so their 16 digits begin with four zeros. The zeros distinguish events from most
-# other keys under the stream's prefix.
-_EVENTS_MAX: Final = 10**12
 _PAGE: Final = 1000
-
-
-class VersionConflict(PreconditionFailed):
-    """A stream or a topic's key is at the version `actual` instead of `expected`. Nothing was written."""
-
-    __module__ = "kvstore.client.topics"  # the journals of workflow runs record an error's class under this name
-
-    def __init__(self, what: str, expected: int, actual: int) -> None:
-        super().__init__(f"{what} is at version {actual}, not at the expected version {expected}")
-        self.expected = expected
-        self.actual = actual
-        self.args = (what, expected, actual)  # for pickle
-
-    def __str__(self) -> str:
-        return self.message
 
 
 class EventStream:
@@ -45,10 +34,64 @@ class EventStream:
         self._client = client
         self._name = name
         self._timeout = timeout
-        self._version_key = STREAM_KEYS + to_bytes(name)
+        self._stream = to_bytes(name)
+        self._version_key = version_key(self._stream)
+
+    async def read(self, after: int, limit: int, page_size: int) -> AsyncIterator[StreamEvent]:
+        """Yield up to `limit` events whose numbers are above `after`."""
+        start = self._event_key(after + 1)
+        while limit > 0:
+            size = min(limit, page_size)
+            page, is_window = await self._read_page(start, after + size + 1, size)
+            window_last = after + size
+            for kv in page.kvs:
+                if number := event_number(self._stream, kv.key):
+                    after = number
+                    limit -= 1
+                    yield StreamEvent(number, kv.value, kv.create_revision)
+
+            if page.more:
+                start = page.kvs[-1].key + b"\0"
+            elif is_window:
+                after = window_last
+                start = self._event_key(after + 1)
+            else:
+                return
+
+    async def _read_page(self, start: bytes, end_number: int, size: int) -> tuple[GetResult, bool]:
+        """Read up to `size` keys, and return whether the range was only the *window* before the event `end_number`.
+
+        A server counts all keys of a range, whatever its limit. If each page's range were the whole rest of the stream,
+        reading a stream would take quadratic time.
+        """
+        window_end = self._event_key(min(end_number, EVENTS_MAX))
+        result = await self._client.txn(
+            when=[txn.version(self._event_key(min(end_number, EVENTS_MAX - 1))).greater(0)],
+            then=[txn.get(start, window_end, limit=size)],
+            otherwise=[txn.get(start, self._event_key(EVENTS_MAX), limit=size)],
+            timeout=self._timeout,
+        )
+        return cast(GetResult, result.responses[0]), result.succeeded and end_number < EVENTS_MAX
+
+    async def append_on_member(self, events: Sequence[Bytes], expected: int | None) -> int | None:
+        """Append in one call, and return the new version. Returns None after a refusal that `append` may not get."""
+        operation = txn.append(self._stream, *events, expected=expected)
+        try:
+            result = await self._client.txn(then=[operation], timeout=self._timeout)
+        except ClientError as error:
+            if error.outcome_unknown:
+                raise
+            if isinstance(error, VersionConflict):
+                raise VersionConflict(f"stream {self._name}", error.expected, error.actual) from None
+            # The operation needs more permissions than the puts do, and limits the name, the version and its search.
+            is_refused = isinstance(error, PermissionDenied | InvalidRequest | PreconditionFailed | Unimplemented)
+            if is_refused or error.reason_code == Reason.NOT_APPLIED:
+                return None
+            raise
+        return cast(AppendResult, result.responses[0]).version
 
     async def append(self, events: Sequence[Bytes], expected: int | None, *, stores_version: bool) -> int:
-        """Append the events, and return the new version.
+        """Number the events here, append them, and return the new version.
 
         stores_version: also keep the version in a key of its own, so that it survives the deletion of events.
         """
@@ -104,8 +147,7 @@ class EventStream:
 
     async def _last_event(self) -> int:
         """Return the number of the last event that exists, or 0. Other keys may lie among the events."""
-        first = self._event_key(0)
-        end = self._event_key(_EVENTS_MAX)
+        first, end = event_range(self._stream)
         limit = 1  # the last key is usually an event
         while True:
             page = await self._client.get(
@@ -114,11 +156,10 @@ class EventStream:
             if not page.kvs:
                 return 0
             for kv in page.kvs:
-                digits = kv.key[-_EVENT_DIGITS:]
-                if len(kv.key) == len(first) and digits.isdigit():
-                    return int(digits)
+                if number := event_number(self._stream, kv.key):
+                    return number
             end = page.kvs[-1].key
             limit = _PAGE
 
     def _event_key(self, number: int) -> bytes:
-        return to_bytes(self._name) + f"/{number:0{_EVENT_DIGITS}}".encode()
+        return event_key(self._stream, number)

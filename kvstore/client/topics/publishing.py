@@ -5,7 +5,7 @@ another message with the same id is recognised as a duplicate.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, cast
 
@@ -17,12 +17,15 @@ from kvstore.client.errors import (
     PermissionDenied,
     QuotaExceeded,
     Unimplemented,
+    VersionConflict,
 )
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
-from kvstore.client.topics.event_streams import EventStream, VersionConflict
-from kvstore.client.types import Bytes, GetResult, TxnResult, prefix_end
+from kvstore.client.topics.event_streams import EventStream
+from kvstore.client.types import Bytes, GetResult, StreamEvent, TxnResult, prefix_end
+from kvstore.common import levels
 from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
+from kvstore.common.streams import EVENTS_MAX
 from kvstore.common.topics import id_key, split_key
 from kvstore.pb.keys_pb2 import TopicsRequest
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
@@ -193,17 +196,21 @@ class TopicCalls:
             been deleted. Raises `VersionConflict` if the version differs.
 
         After an error with `outcome_unknown`, the events may have been appended. With `expected`, a retry cannot append
-        them twice.
+        them twice. To commit an append with other writes, use `txn.append`.
         """
-        if not isinstance(stream, str | bytes):
-            raise InvalidOption(f"stream must be a str, not {type(stream).__name__}")
-        for event in events:
-            if not isinstance(event, str | bytes):
-                raise InvalidOption(f"each event must be an argument that is str or bytes, not {type(event).__name__}")
+        txn.append(stream, *events)  # checks their types
         if expected is not None:
             _check_expected(expected)
 
         event_stream = EventStream(self._kv, stream, timeout)
+        version = None if expected is None else int(expected)
+        may_write = bool(events) and (version is None or 0 <= version < EVENTS_MAX)
+        # At a lower level the operation would raise the level, which rules out a rollback.
+        if may_write and await self._calls.has_level(levels.EVENTS, timeout):
+            last = await event_stream.append_on_member(events, version)
+            if last is not None:
+                return last
+
         try:
             return await event_stream.append(events, expected, stores_version=True)
         except PermissionDenied:
@@ -212,6 +219,28 @@ class TopicCalls:
             version_key = f"{STREAM_KEYS.decode()}STREAM"
             warn(f"without readwrite on {version_key}, the numbers of a stream's deleted events are reused")
             return last
+
+    async def read_stream(
+        self, stream: str, *, after: int = 0, limit: int = 0, page_size: int = 256, timeout: float | None = None
+    ) -> AsyncIterator[StreamEvent]:
+        """Yield the events of a stream in order, each with its number. A stream that does not exist has none.
+
+        after: the version to continue from. The first event has a higher number.
+        limit: the maximum number of events, or 0 for all.
+        page_size: how many events one request reads.
+        timeout: the seconds to wait for each page.
+
+        It reads keys, so it does not depend on the history. It yields all events that were appended before the call,
+        and possibly later ones. Deleted events are left out.
+        """
+        txn.append(stream)  # checks its type
+        for name, number, lowest in (("after", after, 0), ("limit", limit, 0), ("page_size", page_size, 1)):
+            if not isinstance(number, int) or number < lowest:
+                raise InvalidOption(f"{name} must be a whole number of at least {lowest}, not {number!r}")
+        if after + 1 < EVENTS_MAX:
+            count = min(limit or EVENTS_MAX, EVENTS_MAX)
+            async for event in EventStream(self._kv, stream, timeout).read(after, count, page_size):
+                yield event
 
 
 def _version_conflict(expected: int, key_read: GetResult) -> VersionConflict:

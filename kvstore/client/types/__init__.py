@@ -10,7 +10,7 @@ from kvstore.client.lazy import lazy_exports
 if TYPE_CHECKING:
     from kvstore.client.types.arguments import Bytes, key_range, prefix_end, to_bytes
     from kvstore.client.types.changes import Change, Message, TtlChange
-    from kvstore.client.types.events import Event, WatchResponse
+    from kvstore.client.types.events import Event, StreamEvent, WatchResponse
     from kvstore.client.types.keys import CompactResult, DeleteResult, GetResult, Header, KeyValue, PutResult
     from kvstore.client.types.leases import LeaseGrant, LeaseKept, LeaseList, LeaseRevoked, LeaseTtl
     from kvstore.client.types.maintenance import Alarm, AlarmList, Downgrade, HashKv, SnapshotPart, Status
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         Shipping,
     )
     from kvstore.client.types.transactions import (
+        AppendResult,
         ExpireResult,
         IncrementResult,
         OpResult,
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Alarm",
     "AlarmList",
+    "AppendResult",
     "Bytes",
     "Change",
     "ClusterTime",
@@ -70,6 +72,7 @@ __all__ = [
     "SignalResult",
     "SnapshotPart",
     "Status",
+    "StreamEvent",
     "SubmitResult",
     "TtlChange",
     "TtlResult",

@@ -47,3 +47,12 @@ class WatchResponse:
     def is_progress(self) -> bool:
         """Whether this is a progress notification, which has no events."""
         return not self.events
+
+
+@dataclass(frozen=True, slots=True)
+class StreamEvent:
+    """An event of a stream, as `Client.read_stream` yields it."""
+
+    number: int  # counts from 1; pass it as `expected` or `after` to continue after this event
+    value: bytes
+    revision: int  # the revision at which the event was appended

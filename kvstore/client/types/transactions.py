@@ -25,6 +25,18 @@ class IncrementResult:
 
 
 @dataclass(frozen=True, slots=True)
+class AppendResult:
+    """The result of `txn.append`."""
+
+    header: Header
+    version: int  # the number of the stream's last event
+
+    @classmethod
+    def of(cls, message: keys_pb2.AppendResponse) -> AppendResult:
+        return cls(Header.of(message.header), message.version)
+
+
+@dataclass(frozen=True, slots=True)
 class ExpireResult:
     """The result of `txn.expire`."""
 
@@ -88,6 +100,7 @@ OpResult: TypeAlias = (
     | TtlResult
     | SubmitResult
     | SignalResult
+    | AppendResult
 )
 
 _OP_RESULTS: Final[dict[str, Callable[[Any], OpResult]]] = {
@@ -96,6 +109,7 @@ _OP_RESULTS: Final[dict[str, Callable[[Any], OpResult]]] = {
     "response_delete_range": DeleteResult.of,
     "response_txn": TxnResult.of,
     "response_increment": IncrementResult.of,
+    "response_append": AppendResult.of,
     "response_expire": ExpireResult.of,
     "response_time_to_live": TtlResult.of,
     "response_signal": lambda message: SignalResult(Header.of(message.header)),

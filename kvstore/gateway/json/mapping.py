@@ -38,8 +38,17 @@ _TO_STANDARD_BASE64: Final = str.maketrans("-_", "+/", "\r\n")
 # that they match both snake_case and camelCase.
 _ADVICE_BY_FIELD: Final = {
     **dict.fromkeys(
-        ("ttlms", "keepttl", "requestincrement", "requestexpire", "requesttimetolive", "requestsignal"),
-        "TTLs, increments and signals belong under /v3/keys/, or in the keys_txn of a request under /v3/tasks/",
+        (
+            "ttlms",
+            "keepttl",
+            "requestincrement",
+            "requestexpire",
+            "requesttimetolive",
+            "requestsignal",
+            "requestappend",
+        ),
+        "appends, TTLs, increments and signals belong under /v3/keys/, "
+        "or in the keys_txn of a request under /v3/tasks/",
     ),
     **dict.fromkeys(("tasks", "keystxn"), "/v3/tasks/submit commits tasks together with a transaction"),
     "idempotencykey": "send it as the header Idempotency-Key",

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE, TOPIC_KEYS
+from kvstore.common.streams import event_range, version_key
 from kvstore.common.topics import pattern_prefix
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.tasks.admission.permissions import permission_key
@@ -117,6 +118,10 @@ def _implied_by_type(message: Any, kind: str) -> Iterator[Access]:
         case "PutManyRequest":
             for key in message.keys[:MESSAGES_MAX]:
                 yield _key_access(kind, key)
+        case "AppendRequest":
+            for access_kind in (kind, "read"):  # the response has the stream's version
+                yield _key_access(access_kind, *event_range(message.stream))
+                yield _key_access(access_kind, version_key(message.stream))
         case "LeaseRevokeRequest":
             yield any_key(kind)  # the keys of a lease may be anywhere
         case "LeaseTimeToLiveRequest" if message.keys:

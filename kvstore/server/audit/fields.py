@@ -32,6 +32,7 @@ _SHOWN_TEXT_FIELDS: Final = frozenset(
         "queues",
         "range_end",
         "role",
+        "stream",
         "topic",
         "user",
         "version",

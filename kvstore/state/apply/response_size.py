@@ -13,6 +13,7 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.mvcc.entry_cost import SHARE_KEYS
 from kvstore.mvcc.store import Reader
+from kvstore.state.space_cost import append_cost
 
 _CHUNK_MAX: Final = 64
 _NUMBER_BYTES: Final = 20  # the longest value that an increment writes
@@ -32,6 +33,7 @@ def reads_of(txn: AnyTxn | None) -> list[Read]:
     """Return the txn's reads. Stop early once they exceed SHARE_KEYS keys, since the response is then not small."""
     reads: list[Read] = []
     writes: list[tuple[bytes, int]] = []  # keys and sizes, sorted
+    appended_bytes = 0  # the keys of new events are not known yet, so any later read may return them
     key_count = 0
     for op in all_ops(txn):
         kind = op.WhichOneof("request")
@@ -43,11 +45,15 @@ def reads_of(txn: AnyTxn | None) -> list[Read]:
 
         if is_range or returns_deleted:
             written = _sizes_within(writes, request.key, request.range_end)
+            if appended_bytes:
+                written.append(appended_bytes)
             is_past = is_range and request.revision > 0
             reads.append(Read(request.key, request.range_end, is_past, written))
             key_count += len(written)
             if key_count > SHARE_KEYS:
                 break
+        elif kind == "request_append":
+            appended_bytes += append_cost(request)
         elif kind == "request_increment":
             insort(writes, (request.key, len(request.key) + _NUMBER_BYTES))
         elif kind == "request_put":

@@ -26,6 +26,7 @@ from kvstore.client.errors import (
     StaleAttempt,
     TooManyOperations,
     Unauthenticated,
+    VersionConflict,
 )
 from kvstore.client.recipes.session import Session
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, shorten
@@ -103,6 +104,9 @@ class Reporter:
         )
         try:
             response = await self._retry(session, job, call, transient=TRANSIENT_ERRORS)
+        except VersionConflict as conflict:
+            failure = self._conflicts.record_as_failure(job, success.txn or TxnRequest())
+            return failure if failure.is_released else _rejection(conflict, success)
         except ClientError as error:
             return _rejection(error, success)
         except Exception as error:  # the function has collected a write or a task that cannot be encoded

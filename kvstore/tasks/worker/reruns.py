@@ -7,7 +7,7 @@ import random
 from typing import Final, NamedTuple, final
 
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
-from kvstore.common.transactions import AnyTxn
+from kvstore.common.transactions import AnyTxn, conditions_of
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
 from kvstore.tasks.worker.job import Job
 
@@ -42,7 +42,7 @@ class ConflictHistory:
 
     def record_as_failure(self, job: Job, txn: AnyTxn) -> Failure:
         """Record that the transaction's conditions were false, and return the attempt's outcome."""
-        conditions_hash = hash(frozenset(compare.SerializeToString() for compare in txn.compare))
+        conditions_hash = hash(frozenset(conditions_of(txn)))
         earlier = self.by_task_id.get(job.task.id, _Conflicts(total=0, last_conditions_hash=None))
         self._remember(job.task.id, _Conflicts(earlier.total + 1, conditions_hash))
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from kvstore.auth.table import Identity
 from kvstore.common import levels
 from kvstore.common.task_rules import newest_option
-from kvstore.common.transactions import AnyTxn, all_ops, has_signals, keeps_ttl, signals_in, txn_of
+from kvstore.common.transactions import AnyTxn, all_ops, has_appends, has_signals, keeps_ttl, signals_in, txn_of
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import Request
@@ -58,6 +58,8 @@ def _needs_of_keys(request: Request) -> Iterator[Need]:
         yield Need(levels.TRANSACTIONS, "TTLs and increments with tasks")
     if has_signals(txn):
         yield Need(levels.WORKFLOWS, "signals")
+    if has_appends(txn):
+        yield Need(levels.EVENTS, "appends in transactions")
 
 
 def _needs_of_quotas(request: Request) -> Iterator[Need]:

@@ -18,9 +18,10 @@ from typing import Any, Final
 
 from kvstore.client import tracing
 from kvstore.client.durations import Duration, duration_ms
-from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations
+from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations, VersionConflict
 from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import backoff_ms, retries
+from kvstore.common.transactions import conditions_of
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
 from kvstore.tasks.errors import NonRetryable
@@ -163,14 +164,18 @@ class StepCall:
             entry = self.run.make_entry(self.operation, Kind.STEP, data=self._encode_result(result))
             entry.took_ms = round(1000 * (loop.time() - started))
             txn = attempt.request()
-            if await journal.write(entry, txn, attempt.tasks):
-                return
+            try:
+                if await journal.write(entry, txn, attempt.tasks):
+                    return
+            except VersionConflict:
+                if conditions_of(txn) == last_conditions:
+                    raise
 
             # A condition was false. The next call reads newer values, so it does not use up a retry. But if the
             # conditions are the same as last time, calling the function again would not help.
-            if txn is None or list(txn.compare) == last_conditions:
+            if txn is None or conditions_of(txn) == last_conditions:
                 break
-            last_conditions = list(txn.compare)
+            last_conditions = conditions_of(txn)
             await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * call_number))
         raise StepFailed(CONDITION_FALSE)
 

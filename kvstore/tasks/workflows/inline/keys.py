@@ -7,8 +7,9 @@ from typing import Any
 from kvstore.client import errors
 from kvstore.client.logs import warn
 from kvstore.common.key_ranges import contains, range_bounds
+from kvstore.common.streams import event_key, event_number, version_key
 from kvstore.common.transactions import AnyTxn
-from kvstore.pb.keys_pb2 import IncrementRequest
+from kvstore.pb.keys_pb2 import AppendRequest, IncrementRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.tasks.inline import holds
 
@@ -51,6 +52,8 @@ class InlineKeys:
                 self._put(operation.request_put, now_ms)
             case "request_increment":
                 self._increment(operation.request_increment, now_ms)
+            case "request_append":
+                self._append(operation.request_append)
             case "request_expire":
                 self._set_ttl(operation.request_expire, now_ms)
             case "request_delete_range":
@@ -84,6 +87,18 @@ class InlineKeys:
         if increment.key not in self.values:
             self._set_ttl(increment, now_ms)
         self.values[increment.key] = b"%d" % count
+
+    def _append(self, append: AppendRequest) -> None:
+        stream = append.stream
+        stored = self.values.get(version_key(stream), b"")
+        last_event = max((event_number(stream, key) for key in self.values), default=0)
+        version = max(last_event, int(stored) if stored.isdigit() else 0)
+        if append.HasField("expected") and append.expected != version:
+            raise errors.VersionConflict(f"stream {stream.decode(errors='replace')!r}", append.expected, version)
+
+        for number, event in enumerate(append.events, version + 1):
+            self.values[event_key(stream, number)] = event
+            self.values[version_key(stream)] = b"%d" % number
 
     def _delete(self, delete: DeleteRangeRequest) -> None:
         start, end = range_bounds(delete.key, delete.range_end)
