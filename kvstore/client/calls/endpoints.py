@@ -139,6 +139,15 @@ class EndpointPool:
         endpoint.failures = min(endpoint.failures + 1, FAILURES_MAX)
         endpoint.retry_at = _now() + backoff * jitter.uniform(0.5, 1.0)
         self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
+        if not endpoint.has_live_channel:
+            self._prefer_connected()
+
+    def _prefer_connected(self) -> None:
+        """Skip to an endpoint that is known to work, if any: two deleted machines would use up `dial_timeout`."""
+        for endpoint in self.in_preferred_order(avoid=()):
+            if endpoint.has_live_channel and not endpoint.failures:
+                self._preferred = self._index(endpoint)
+                return
 
     def wait_seconds(self, avoid: Collection[Endpoint] = ()) -> float:
         """Return the seconds until any endpoint may be tried again."""

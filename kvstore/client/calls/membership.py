@@ -11,7 +11,7 @@ with them until one is removed.
 
 import asyncio
 import weakref
-from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final, final
 
 from kvstore.client.calls.endpoint import Endpoint
@@ -23,7 +23,7 @@ from kvstore.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
 from kvstore.rpc.address import host_port
 
 POLL_SECONDS: Final = 10.0
-URGENT_SECONDS: Final = 0.5  # replaces POLL_SECONDS while all endpoints are failing
+URGENT_SECONDS: Final = 0.5  # replaces POLL_SECONDS while no endpoint is connected
 JITTER_FACTOR_MAX: Final = 2  # jitter never stretches a delay beyond this factor
 TIMEOUT_SECONDS: Final = 2.0  # for each member that is asked
 
@@ -66,7 +66,7 @@ class Membership:
             return
 
         delay = POLL_SECONDS
-        if self._voters and all(map(_is_failing, pool.endpoints)):
+        if self._voters and not _connected(pool):
             delay = URGENT_SECONDS
 
         loop = asyncio.get_running_loop()
@@ -103,7 +103,7 @@ class Membership:
         finally:
             self._running_poll = None
 
-        if any(endpoint.has_live_channel for endpoint in pool.endpoints):
+        if _connected(pool):
             self.schedule_poll()
 
     async def _stop_redialling_former_members(self, pool: EndpointPool) -> None:
@@ -113,28 +113,40 @@ class Membership:
                 await pool.connections.discard_if_disconnected(url)
 
     async def _query_first_responder(self, pool: EndpointPool) -> None:
-        """Apply the list of the first member that responds. Another cluster may have taken a member's address."""
-        for endpoint in self._endpoints_to_query(pool):
-            try:
-                response = await _fetch_members(endpoint)
-            except (Unavailable, Overloaded, QuotaExceeded, PreconditionFailed):  # the last is from a learner
-                continue
-            if self._is_first_poll or response.header.cluster_id == self._cluster_id:
-                self._apply(pool, response)
+        """Apply the list of the first member that responds."""
+        connected = _connected(pool)
+        for endpoint in connected:
+            if await self._query(pool, endpoint):
                 return
+
+        # Dial all others at once, because each deleted machine would take the whole timeout. A learner may have been
+        # promoted since the last poll, or be the only member that this client can reach.
+        known = [*pool.endpoints, *map(pool.endpoint_at, self._voters + self._learners)]
+        others = [endpoint for endpoint in dict.fromkeys(known) if endpoint not in connected]
+        dials = [asyncio.create_task(_try_to_dial(endpoint)) for endpoint in others]
+        try:
+            for dial in asyncio.as_completed(dials):
+                endpoint = await dial
+                if endpoint.has_live_channel and await self._query(pool, endpoint):
+                    return
+        finally:
+            for task in dials:
+                task.cancel()
+
+    async def _query(self, pool: EndpointPool, endpoint: Endpoint) -> bool:
+        """Apply one member's list, and return whether it has sent one. Another cluster may have taken its address."""
+        try:
+            response = await _fetch_members(endpoint)
+        except (Unavailable, Overloaded, QuotaExceeded, PreconditionFailed):  # the last is a learner's refusal
+            return False
+        if not self._is_first_poll and response.header.cluster_id != self._cluster_id:
+            return False
+        self._apply(pool, response)
+        return True
 
     @property
     def _is_first_poll(self) -> bool:
         return not self._cluster_id
-
-    def _endpoints_to_query(self, pool: EndpointPool) -> Iterator[Endpoint]:
-        """Yield the endpoints to query, beginning with those that are most likely to respond."""
-        in_use = [endpoint.url for endpoint in pool.endpoints]
-        connected = [endpoint.url for endpoint in pool.endpoints if endpoint.has_live_channel]
-        other_voters = [url for url in self._voters if url not in in_use]
-        # A learner may have been promoted since the last poll, or be the only member that this client can reach.
-        urls = connected + other_voters + in_use + self._learners
-        return map(pool.endpoint_at, dict.fromkeys(urls))
 
     def _apply(self, pool: EndpointPool, response: MemberListResponse) -> None:
         """Adopt a list of members, or stop polling if the first list has none of the configured endpoints."""
@@ -149,12 +161,13 @@ class Membership:
         # A configured URL may be spelled differently from the advertised one, and must keep its one connection.
         configured = {host_port(url): url for url in self._member_urls}
         members = {configured.get(host_port(url), url): member for url, member in members.items()}
+        voters = [url for url, member in members.items() if not member.isLearner]
+        self._was_given_voter |= any(url in voters for url in self._member_urls)
         known_urls = {*configured.values(), *self._voters, *self._learners, *self._left_urls}
         self._left_urls = {url for url in known_urls if self._has_left(pool, url, members.get(url))}
         self._cluster_id = response.header.cluster_id
-        self._voters = [url for url, member in members.items() if not member.isLearner]
+        self._voters = voters
         self._learners = [url for url, member in members.items() if member.isLearner]
-        self._was_given_voter |= any(url in self._voters for url in self._member_urls)
         self._switch_to_voters(pool)
 
     def _has_left(self, pool: EndpointPool, url: str, member: Member | None) -> bool:
@@ -194,8 +207,14 @@ def _uses_tls(url: str, has_tls: bool) -> bool:
     return is_secure(url) if "://" in url else has_tls
 
 
-def _is_failing(endpoint: Endpoint) -> bool:
-    return endpoint.failures > 0 and not endpoint.has_live_channel
+def _connected(pool: EndpointPool) -> list[Endpoint]:
+    return [endpoint for endpoint in pool.endpoints if endpoint.has_live_channel]
+
+
+async def _try_to_dial(endpoint: Endpoint) -> Endpoint:
+    with suppress(Unavailable):
+        await endpoint.dial(TIMEOUT_SECONDS)
+    return endpoint
 
 
 async def _fetch_members(endpoint: Endpoint) -> MemberListResponse:
