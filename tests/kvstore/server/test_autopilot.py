@@ -131,6 +131,16 @@ def test_learners_are_promoted_one_at_a_time_up_to_voters_max() -> None:
     assert looks(pilot, range(11, 22), voters(4)).text == "is a standby learner: there are 4 voters (--voters-max)"
 
 
+def test_members_that_nobody_reaches_are_removed_one_at_a_time_if_that_is_turned_on() -> None:
+    cut_off = replace(learner(0, id_=8, is_connected=False), is_reached_by_any=True)
+    members = [*voters(3, silent=1), learner(0, is_connected=False), cut_off]
+    assert not any(plan.remove for plan in steady(Autopilot(7, replace_after=5), 100, members))
+    assert steady(Autopilot(7, remove_after=20), 19, members)[0].text.endswith("it is removed in 1 s")
+    plans = steady(Autopilot(7, remove_after=20), 20, members)
+    assert [plan.member for plan in plans if plan.remove] == [1]
+    assert [plan.member for plan in plans if "is removed" in plan.text] == [1, 9]
+
+
 def steady(pilot: Autopilot, seconds: int, members: list[ObservedMember], wanted: int = 3) -> list[Plan]:
     """Poll the autopilot once a second for `seconds`, and return the plans of the last poll."""
     plans = [pilot.make_plans(now, 0, members, wanted) for now in range(seconds + 1)]

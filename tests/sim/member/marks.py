@@ -40,6 +40,7 @@ MARKS: Final = {
     "member_promote": "a learner was promoted",
     "autopilot_promoted": "... or by the autopilot",
     "autopilot_replaced": "a learner took the vote of an unreachable voter",
+    "vote_moved_for_stop": "... or took a vote because a clean stop would have lost the quorum",
     "autopilot_demoted": "there were more voters than wanted, and one became a learner",
     "member_remove": "a member was removed",
     "member_gone": "... and ended by itself",

@@ -127,6 +127,7 @@ class World(Environment):
         with suppress(AttributeError):  # the methods of a compiled class cannot be replaced
             registry.mark_unsynced = observed_cut  # type: ignore[method-assign]
         self._observe_autopilot(member, server)
+        self._observe_stops(server)
         self._observe_results(member, server)
         server.store.on_swap.append(lambda: self.mark("snapshot_installed"))
         depute = server.catching_up.depute
@@ -198,6 +199,17 @@ class World(Environment):
 
         server.autopilot._change_voters = observed  # type: ignore[method-assign]
         server.autopilot._poll = observed_look  # type: ignore[method-assign]
+
+    def _observe_stops(self, server: KvServer) -> None:
+        move_one_vote = server.membership.stops._move_one_vote
+
+        async def observed() -> bool:
+            has_moved = await move_one_vote()
+            if has_moved:
+                self.mark("vote_moved_for_stop")
+            return has_moved
+
+        server.membership.stops._move_one_vote = observed  # type: ignore[method-assign]
 
     def _changed(self, member: Member, status: Status) -> None:
         member.note("changed", f"leader {self.name_of(status.leader_id)}")

@@ -17,6 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import SetVotersRequest
 from raft.testing.loop import SECOND
 from tests.sim.member.faults.directed import bad_moment
+from tests.sim.member.faults.members import stop
 from tests.sim.member.member import Member
 from tests.sim.member.raw.base import RawWorkload
 from tests.sim.member.raw.client import Client
@@ -39,6 +40,9 @@ class Membership(RawWorkload):
         world = self.world
         operator = Operator(world)
         changes = self.rng.choice([[operator.run]] * 2 + [[self._want_voters], [operator.run, self._want_voters]])
+        settings = world.options.settings
+        if settings["vote_after"] and settings["replace_after"] and len(world.members) > 2 and self.rng.chance(0.5):
+            changes = [operator.replace_machine]
         await asyncio.gather(Client(world, 901).run(), *(change() for change in changes))
         await operator.settle()
         await until(lambda: all(member.process is None for member in world.leaving))
@@ -79,6 +83,19 @@ class Operator:
             await world.wait(self._rng.exponential(3 * SECOND) / SECOND)
             if not world.calm:
                 await self._one()
+
+    async def replace_machine(self) -> None:
+        """Lose a voter until the faults are over, and add a learner. Then restart members, as an upgrade does."""
+        world = self._world
+        await self._add(learner=True)
+        lost = self._rng.choice(world.members[: world.options.members])
+        if lost.process is not None and not world.calm:
+            lost.note("crash", "until the faults are over")
+            lost.kill(power=False)
+        await world.wait(self._rng.choice([1, 3, 12, 12]))
+        while not world.calm:
+            await stop(world, self._rng)
+            await world.wait(3)
 
     async def _one(self) -> None:
         rng = self._rng

@@ -1,0 +1,202 @@
+"""Tests clean stops, and the replacement and removal of machines, with whole members on simulated time."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.client.errors import ClientError
+from kvstore.server.members.leader_calls import PREPARE_STOP
+from raft.testing.loop import SECOND
+from tests.sim.member.member import Member
+from tests.sim.member.tcp import Tcp
+from tests.sim.member.world import World
+from tests.sim.scripted_cluster import simulate, start, until
+from tests.support.seed import seeds
+from tests.support.steady_load import LOGIN, add_users, steady_load
+
+RANDOM_SEEDS = [first + number for first in seeds("REPLACING_SEED") for number in range(12)]
+
+
+async def join(world: World, login: dict[str, str] | None = None, **settings: object) -> Member:
+    """Start a member with the defaults of --join, and wait as `kvctl endpoint health` does."""
+    member = world.make_member(len(world.by_name) + 1, joins=world.members)
+    defaults = {"join": tuple(other.url for other in world.members), "vote_after": 10.0, "learner_forwards": True}
+    member.config = replace(member.config, **defaults | settings)
+    world.join(member)
+    async with asyncio.timeout(30), Client(member.address, **login or {}) as client:
+        while True:
+            try:
+                await client.get("load/health")
+                return member
+            except ClientError:
+                await asyncio.sleep(0.1)
+
+
+async def stop(world: World, *members: Member) -> float:
+    """Stop the members at once, without the world restarting them. Return how many seconds that took."""
+    began = world.loop.now
+    for member in members:
+        world.members.remove(member)
+        member.stop()
+    await until(lambda: all(member.process is None for member in members))
+    return (world.loop.now - began) / SECOND
+
+
+async def restart(world: World, *members: Member) -> None:
+    world.members += members
+    await start(list(members))
+
+
+def voters(world: World) -> set[Member]:
+    newest = max(world.members, key=lambda member: member.server.store.applied_index)
+    return {world.by_name[voter.name] for voter in newest.server.peers.voters()}
+
+
+async def put(world: World) -> int:
+    async with Client([member.address for member in world.members], timeout=10) as client:
+        return (await client.put("key")).header.revision
+
+
+def test_vote_moves_only_at_a_stop_that_would_lose_the_quorum() -> None:
+    async def script(world: World) -> None:
+        leader, first, second = await start(world.members)
+        await join(world, zone="a")
+        elsewhere = await join(world, zone="b")
+        await stop(world, second)
+        await restart(world, second)
+        await stop(world, first)
+        assert voters(world) == {leader, first, second}
+        await stop(world, leader)
+        await put(world)
+        assert voters(world) == {leader, elsewhere, second}
+
+    simulate(script, settings={"voters_max": 3, "zone": "a"})
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_learners_take_over_when_all_voters_stop_at_once(size: int) -> None:
+    async def script(world: World) -> None:
+        old = await start(world.members)
+        for _ in old:
+            await join(world)
+        await stop(world, *old)
+        await put(world)
+        assert len(voters(world) - set(old)) == size // 2 + 1
+
+    simulate(script, members=size)
+
+
+@pytest.mark.parametrize("why", ["read replica", "no autopilot", "no replacement", "older leader"])
+def test_stop_moves_no_vote_and_does_not_wait(why: str) -> None:
+    async def script(world: World) -> None:
+        [voter] = await start(world.members)
+        await join(world, vote_after=0 if why == "read replica" else 10)
+        if why == "older leader":
+            del voter.server.leader_calls.methods[PREPARE_STOP]
+        assert await stop(world, voter) < 2
+        assert voters(world) == {voter}
+
+    settings = {"no autopilot": {"autopilot": False}, "no replacement": {"replace_after": 0}}
+    simulate(script, members=1, settings=settings.get(why, {}))
+
+
+def test_stopping_learner_is_not_promoted() -> None:
+    async def script(world: World) -> None:
+        [voter] = await start(world.members)
+        learner = await join(world, vote_after=1)
+        await learner.spawn(learner.server.hand_over())
+        await asyncio.sleep(4)
+        assert voters(world) == {voter}
+
+    simulate(script, members=1)
+
+
+def test_member_that_stays_unreachable_is_removed() -> None:
+    async def script(world: World) -> None:
+        leader, restarted, lost = await start(world.members)
+        await stop(world, restarted)
+        await restart(world, restarted)
+        await stop(world, lost)
+        await until(leader.server.cluster.removed)
+        assert leader.server.cluster.removed() == [lost.id]
+
+    simulate(script, settings={"remove_after": 2})
+
+
+def test_lost_learner_does_not_hide_which_voter_is_corrupt() -> None:
+    async def script(world: World) -> None:
+        leader, good, corrupt = await start(world.members)
+        await stop(world, await join(world))
+        hashes = corrupt.server.corruption._store_hashes
+        hash_locally = hashes._hash_locally
+
+        async def hash_wrongly(revision: int) -> object:
+            response = await hash_locally(revision)
+            response.hash ^= 1
+            return response
+
+        hashes._hash_locally = hash_wrongly
+        assert await leader.spawn(leader.server.corruption._store_hashes.find_corrupt_members()) == {corrupt.id}
+        await good.spawn(good.server.corruption._store_hashes.check_at_start())
+
+    simulate(script)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", RANDOM_SEEDS)
+def test_cluster_that_was_stopped_in_any_order_starts_again(seed: int) -> None:
+    async def script(world: World) -> None:
+        rng = world.rng
+        await start(world.members)
+        for _ in range(rng.between(1, 3)):
+            await join(world)
+        members = list(world.members)
+        for longest_gap in (0, 0.005, 0.03, 0.2, 3):
+            revision = await put(world)
+            stops = []
+            for member in rng.sample(members, len(members)):
+                stops.append(asyncio.create_task(stop(world, member)))
+                await asyncio.sleep(longest_gap * rng.random())
+            assert max(await asyncio.gather(*stops)) < 7
+            await restart(world, *rng.sample(members, len(members)))
+            assert await put(world) == revision + 1
+
+    size = [1, 2, 3, 3, 4, 5][seed % 6]
+    simulate(script, seed=seed, members=size, settings={"voters_max": size, "vote_after": 10})
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", RANDOM_SEEDS)
+def test_every_machine_is_replaced_twice_under_load(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    silent: set[str] = set()  # the address of a deleted machine does not even refuse connections
+    connect = Tcp.connect
+
+    async def connect_unless_silent(tcp: Tcp, address: str, *arguments: object, **options: object) -> None:
+        if address in silent:
+            await asyncio.Event().wait()
+        await connect(tcp, address, *arguments, **options)
+
+    async def script(world: World) -> None:
+        rng = world.rng
+        endpoints = [member.address for member in await start(world.members)]
+        async with Client(endpoints) as client:
+            await add_users(client)
+        async with asyncio.timeout(600), steady_load(rng.sample(endpoints, 3), ttl=10, pause=0.5, timeout=30):
+            for _ in range(2):
+                for old in rng.sample(world.members, 3):
+                    await asyncio.sleep(rng.choice([8, 8, 15]))  # a client polls before all three are gone
+                    async with Client(old.address, user="root", password="root") as root:
+                        token = await root.member_invite()
+                    await join(world, LOGIN, join_token=token)
+                    await asyncio.sleep(rng.choice([0, 0, 12]))
+                    await stop(world, old)
+                    if rng.chance(0.7):
+                        silent.add(old.address)
+            await asyncio.sleep(12)  # a lease that is no longer renewed expires meanwhile
+
+    monkeypatch.setattr(Tcp, "connect", connect_unless_silent)
+    settings = [{}, {"replace_after": 3}, {"remove_after": 10}][seed % 3]
+    simulate(script, seed=seed, settings={"voters_max": [3, 7][seed % 2], **settings})
