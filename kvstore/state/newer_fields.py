@@ -34,6 +34,7 @@ _CHECKPOINT: Final = 8
 _SUSPENSION: Final = 8
 _STALLED: Final = 11
 _KEYS_TXN: Final = 15
+_ACKS: Final = 16
 # Of KeysOp and its txn:
 _REQUEST_TXN: Final = 4
 _REQUEST_SIGNAL: Final = 8
@@ -78,9 +79,9 @@ _PATHS: Final[dict[int, Paths]] = {
     levels.EVENTS: {
         Op.TASK: {
             _SUBMIT: {_KEYS_TXN: _APPENDS_IN_TXN},
-            _COMPLETE: {_KEYS_TXN: _APPENDS_IN_TXN},
+            _COMPLETE: {_KEYS_TXN: _APPENDS_IN_TXN, _ACKS: _STRIP},
         },
-        Op.ACK: {_ATTEMPTS: {_KEYS_TXN: _APPENDS_IN_TXN}},
+        Op.ACK: {_ATTEMPTS: {_KEYS_TXN: _APPENDS_IN_TXN, _ACKS: _STRIP}},
         Op.KEYS: _APPENDS_IN_OP,
     },
 }

@@ -1,4 +1,4 @@
-"""Below feature level 5, apply reads a request as a member does that does not know the fields of workflows.
+"""Below a feature level, apply reads a request as a member does that does not know the fields of that level.
 
 Such a member forwards these fields without checking them, so they may be malformed.
 """
@@ -6,6 +6,7 @@ Such a member forwards these fields without checking them, so they may be malfor
 import pytest
 
 from kvstore.client import txn
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysOp
@@ -107,3 +108,20 @@ async def test_field_of_level_5_has_no_effect_at_a_lower_level(tmp_path, level, 
 async def test_same_field_has_an_effect_at_level_5(tmp_path, make, new):
     without = await hash_after(tmp_path / "without", schema.LEVEL_WORKFLOWS, make, b"")
     assert await hash_after(tmp_path / "with", schema.LEVEL_WORKFLOWS, make, new) != without
+
+
+@pytest.mark.parametrize("make", [signal_in_nested_txn, signal_in_submission, signal_in_completion])
+async def test_append_has_no_effect_below_level_10(tmp_path, make):
+    level = levels.EVENTS - 1
+    append = KeysOp(request_append=txn.append("s", "a")).SerializeToString()
+    without = await hash_after(tmp_path / "without", level, make, b"")
+    assert await hash_after(tmp_path / "well-formed", level, make, append) == without
+    assert await hash_after(tmp_path / "malformed", level, make, encoded(9, b"\xff")) == without
+
+
+@pytest.mark.parametrize("make", [checkpoint_in_completion, checkpoint_in_acknowledgement])
+async def test_malformed_acks_have_no_effect_below_level_10(tmp_path, make):
+    level = levels.EVENTS - 1
+    malformed = b"\x82\x01\x01\xff"  # field 16
+    without = await hash_after(tmp_path / "without", level, make, b"")
+    assert await hash_after(tmp_path / "malformed", level, make, malformed) == without
