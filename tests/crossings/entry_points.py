@@ -32,9 +32,11 @@ class Site:
     def command(self, *words, user="ann"):
         return [shared_kvctl(), f"--endpoints={self.url}", f"--user={user}:pw", "--command-timeout=30s", *words]
 
-    def kvctl(self, *words, user="ann"):
+    def kvctl(self, *words, user="ann", stdin=None):
         command = self.command(*words, user=user)
-        done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            command, input=stdin, env=clean_environment(), capture_output=True, text=True, check=False
+        )
         check_exit(done.returncode, done.stderr)
         return done.stdout
 
@@ -57,6 +59,10 @@ class EntryPoint(ExitStack):
         Raises one of REFUSALS if the write is rejected.
         """
         raise NotImplementedError
+
+    def append(self, stream, event, expected):
+        """Append an event with the operation of a transaction."""
+        self.write("append", stream, event, expected=expected)
 
     def write_twice(self, key):
         """Put a key, and repeat the request as a client would after a lost response."""
@@ -88,6 +94,9 @@ def run_of(function, id_):
 class Async(EntryPoint):
     def write(self, operation, key, argument, **options):
         self._call(lambda client: getattr(client, operation)(key, argument, **options))
+
+    def append(self, stream, event, expected):
+        self._call(lambda client: client.txn(then=[txn.append(stream, event, expected=expected)]))
 
     def start(self, function, id_):
         self._call(lambda client: client.tasks.submit([run_of(function, id_).task()]))
@@ -121,6 +130,10 @@ class Kvctl(EntryPoint):
             operation, key, argument if operation == "put" else f"--by={argument}", *filter(flags.get, flags)
         )
 
+    def append(self, stream, event, expected):
+        output = self.site.kvctl("txn", stdin=f"\nappend {stream} {event} --expected {expected}\n")
+        assert output.split() == ["SUCCESS", str(expected + 1)]
+
     def start(self, function, id_):
         self.site.kvctl("task", "submit", function.name, "--workflow", f"--id={id_}", f"--queue={id_}")
 
@@ -140,6 +153,11 @@ class Http(EntryPoint):
         body |= {"value": encoded(argument)} if operation == "put" else {"by": argument}
         is_etcds = operation == "put" and not (ttl or keep_ttl)
         self.post("kv/put" if is_etcds else f"keys/{operation}", body, idempotency_key)
+
+    def append(self, stream, event, expected):
+        append = {"stream": encoded(stream), "events": [encoded(event)], "expected": expected}
+        [response] = self.post("keys/txn", {"success": [{"request_append": append}]})["responses"]
+        assert response["response_append"]["version"] == str(expected + 1)
 
     def start(self, function, id_):
         task = {"id": id_, "queue": id_, "name": function.name, "payload": encoded("[[],{}]"), "is_workflow": True}

@@ -267,7 +267,8 @@ async def txn(
     printf 'value("job") = "open"\\n\\nput job "in work"\\n\\nget job\\n\\n' | kvctl txn
 
     A comparison is value, version, create, mod or lease, then ("KEY"), then =, !=, < or >, then "VALUE".
-    An operation is put, get, del, increment, ttl or expire with its options, or signal ID NAME [JSON].
+    An operation is put, get, del, increment, ttl or expire with its options, signal ID NAME [JSON], or
+    append STREAM EVENT... [--expected VERSION].
     """
     from kvstore.kvctl.txn_language import parse, stdin_lines
 

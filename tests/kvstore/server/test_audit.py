@@ -284,6 +284,16 @@ async def test_event_of_a_task_names_its_queue(tmp_path: Path) -> None:
     assert [one["request"].get("queue") for one in events(tmp_path / "audit")[1:]] == ["mail"] * 3
 
 
+async def test_rule_for_a_prefix_covers_appends_without_their_events(tmp_path: Path) -> None:
+    rules = (AuditRule(("write",), prefixes=(b"accounts/",)),)
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit", rules)) as proofs:
+        for stream in (b"accounts", b"other"):
+            append = {"request_append": {"stream": stream, "events": [b"secret"]}}
+            await KeysStub(proofs.channel).Txn(keys_pb2.KeysTxnRequest(success=[append]))
+    [event] = events(tmp_path / "audit")
+    assert event["request"] == {"success": [{"request_append": {"stream": "accounts"}}]}
+
+
 async def test_rule_for_a_queue_covers_attempts_and_signals(tmp_path: Path) -> None:
     rules = (AuditRule(("write",), prefixes=(b"kvstore/tasks/mail",)),)
     async with audited(tmp_path, AuditSettings(tmp_path / "audit", rules)) as proofs:

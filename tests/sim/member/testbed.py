@@ -13,7 +13,7 @@ from tests.sim.member.balancer import BALANCER
 from tests.sim.member.world import World
 from tests.workloads.testbed import Program, Testbed
 
-_PREFIXES: Final = ("", "kvstore/tasks/", "kvstore/topics/", "kvstore/subscriptions/")
+_PREFIXES: Final = ("", "kvstore/tasks/", "kvstore/topics/", "kvstore/subscriptions/", "kvstore/streams/")
 _TIMEOUTS: Final = (1.0, 5.0, 5.0, 30.0, 3600.0)
 _NEW_MEMBERS: Final = 4  # the addresses that clients know beyond those of the first members
 
