@@ -13,6 +13,7 @@ from kvstore.backup.etcd import save
 from kvstore.client import topics as client_topics
 from kvstore.common import descriptors, durations, idempotency, memory_budget, task_rules, topics, transactions
 from kvstore.mvcc import entry_cost, store, ttls
+from kvstore.mvcc.history import kept
 from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server import rate_limits
@@ -151,6 +152,7 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "a message id | {} minutes": [client_topics.ID_SECONDS / 60],
     "dead letters | {} days": [options.KEEP_DEAD_LETTER_MS / DAY_MS],
     # History
+    "kept prefixes and topics | {} | Each may have {}": [kept.KEPT_MAX, kept.KEPT_PREFIX_BYTES_MAX],
     "their own retention age | {} | Each may have {}": [history_pruning.PREFIXES_MAX, history_pruning.PREFIX_BYTES_MAX],
     "request id | {} characters": [writes.REQUEST_ID_LENGTH_MAX],
     "of an erasure | {} bytes": [history.ERASE_KEY_BYTES_MAX],

@@ -55,7 +55,7 @@ SECTIONS: Final = {
     },
     "Users and roles": {"kvstore.client.auth": ""},
     "History": {
-        "kvstore.client.history": "PastKeys Differences Past Difference CaughtUp HistoryRetention",
+        "kvstore.client.history": "PastKeys Differences Past Difference CaughtUp HistoryRetention KeptHistory",
         "kvstore.client.quotas": "Quotas PrefixQuota UserQuota TopicLimits ClusterLimits",
         "kvstore.client.history.erasure": "EraseResult Erasure Erasures ErasureProgress",
     },

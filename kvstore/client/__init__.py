@@ -21,7 +21,15 @@ if TYPE_CHECKING:
         OutOfBounds,
         VersionConflict,
     )
-    from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
+    from kvstore.client.history import (
+        CaughtUp,
+        Difference,
+        Differences,
+        HistoryBudget,
+        HistoryRetention,
+        KeptHistory,
+        PastKeys,
+    )
     from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
     from kvstore.client.lease import KeepAlive
     from kvstore.client.quotas import ClusterLimits, PrefixQuota, Quotas, TopicLimits, UserQuota
@@ -101,6 +109,7 @@ __all__ = [
     "Header",
     "HistoryBudget",
     "HistoryRetention",
+    "KeptHistory",
     "IncrementResult",
     "KeepAlive",
     "KeyValue",

@@ -147,6 +147,8 @@ class SyncClient(Blocking[Client], FixedSettings):
     state_at = blocking_wrapping_result(Client.state_at, SyncPastKeys)
     history_retention = blocking(Client.history_retention)
     set_history_retention = blocking(Client.set_history_retention)
+    keep_history = blocking(Client.keep_history)
+    stop_keeping_history = blocking(Client.stop_keeping_history)
     set_unread_retention = blocking(Client.set_unread_retention)
     history_digest = blocking(Client.history_digest)
     erase_history = blocking(Client.erase_history)

@@ -19,6 +19,7 @@ _SHOWN_TEXT_FIELDS: Final = frozenset(
     (
         "group",
         "id",
+        "keep",
         "key",
         "keys",
         "name",
@@ -32,6 +33,7 @@ _SHOWN_TEXT_FIELDS: Final = frozenset(
         "queues",
         "range_end",
         "role",
+        "stop_keeping",
         "stream",
         "topic",
         "user",
