@@ -121,8 +121,8 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "History has no retention policy and will fill the disk of {{ $labels.instance }} of {{ $labels.job }} in {{ $value | humanizeDuration }}"
-          action: "Set a retention policy, such as `kvctl history retention --size 10GB`."
+          summary: "History that is never pruned will fill the disk of {{ $labels.instance }} of {{ $labels.job }} in {{ $value | humanizeDuration }}"
+          action: "Set a retention policy, such as `kvctl history retention --size 10GB`. For kept prefixes, enlarge the disk."
           runbook: docs/operations/troubleshooting.md#the-disk-is-full
 
       # A leaderless member is left to KvstoreNoQuorum and KvstoreMembersDisconnected.

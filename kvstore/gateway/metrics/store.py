@@ -61,7 +61,7 @@ def history_metrics(server: KvServer) -> Iterable[Metric]:
     yield gauge("kvstore_history_first_revision", "The oldest revision retained in history.", first_known(store))
     yield gauge(
         "kvstore_history_disk_full_seconds",
-        "Seconds until the disk is full at the last day's growth rate. 0 if history is pruned or is not growing.",
+        "Seconds until the disk is full at the last day's growth of the history that is never pruned, or 0.",
         server.history.full_seconds(),
     )
 

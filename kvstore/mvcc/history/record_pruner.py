@@ -7,7 +7,7 @@ A busy prefix with a short retention leaves many useless records among those of 
 
 - it covers a retained change, or
 - it covers the revision at which some keys' history begins, since it holds the time of that beginning, or
-- it stands for a restored snapshot file.
+- it stands for a restore, or precedes such a record. The two tell a reader that the revisions between were skipped.
 """
 
 from bisect import bisect_left
@@ -17,6 +17,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.history.deletion_progress import DeletionProgress
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.job import Job
+from kvstore.mvcc.history.records.lookup import is_from_restore
 from kvstore.mvcc.history.size import retained_change_sizes
 from kvstore.mvcc.meta_rows import REVISION_FIRST_CHANGE
 from kvstore.mvcc.store import MvccStore
@@ -44,17 +45,29 @@ class RecordPruner:
             rows = engine.scan(schema.record_row(next_revision), end_row).rows(self._records_per_step)
             if not rows:
                 break
-            needed_rows = await self._needed_rows(rows, horizon)
+            needed_rows = await self._needed_rows(rows, horizon) | self._rows_at_restores(rows)
 
             batch = engine.batch()
-            for row, record in rows:
-                if row not in needed_rows and not _marks_snapshot_restore(record):
+            for row, _ in rows:
+                if row not in needed_rows:
                     batch.delete(row)
             await self._progress.write(self._job, batch)
 
             last_row, _ = rows[-1]
             next_revision = _last_revision_of(last_row) + 1
         self._examined_until = max(self._examined_until, end_revision)
+
+    def _rows_at_restores(self, rows: _Rows) -> set[bytes]:
+        """Return the row keys of the records of restores, and of the record before each."""
+        last_row, _ = rows[-1]
+        following = self._job.engine.scan(last_row + b"\0", schema.after(schema.RECORD)).rows(1)
+        needed = set()
+        previous_row = b""
+        for row, record in rows + following:
+            if is_from_restore(EntryRecord.FromString(record)):
+                needed |= {previous_row, row}
+            previous_row = row
+        return needed
 
     async def _needed_rows(self, rows: _Rows, horizon: Horizon) -> set[bytes]:
         """Return the row keys of the records that cover a retained change, or the beginning of a history."""
@@ -83,8 +96,3 @@ def _first_covered_revision(rows: _Rows) -> int:
 
 def _last_revision_of(record_row: bytes) -> int:
     return schema.unpack_u64(record_row.removeprefix(schema.RECORD))
-
-
-def _marks_snapshot_restore(record: bytes) -> bool:
-    """Whether the record stands for the changes of a snapshot file, whose authors are unknown."""
-    return not EntryRecord.FromString(record).origins

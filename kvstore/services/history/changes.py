@@ -63,7 +63,7 @@ async def follow_changes(
 ) -> AsyncGenerator[pb.FollowResponse, None]:
     """Stream the changes from a revision or a time on, until cancelled."""
     store = server.store
-    restore_warning = _restore_warning(store, request, resumed_after=0)
+    restore_warning = snapshot_warning(store, request.from_revision, request.from_time, request.user)
     _resolve_start(store, request)
     if is_empty_range(request.key, request.range_end):
         raise invalid_argument(EMPTY_RANGE)
@@ -77,7 +77,7 @@ async def follow_changes(
             yield response
 
 
-def _restore_warning(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowRequest, resumed_after: int) -> str:
+def _restore_warning(store: MvccStore, request: pb.ReadHistoryRequest, resumed_after: int) -> str:
     """Return a warning if a restore affects the request, or "". Call this before `_resolve_start` changes the start."""
     # The client may have seen changes that were lost, because they came after the backup.
     last_seen = max(request.from_revision - 1, resumed_after)

@@ -10,6 +10,7 @@ from typing import Final
 from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc.history.changes import Bounds, read_history
 from kvstore.mvcc.history.records import pruned_warning
+from kvstore.mvcc.history.start import start_warning
 from kvstore.mvcc.watch import WatchHub
 from kvstore.pb.history_pb2 import FollowRequest, FollowResponse, ReadHistoryRequest
 from kvstore.services.history.spans import Span, new_spans
@@ -29,10 +30,14 @@ async def follow(
     key, range_end = _range_to_watch(request, parts)
     async with aclosing(new_spans(hub, key, range_end, request.from_revision)) as spans:
         existing = await anext(spans)
-        if not existing.is_empty:
-            async for response in _read_span(hub, request, parts, existing):
+        async with aclosing(_catch_up(hub, request, parts, existing)) as responses:
+            # The check follows the first read, since pruning may move the beginning until then.
+            first = await anext(responses)
+            key_ranges = [range_bounds(request.key, request.range_end)] if parts is None else parts
+            first.warning = await start_warning(hub.store, request.from_revision, key_ranges)
+            yield first
+            async for response in responses:
                 yield response
-        yield FollowResponse(revision=existing.last, caught_up=True)
 
         async for span in spans:
             if span.is_empty:
@@ -40,6 +45,15 @@ async def follow(
             else:
                 async for response in _read_span(hub, request, parts, span):
                     yield response
+
+
+async def _catch_up(
+    hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None, existing: Span
+) -> AsyncGenerator[FollowResponse, None]:
+    if not existing.is_empty:
+        async for response in _read_span(hub, request, parts, existing):
+            yield response
+    yield FollowResponse(revision=existing.last, caught_up=True)
 
 
 def _range_to_watch(request: FollowRequest, parts: Sequence[Bounds] | None) -> tuple[bytes, bytes]:

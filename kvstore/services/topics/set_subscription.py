@@ -28,7 +28,7 @@ from kvstore.services.tasks.service import TaskService
 from kvstore.services.topics.catalog import Catalog
 from kvstore.services.topics.definitions import clear_cluster_fields, normalize
 from kvstore.services.topics.start_position import resolve_start
-from kvstore.services.topics.warning import warning_for
+from kvstore.services.topics.warning import missed_changes_warning, starts_in_history, warning_for
 from kvstore.state.applier import AppliedResult
 from kvstore.state.tasks.admission.permissions import (
     refuse_command_basic,
@@ -142,9 +142,14 @@ class SubscriptionSetter:
         command = TaskCommand(set_subscription=request)
         # At old feature levels, apply skips some checks, so they are made here.
         check_for_old_levels(server.store, server.tasks.ledger, command, server.auth.identify(call))
-        warning = warning_for(server.store, request, self._catalog.get(name))
+        existing = self._catalog.get(name)
+        warning = warning_for(server.store, request, existing)
+        checks_start = not warning and starts_in_history(server.store, request, existing)
+        subscription = updated(existing, request.subscription)
 
         result = await self._catalog.propose(call, command, tag)
+        if checks_start:  # only now are the permissions checked, and does the subscription hold its history
+            warning = await missed_changes_warning(server.store, subscription, request.from_revision)
         # A seek discards the queued messages in the background. A list right after the reply should not show them.
         await self._catalog.wait_for_old_messages_removed(name)
         call.reply(self._encode_response(name, result, warning))

@@ -9,6 +9,7 @@ from typing import Final
 from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import FUTURE_REVISION, KvError
 from kvstore.mvcc.history.records import pruned_error, revision_since
+from kvstore.mvcc.history.start import is_future
 from kvstore.mvcc.history.time_corrections import read_offset as read_clock_correction
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription
@@ -38,7 +39,7 @@ def resolve_start(server: KvServer, request: pb.TaskSetSubscriptionRequest, exis
         request.from_revision = _revision_since(server, request.from_time)
     if request.from_revision < 0:
         raise bad_request(f"from_revision cannot be negative, but is {request.from_revision}")
-    if request.from_revision > server.store.current_revision + 1:
+    if is_future(server.store, request.from_revision):
         raise FUTURE_REVISION.fresh()
 
     is_seek = not request.keep and (has_definition or has_offset_key)

@@ -5,6 +5,8 @@ Each function that returns a warning returns "" if there is none. A response has
 A request may have a *start*: a revision, a time, or "only new changes". For an existing subscription, that is a *seek*.
 """
 
+import asyncio
+from functools import partial
 from typing import Final
 
 from kvstore.common.key_ranges import range_bounds
@@ -14,14 +16,16 @@ from kvstore.common.task_rules import (
     RETRIES,
 )
 from kvstore.mvcc import schema
-from kvstore.mvcc.history.records import pruned_warning, snapshot_warning
+from kvstore.mvcc.history.records import snapshot_warning
+from kvstore.mvcc.history.start import start_warning
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.tasks.tables.consumer_groups import OPTIONS, has_start, keys_of, updated
+from kvstore.state.topics.offsets import stored_offset
+from kvstore.state.topics.selection import is_wanted, pattern_of
 
-SAMPLE_KEYS: Final = 16  # how many keys of a new subscription are checked for being older than the history
+CHECK_SECONDS: Final = 2.0  # the check of a start must not make the call miss its deadline
 
 
 def warning_for(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existing: Subscription | None) -> str:
@@ -31,30 +35,34 @@ def warning_for(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existi
     if existing is not None and is_consumer_connecting:
         return _ignored_options_warning(existing, subscription)
 
-    key_range = range_bounds(subscription.key, subscription.range_end)
     if existing is None:
-        warning = _start_time_warning(store, request) or _omitted_keys_warning(store, request, subscription)
-    else:
-        warning = (
-            _changed_keys_warning(request, existing, subscription)
-            or _start_time_warning(store, request)
-            or _old_level_seek_warning(store, request, subscription.name)
-        )
-    return warning or pruned_warning(store, request.from_revision, [key_range])
+        return _start_time_warning(store, request)
+    return (
+        _changed_keys_warning(request, existing, subscription)
+        or _start_time_warning(store, request)
+        or _old_level_seek_warning(store, request, subscription.name)
+    )
+
+
+def starts_in_history(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existing: Subscription | None) -> bool:
+    """Whether the request will set the subscription's offset to a revision or to the beginning."""
+    is_new = existing is None and stored_offset(store, request.subscription.name) is None
+    is_seek = has_start(request) and not request.keep
+    return (is_new or is_seek) and not request.only_new
+
+
+async def missed_changes_warning(store: MvccStore, subscription: Subscription, start: int) -> str:
+    key_range = range_bounds(subscription.key, subscription.range_end)
+    try:
+        async with asyncio.timeout(CHECK_SECONDS):
+            return await start_warning(store, start, [key_range], partial(is_wanted, pattern_of(subscription)))
+    except TimeoutError:
+        return "some of these keys may be older than the history; it has too many changes to check them all"
 
 
 def _start_time_warning(store: MvccStore, request: pb.TaskSetSubscriptionRequest) -> str:
     """Changes that were restored from a snapshot file have no times, so a start time may leave them out."""
     return snapshot_warning(store, revision=0, time=request.from_time)
-
-
-def _omitted_keys_warning(store: MvccStore, request: pb.TaskSetSubscriptionRequest, subscription: Subscription) -> str:
-    """A subscription that starts at the oldest change misses the keys whose last change has been pruned."""
-    # Unlike `not has_start(request)`, this includes an explicit `from_revision` of 0.
-    starts_at_oldest = not (request.from_revision or request.from_time or request.only_new)
-    if starts_at_oldest and _has_keys_older_than_history(store, subscription):
-        return f"{subscription.name} omits keys that are older than the history; `get` them, and give it a start"
-    return ""
 
 
 def _changed_keys_warning(request: pb.TaskSetSubscriptionRequest, existing: Subscription, changed: Subscription) -> str:
@@ -90,21 +98,3 @@ def _with_defaults(subscription: Subscription) -> Subscription:
     merged = Subscription(retries=RETRIES, backoff_ms=BACKOFF_MS, backoff_max_ms=BACKOFF_MAX_MS)
     merged.MergeFrom(subscription)
     return merged
-
-
-def _has_keys_older_than_history(store: MvccStore, subscription: Subscription) -> bool:
-    """Whether a subscribed key exists whose last change has been pruned, so that no message will show the key.
-
-    Only the first SAMPLE_KEYS keys are checked.
-    """
-    reads_topics = bool(subscription.pattern)
-    if reads_topics:
-        return False
-    low, high = schema.latest_rows(*range_bounds(subscription.key, subscription.range_end))
-    for _, encoded in store.scan(low, high).rows(SAMPLE_KEYS):
-        kv = KeyValue.FromString(encoded)
-        only_this_key = range_bounds(kv.key, range_end=b"")
-        first_kept_revision = store.pruned.highest(*only_this_key)
-        if kv.mod_revision < first_kept_revision:
-            return True
-    return False

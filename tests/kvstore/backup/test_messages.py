@@ -13,8 +13,8 @@ from kvstore.mvcc import schema as rows
 from kvstore.mvcc.encoding import erased_event, event_key
 from kvstore.mvcc.history.retention import due_horizon, due_revision
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.pb.history_pb2 import HistoryBudget, PrefixAge
+from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
+from kvstore.pb.history_pb2 import HistoryBudget, KeptPrefix, PrefixAge
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCommand, TaskSetSubscriptionRequest, TaskSubmitRequest
 from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.kvstore.backup.files import save
@@ -61,6 +61,16 @@ async def test_messages_of_topics_are_kept_outside_of_etcds_bucket(state: State,
     await compact_and_save(state, tmp_path / "file")
     assert len(decode(tmp_path / "file", (tmp_path / "file").stat().st_size - 32)[schema.KEY]) == 1
     assert await restored_history(state, tmp_path / "file") == {MESSAGE: [2, 5, 8, 11]}
+
+
+async def test_kept_prefix_has_all_its_changes_and_stays_kept(state: State, tmp_path: Path) -> None:
+    await state.apply(FeatureLevel(level=rows.LEVEL_NEWEST))
+    await state.apply(HistoryCommand(keep=KeptPrefix(prefix=b"a")))
+    await compact_and_save(state, tmp_path / "file")
+    assert await restored_history(state, tmp_path / "file") == {MESSAGE: [2, 5, 8, 11], b"a": [3, 6, 9, 11]}
+    again = State(tmp_path / "restored")
+    assert (again.store.history, again.store.feature_level) == (state.store.history, rows.LEVEL_NEWEST)
+    again.close()
 
 
 async def test_other_keys_are_kept_from_a_consumer_groups_offset_onwards(state: State, tmp_path: Path) -> None:

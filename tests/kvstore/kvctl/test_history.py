@@ -282,6 +282,17 @@ async def test_retention_policy_is_set_shown_and_enforced(kvctl: Kvctl, member: 
         assert (await kvctl("history", "retention", *wrong)).code
 
 
+async def test_retention_keeps_prefixes_and_topics_apart_from_the_policy(kvctl: Kvctl) -> None:
+    await kvctl("history", "retention", "--keep", "a/", "--keep-topic", "ledger")
+    shown = (await kvctl("history", "retention", "--size", "1GB", "--prefix", "audit/=52w")).out
+    assert 'kept: "a/" from revision 1,' in shown
+    assert "prunes these keys too" in shown
+    [found] = (await kvctl("history", "retention", "--stop-keeping", "a/", "-w", "json")).documents
+    assert (found["size"], len(found["kept"])) == (10**9, 1)
+    for wrong in (("--keep", ""), ("--stop-keeping", ""), ("--keep-topic", "a*")):
+        assert wrong[0] in (await kvctl("history", "retention", *wrong)).err
+
+
 async def test_verify_finds_the_first_revision_in_which_members_differ(
     kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:

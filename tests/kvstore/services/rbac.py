@@ -112,6 +112,8 @@ ERASE = history_pb2.EraseRequest(key=b"never written", dry_run=True)
 SET_QUOTA = quota_pb2.SetQuotaRequest(prefix=quota_pb2.PrefixQuota(prefix=b"k"))
 REMOVE_QUOTA = quota_pb2.RemoveQuotaRequest(prefix=b"k")
 UNREAD_LIMIT = history_pb2.HistoryBudgetRequest(unread_bytes=1 << 30)
+KEEP = history_pb2.HistoryBudgetRequest(keep=b"k")
+STOP_KEEPING = history_pb2.HistoryBudgetRequest(stop_keeping=b"k")
 BUDGET = history_pb2.HistoryBudgetRequest(budget=history_pb2.HistoryBudget())
 
 
@@ -497,6 +499,8 @@ def admin_cases() -> list[Case]:
         Case("/kvstore.v1.History/Erasures", "", ROOT, _unary(HISTORY, "Erasures", history_pb2.ErasuresRequest())),
         Case("/kvstore.v1.History/Budget", "change", ROOT, _unary(HISTORY, "Budget", BUDGET)),
         Case("/kvstore.v1.History/Budget", "unread", ROOT, _unary(HISTORY, "Budget", UNREAD_LIMIT)),
+        Case("/kvstore.v1.History/Budget", "keep", ROOT, _unary(HISTORY, "Budget", KEEP)),
+        Case("/kvstore.v1.History/Budget", "stop keeping", ROOT, _unary(HISTORY, "Budget", STOP_KEEPING)),
         Case("/kvstore.v1.Peers/SetVoters", "", ROOT, _unary(PEERS, "SetVoters", peer_pb2.SetVotersRequest())),
         Case("/kvstore.v1.Peers/Invite", "", ROOT, _unary(PEERS, "Invite", peer_pb2.InviteRequest())),
         Case("/kvstore.v1.Peers/CorrectTime", "", ROOT, _unary(PEERS, "CorrectTime", peer_pb2.CorrectTimeRequest())),

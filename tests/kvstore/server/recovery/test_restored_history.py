@@ -51,3 +51,39 @@ async def test_readers_are_warned_after_a_restore(tmp_path, kind):
             with warns(undated):
                 await client.set_subscription("mail", topic="orders", from_time=began)
             await client.set_subscription("mail", from_time=time.time_ns())
+
+
+@pytest.mark.parametrize("kind", ["backup", "snapshot"])
+async def test_kept_prefix_outlasts_a_restore_and_pruning_but_can_be_erased(tmp_path, kind):
+    async def prune(client):
+        await client.put("other", "")
+        revision = (await client.put("other", "")).header.revision
+        await client.compact(revision)
+        async with asyncio.timeout(60):
+            while (await client.history_retention()).whole_revision < revision:
+                await asyncio.sleep(0.02)
+        await client.compact((await client.put("other", "")).header.revision, physical=True)
+
+    with Member() as old:
+        async with Client(old.address) as client:
+            await client.keep_history("account")
+            await client.set_history_retention(0)
+            for value in "ab":
+                offset = (await client.put("account", value)).header.revision
+            await prune(client)
+            (tmp_path / "file").write_bytes(b"".join([part.blob async for part in getattr(client, kind)()]))
+    restored = await asyncio.to_thread(restore, tmp_path, tmp_path / "file", "--bump-revision=100", "--mark-compacted")
+    with Member(restored.data_dir) as new:
+        async with Client(new.address) as client:
+            await prune(client)
+            assert [change.event.kv.value async for change in client.history("account")] == [b"a", b"b"]
+            for revision in (0, offset + 1):
+                await check_reads(client, "", key="account", from_revision=revision)
+            await check_reads(client, "restore has skipped", key="account", from_revision=50)
+            with warns("restore has skipped"):
+                await client.set_subscription("mail", "account", from_revision=50)
+
+            await client.erase_history("account")
+            async with asyncio.timeout(60):
+                while [change.event.kv.value async for change in client.history("account")] != [b"", b"b"]:
+                    await asyncio.sleep(0.02)

@@ -1,0 +1,70 @@
+"""A reader gets all that it has asked for, or is told. One that has missed nothing is told nothing."""
+
+from contextlib import aclosing
+
+import pytest
+
+from kvstore.client import CaughtUp, Client, txn
+from kvstore.client.errors import KvstoreWarning
+from tests.kvstore.services import small_windows
+from tests.kvstore.services.topics import ORDERS, prune, publish
+
+member = small_windows.member  # a fixture
+client = small_windows.client  # a fixture
+pytestmark = pytest.mark.filterwarnings("error::kvstore.client.errors.KvstoreWarning")
+
+
+async def follow(client: Client, start: int) -> None:
+    async with aclosing(client.follow(ORDERS, prefix=True, from_revision=start)) as items:
+        while not isinstance(await anext(items), CaughtUp):
+            pass
+
+
+async def seek(client: Client, _start: int) -> None:
+    await client.set_subscription("seeker", topic="orders", only_new=True)
+    await client.set_subscription("seeker", from_revision=0)
+
+
+async def subscribe(client: Client, start: int) -> None:
+    await client.set_subscription(f"ordered{start}", topic="*ers", ordered=True, from_revision=start)
+
+
+async def consume(client: Client, start: int) -> None:
+    await client.set_subscription(f"group{start}", topic="orders", from_revision=start or None)
+
+
+READERS = [(reader, start) for reader in (follow, seek, subscribe, consume) for start in (0, 1)]
+
+
+@pytest.mark.parametrize("trace", ["live", "replaced", "deleted", "replaced at the horizon"])
+async def test_every_reader_from_the_beginning_is_told_of_pruned_changes(member, client, trace) -> None:
+    await publish(client, range(2), key="m")
+    if trace == "replaced at the horizon":
+        await client.compact(member.server.store.current_revision)
+        await member.server.space.prune_history()
+    else:
+        await prune(member, client)
+    if trace == "replaced":
+        await publish(client, range(1), key="m")
+    elif trace == "deleted":
+        await client.delete(ORDERS + "m")
+    await client.txn(then=[txn.message("orders", "0", key=f"{side}{n}") for side in "az" for n in range(20)])
+    for reader, start in READERS:
+        with pytest.warns(KvstoreWarning, match="older than the history"):
+            await reader(client, start)
+
+
+async def test_no_reader_is_told_of_the_pruning_of_other_keys(member, client) -> None:
+    for _ in range(2):
+        await client.publish("clicks", "1")
+    await prune(member, client)
+    await publish(client, range(2))
+    for reader, start in READERS:
+        await reader(client, start)
+
+
+async def test_follow_from_the_future_warns(member, client) -> None:
+    next_revision = member.server.store.current_revision + 1
+    await follow(client, next_revision)
+    with pytest.warns(KvstoreWarning, match="future"):
+        await follow(client, next_revision + 1)
