@@ -20,9 +20,11 @@ from textwrap import indent
 import pytest
 import yaml
 
+from kvstore.client import SyncClient
 from kvstore.pb import rpc_pb2
 from kvstore.settings.config import resolve
 from kvstore.settings.file import read_file
+from kvstore.tasks.defaults import TABLES
 from tests.docs.pages import HARNESS_PAGES, ROOT, blocks, commands, headings, plain
 from tests.kvstore.backup.programs import ETCDUTL
 from tests.support.cluster import Cluster, Member, clean_environment
@@ -150,6 +152,25 @@ def test_python_examples_run_and_print_the_documented_output(
     for expected in re.findall(r"print\(.*\)  # (.*)", text):
         at = done.stdout.find(expected, at)
         assert at >= 0, f"not printed: {expected}\n{done.stdout}"
+
+
+@pytest.mark.slow
+def test_worker_of_the_readme_places_no_order(folder: Path, member: Member, quiet: Quiet) -> None:
+    program = blocks(ROOT / "README.md", "python")[0]
+    [command] = re.findall(r"kvstore worker shop:app", program)
+    with SyncClient(member.target) as client:
+        before = client.get("orders/", prefix=True).kvs
+        done = typed(["bash", "-ec", f"cat > shop.py; {command} --until-empty"], program, folder, member, quiet)
+        assert done.returncode == 0, done.stderr
+        assert client.get("orders/", prefix=True).kvs == before
+
+
+def test_examples_use_the_newest_defaults_and_the_default_endpoints() -> None:
+    *_, newest = TABLES
+    for page in PROGRAMS:
+        code = "".join(blocks(page, "python", "sh"))
+        assert re.findall(rf'\bApp\((?!defaults="{newest}").*', code) == [], name_of(page)
+        assert re.findall(r'\b(?:Sync)?Client\(\[?"127.*', code) == [], name_of(page)
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "yaml")], ids=name_of)
