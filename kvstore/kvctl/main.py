@@ -48,6 +48,7 @@ MODULES: Final = {
     "lease": ("lease grant", "lease revoke", "lease keep-alive", "lease timetolive", "lease list"),
     "lock": ("lock", "elect"),
     "topic": ("topic list", "topic publish", "topic follow", "topic limit"),
+    "stream": ("stream append", "stream read"),
     "subscription": ("subscription list", "subscription set", "subscription dead-letters", "subscription delete"),
     "task.submit": ("task submit",),
     "task.find": ("task list",),
@@ -114,6 +115,7 @@ ALIASES: Final = {
 GROUPS: Final = {
     "lease": "Manage leases, which delete their keys when they expire.",
     "topic": "Publish and follow messages on topics.",
+    "stream": "Append to and read event streams.",
     "subscription": "Manage subscriptions, and inspect their backlog and dead letters.",
     "task": "Submit, find, cancel, retry and delete tasks and workflow runs; manage queues and schedules.",
     "job": "Run a built-in job, such as a backup.",

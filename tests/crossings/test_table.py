@@ -42,6 +42,17 @@ def increment(entry, key):
     assert entry.site.root.get(key).value == b"5"
 
 
+def append(entry, key):
+    entry.append(key, "a", expected=0)
+    entry.cross()
+    with pytest.raises(REFUSALS, match="at version 1, not at the expected version 0"):
+        entry.append(key, "x", expected=0)
+    with pytest.raises(REFUSALS, match=r"(?i)permission"):
+        entry.append(f"read-only/{key}", "x", expected=0)
+    entry.append(key, "b", expected=1)
+    assert [(event.number, event.value) for event in entry.site.root.read_stream(key)] == [(1, b"a"), (2, b"b")]
+
+
 def idempotency_key(entry, key):
     entry.write_twice(key)
     assert entry.site.root.get(key).kvs[0].version == 1
@@ -147,10 +158,14 @@ def workflow_resume(entry, key):
     assert [(one.kind, one.user) for one in entry.site.root.tasks.journal(id_)[3:]] == [("resume", "ann"), ("step", "")]
 
 
-ON_KEYS = (ttl, kept_ttl, increment, idempotency_key, prefix_quota, permission, audit_record, watch_event)
+ON_KEYS = (ttl, kept_ttl, increment, append, idempotency_key, prefix_quota, permission, audit_record, watch_event)
 FEATURES = {one.__name__: one for one in (*ON_KEYS, workflow, workflow_resume)}
 NOT_APPLICABLE = {
     ("increment", "web UI"): "the editor saves whole values",
+    **dict.fromkeys(
+        product(["append"], ["web UI", "history restore", "export and import", "mirror"]),
+        "it writes the keys that it is given, and numbers no events",
+    ),
     ("idempotency_key", "history restore"): "it takes no key, since a repeat finds no difference to write",
     ("idempotency_key", "export and import"): "it makes many writes, and resumes from its journal",
     ("idempotency_key", "mirror"): "it makes many writes, and resumes from a revision",
@@ -191,6 +206,14 @@ def site(tmp_path_factory):
 def test_feature_works_through_entry_point(site, tmp_path, feature, entry_point):
     with ENTRY_POINTS[entry_point](site, tmp_path) as entry:
         FEATURES[feature](entry, f"ann/{next(numbers)}/key")
+
+
+def test_kvctl_appends_to_and_reads_a_stream(site):
+    assert site.kvctl("stream", "append", "ann/stream", "a", "b", "--expected=0") == "2\n"
+    assert site.kvctl("stream", "append", "ann/stream", stdin="c") == "3\n"
+    assert site.kvctl("stream", "read", "ann/stream", "--after=1") == "2\tb\n3\tc\n"
+    event = json.loads(site.kvctl("stream", "read", "ann/stream", "--limit=1", "-w", "json"))
+    assert (event["number"], event["value"]) == (1, encoded("a"))
 
 
 def test_idempotency_key_is_recognized_across_different_clients(site, tmp_path):

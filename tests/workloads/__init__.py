@@ -11,6 +11,7 @@ from tests.workloads.base import Workload
 NAMES: Final = (
     "writes",
     "counters",
+    "ledger",
     "locks",
     "watches",
     "subscriptions",

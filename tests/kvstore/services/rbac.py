@@ -375,6 +375,11 @@ def keys_cases() -> list[Case]:
     cases.append(Case("/kvstore.v1.Keys/Leases", "", (), leases))
     cases.append(Case("/kvstore.v1.Keys/PutMany", "one put", (write,), _put_many))
     cases.append(Case("/kvstore.v1.Keys/Txn", "signal", (point("w", QUEUE),), _signal))
+    append = keys_pb2.KeysTxnRequest(failure=[{"request_append": {"stream": b"k1", "events": [b"v"]}}])
+    events = [(kind, b"k1/0000000000000000", b"k1/0001000000000000") for kind in "wr"]
+    version = [point(kind, b"kvstore/streams/k1") for kind in "wr"]
+    send = _unary(keys_pb2_grpc.KeysStub, "Txn", append)
+    cases.append(Case("/kvstore.v1.Keys/Txn", "append", (*events, *version), send))
     for number, (rpc, name, request, needs) in enumerate(ops):
 
         def txn(side: Side, request: Any = request, name: str = name) -> Any:
