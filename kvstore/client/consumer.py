@@ -5,7 +5,7 @@
             await messages.done(message, [txn.put("sent/7", "")])
 
 A consumer is a worker on the group's task queue (inbox.py).
-`done` acknowledges a message in the same transaction as the consumer's writes.
+`done` acknowledges a message, or a batch of them, in the same transaction as the consumer's writes.
 """
 
 import asyncio
@@ -61,12 +61,18 @@ def _may_be_forgotten(sent_at: float | None) -> bool:
     return sent_at is not None and time.monotonic() - sent_at > REMEMBERED_SECONDS
 
 
+def _as_batch(message: Message | Sequence[Message]) -> list[Message]:
+    return [message] if isinstance(message, Message) else list(message)
+
+
 @final
 class Consumer:
     """A consumer in a consumer group, returned by `Client.consume`. Iterate over it once to receive each `Message`.
 
-    If an exception ends the `with` block, the message being handled counts as failed. All other unacknowledged messages
-    are released without counting an attempt.
+    If an exception ends the `with` block, the message or batch being handled counts as failed. All other unacknowledged
+    messages are released without counting an attempt.
+
+    `done`, `ack`, `has` and `failed` take one message or a list of them.
     """
 
     def __init__(
@@ -85,6 +91,7 @@ class Consumer:
 
         self._tasks = task_calls
         self._request = request
+        self._prefetch = prefetch
         self._timeout = timeout  # seconds to wait when entering and exiting
         queue = SUBSCRIPTION_QUEUE + request.subscription.name
         self._inbox = Inbox(client, task_calls, queue, prefetch, ttl, on_gap)
@@ -127,15 +134,58 @@ class Consumer:
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
+        await self._flush_before_stored_start()
+        return message
+
+    async def _flush_before_stored_start(self) -> None:
         # The cluster stores the start of an attempt if a timeout or the count of attempts depends on it. A crash then
         # counts as a failure. So send the pending acknowledgements first, or handled messages would share the blame.
         if self._inbox.is_start_stored:
             await self._ack_batcher.flush()
-        return message
+
+    def batches(self, size: int) -> AsyncIterator[list[Message]]:
+        """Iterate over lists of the messages that have arrived, to commit each list with one `done`.
+
+        size: the maximum number of messages in a list. It cannot exceed `prefetch`.
+
+        A batch has at most one message of each key. A message that has failed before comes in a batch of its own.
+        """
+        self._check_batch_size(size)
+        return self._spans.around_async(self._batches(size))
+
+    def _check_batch_size(self, size: int) -> None:
+        if not isinstance(size, int) or not 1 <= size <= self._prefetch:
+            raise InvalidOption(
+                f"the size of a batch must be a whole number from 1 to prefetch ({self._prefetch}), not {size!r}"
+            )
+
+    async def _batches(self, size: int) -> AsyncIterator[list[Message]]:
+        await self._require_batches()
+        while (item := await self._next_batch(size)) is not None:
+            if isinstance(item, PendingGap):
+                await item.report()
+            else:
+                yield item
+
+    async def _require_batches(self) -> None:
+        """Raise `UpgradeRequired` before a batch is handled, since an error from `done` would count against it."""
+        failures = 0
+        while True:
+            try:
+                return await retry_rate_limited(self._tasks._require_batches)
+            except OUTAGE_ERRORS as error:
+                self._inbox.raise_if_client_closed()
+                failures = count_and_log_failure(failures, self._request.subscription.name, error)
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _next_batch(self, size: int) -> list[Message] | PendingGap | None:
+        batch = await self._inbox.next_batch(size)
+        await self._flush_before_stored_start()
+        return batch
 
     async def done(
         self,
-        message: Message,
+        message: Message | Sequence[Message],
         operations: Sequence[txn.Operation] = (),
         compares: Sequence[Compare] = (),
         tasks: Sequence[Task] = (),
@@ -148,22 +198,34 @@ class Consumer:
         consumer was too slow or unreachable. Use `has` to tell the two cases apart. A refused operation raises as in
         `Client.txn`, and the message stays with this consumer. If a response was lost and the outage has lasted over
         a minute, the cluster no longer knows whether this call has committed; it then warns and returns False.
+
+        Of a list, all messages are acknowledged or none. If one was reassigned, the others return to the group too.
         """
+        batch = _as_batch(message)
         writes, tasks = split_tasks(operations, tasks)
+        if not batch:
+            if writes or tasks or compares:
+                raise InvalidOption("`done` needs at least one message to commit a transaction exactly once")
+            return True
+
         transaction = txn.txn(compares, writes) if writes or compares else None
         encoded_effects = [operation.SerializeToString() for operation in (*writes, *tasks)]
         # For a message that this consumer no longer has, `done` can succeed only by repeating an acknowledgement.
-        is_repeat = not self.has(message)
+        is_repeat = not self.has(batch)
 
-        complete = partial(self._tasks.complete, message.task, message.token, txn=transaction, tasks=tasks)
-        is_committed = await self._complete_with_retries(message, complete, has_effects=bool(encoded_effects))
+        first, *others = batch
+        acks = [(other.task, other.token) for other in others]
+        tokens = [item.token for item in batch]
+        complete = partial(self._tasks.complete, first.task, first.token, txn=transaction, tasks=tasks, acks=acks)
+        is_committed = await self._complete_with_retries(tokens, complete, has_effects=bool(encoded_effects))
         if is_committed:
-            self._inbox.receiver.forget(message.token)
-            self._remember_done(message, encoded_effects, is_repeat=is_repeat)
+            for token in tokens:
+                self._inbox.receiver.forget(token)
+            self._remember_done(tokens, encoded_effects, is_repeat=is_repeat)
         return is_committed
 
     async def _complete_with_retries(
-        self, message: Message, complete: Callable[[], Awaitable[Completed]], *, has_effects: bool
+        self, tokens: list[int], complete: Callable[[], Awaitable[Completed]], *, has_effects: bool
     ) -> bool:
         """Call `complete`, which is idempotent, until the cluster responds. Returns whether it has committed."""
         complete = keeping_keys(complete)
@@ -172,10 +234,10 @@ class Consumer:
         while True:
             began = time.monotonic()
             try:
-                outcome = await self._inbox.await_acknowledgement([message.token], retry_rate_limited(complete))
+                outcome = await self._inbox.await_acknowledgement(tokens, retry_rate_limited(complete))
                 return outcome.completed
-            except StaleAttempt:  # the message is no longer assigned to this consumer
-                self._inbox.receiver.forget(message.token)
+            except StaleAttempt:  # a message is no longer assigned to this consumer
+                await self._give_up(tokens)
                 if has_effects and _may_be_forgotten(uncertain_since):
                     warn("`done` returns False, but may have committed before an outage of over a minute")
                 return False
@@ -186,31 +248,44 @@ class Consumer:
                 failures = count_and_log_failure(failures, self._request.subscription.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
 
-    def _remember_done(self, message: Message, encoded_effects: list[bytes], *, is_repeat: bool) -> None:
+    async def _give_up(self, tokens: list[int]) -> None:
+        """Drop messages of which one is stale. The cluster does not say which, so a batch is released as a whole."""
+        if len(tokens) == 1:
+            self._inbox.receiver.forget(tokens[0])
+        else:
+            await asyncio.shield(self._inbox.receiver.release(tokens))
+
+    def _remember_done(self, tokens: list[int], encoded_effects: list[bytes], *, is_repeat: bool) -> None:
         """Record a successful `done`. Warn if it repeats one with other writes, which the cluster has then ignored."""
-        self._recent_acks.tokens.append(message.token)
-        digest = hash((message.token, *encoded_effects))
+        self._recent_acks.tokens.extend(tokens)
+        digest = hash((*tokens, *encoded_effects))
         if not is_repeat:
             self._recent_acks.done_digests.append(digest)
         elif encoded_effects and digest not in self._recent_acks.done_digests:
             warn(ALREADY_DONE)
 
-    async def ack(self, message: Message) -> None:
+    async def ack(self, message: Message | Sequence[Message]) -> None:
         """Acknowledge a message without writes and without waiting for the cluster. Acknowledgements are batched.
 
         If this consumer crashes before the batch is sent, the message is redelivered. If the cluster rejects a batch
         permanently, the error is raised by the next `ack`, the next iteration, or the end of the `with` block.
         """
         self._inbox.raise_background_error()
-        self._inbox.mark_handled(message.token)
-        self._ack_batcher.add(message)
+        for item in _as_batch(message):
+            self._inbox.mark_handled(item.token)
+            self._ack_batcher.add(item)
 
-    def has(self, message: Message) -> bool:
-        """Return whether the message is still assigned to this consumer, as far as the consumer knows."""
-        return self._inbox.is_assigned(message.token)
+    def has(self, message: Message | Sequence[Message]) -> bool:
+        """Return whether each message is still assigned to this consumer, as far as the consumer knows."""
+        return all(self._inbox.is_assigned(item.token) for item in _as_batch(message))
 
     async def failed(
-        self, message: Message, error: str | BaseException, *, final: bool = False, delay: Duration | None = None
+        self,
+        message: Message | Sequence[Message],
+        error: str | BaseException,
+        *,
+        final: bool = False,
+        delay: Duration | None = None,
     ) -> None:
         """Report a failure. The message is retried after a backoff, or dead-lettered if this was its last attempt.
 
@@ -219,9 +294,17 @@ class Consumer:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        is_acknowledged = not self.has(message) and message.token in self._recent_acks.tokens
-        if is_acknowledged or self._ack_batcher.is_pending(message):
+        batch = _as_batch(message)
+        # A failure report could overtake an acknowledgement that waits to be sent.
+        failing = [item for item in batch if not self._is_acknowledged(item)]
+        if len(failing) < len(batch):
             warn(FAILED_TOO_LATE)
-            return  # a failure report could overtake the batched acknowledgement
+        if not failing:
+            return
         self._spans.failed(message, error)
-        await self._inbox.receiver.fail(message.task, message.token, error_text(error), is_final=final, delay=wait)
+        fail = partial(self._inbox.receiver.fail, error=error_text(error), is_final=final, delay=wait)
+        await asyncio.gather(*[fail(item.task, item.token) for item in failing])
+
+    def _is_acknowledged(self, message: Message) -> bool:
+        is_confirmed = not self.has(message) and message.token in self._recent_acks.tokens
+        return is_confirmed or self._ack_batcher.is_pending(message)

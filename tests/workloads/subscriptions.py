@@ -1,7 +1,7 @@
 """A consumer group and an ordered subscription read the same messages, while their consumers fail, leave and die.
 
 `done` writes a *receipt* for its message. The receipt's version counts its commits, its value names the delivery, and
-its revision gives the order.
+its revision gives the order. Half of the group's consumers take batches.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.client import Client, Message, txn
 from kvstore.client.errors import MessagesPruned, Overloaded, SessionExpired
@@ -48,9 +48,20 @@ class Handling:
     outcomes: dict[int, bool] = field(default_factory=dict)  # what `done` has returned, by delivery
 
 
+class Delivered(NamedTuple):
+    item: Any
+    id: Id
+    number: int
+    handling: Handling
+
+    @property
+    def is_first(self) -> bool:
+        return self.number == self.handling.delivered_at
+
+
 class Subscriptions(Workload):
     name = "subscriptions"
-    marks = ("message_redelivered", "done_refused", "dead_letter_retried", "subscription_gap")
+    marks = ("message_redelivered", "done_refused", "dead_letter_retried", "subscription_gap", "batch_done")
 
     async def set_up(self) -> None:
         rng = self.rng
@@ -148,27 +159,38 @@ class Subscriptions(Workload):
         options = options | {"ttl": 10 if self.testbed.is_gentle else 3, "on_gap": self._note_gap}
         with suppress(*OUTAGES, SessionExpired, PoisonError):
             async with self.client() as client:
-                consume = partial(client.consume, prefetch=self.rng.choice([1, 3, 10]))
+                prefetch = self.rng.choice([1, 3, 10])
+                consume = partial(client.consume, prefetch=prefetch)
                 async with (consume if name == GROUP else client.subscribe)(name, **options) as consumer:
                     try:
-                        async for item in consumer:
-                            await self._handle(name, client, consumer, item)
+                        if name == GROUP and self.rng.chance(0.5):
+                            await self._consume_batches(client, consumer, min(prefetch, 5))
+                        else:
+                            async for item in consumer:
+                                await self._handle(name, client, consumer, [item])
                     except OUTAGES as error:
                         self.expect(isinstance(error, Overloaded), f"{name} has not waited through {error!r}")
+
+    async def _consume_batches(self, client: Client, consumer: Any, size: int) -> None:
+        async for batch in consumer.batches(size):
+            keys = [(message.topic, message.key) for message in batch if message.key]
+            self.expect(len(batch) <= size and len(set(keys)) == len(keys), f"a batch of {size} is {batch}")
+            await self._handle(GROUP, client, consumer, batch)
+            if len(batch) < size and not self.testbed.is_stopping:
+                await self.think(3)  # lets messages gather
 
     def _note_gap(self, gap: MessagesPruned) -> None:
         self.expect(self._may_drop, gap.message)
         self.mark("subscription_gap")
         self._gaps[gap.subscription].update(range(gap.first_revision, gap.last_revision + 1))
 
-    async def _handle(self, name: str, client: Client, consumer: Any, item: Any) -> None:
+    def _note_delivery(self, name: str, item: Any) -> Delivered:
         message = item if name == GROUP else Message.of(item)
         revision, key = id_ = message.change.revision, message.change.event.kv.key.decode()
         self.expect(key.startswith(self._prefixes), f"{name} has delivered {id_}")
         self._note_stored(revision, key, message.value)
         delivery = next(self._numbers)
-        is_first = id_ not in self._handled[name]
-        if is_first:
+        if id_ not in self._handled[name]:
             is_rare = self._rare_plans and not self.testbed.is_stopping and self.rng.chance(0.1)
             plan = self._rare_plans.pop() if is_rare else self.rng.choice(self._plans)
             self._handled[name][id_] = Handling(plan, message.change.sub, delivery)
@@ -176,37 +198,65 @@ class Subscriptions(Workload):
             self.mark("message_redelivered")
         handling = self._handled[name][id_]
         self.testbed.note(f"{name} delivers {id_} as {delivery}, to {handling.plan}")
-        if handling.plan != "ack":
-            await self.think(0.4)
+        return Delivered(item, id_, delivery, handling)
 
-        receipt = f"subscriptions/{name}/{revision} {key}"
-        writes = [txn.increment(receipt, delivery) if delivery % 2 else txn.put(receipt, str(delivery))]
-        match handling.plan:
-            case "raise":
-                raise PoisonError(f"poison {id_}")
-            case "die":
-                return await client.close()
-            case "reject":
-                return await consumer.failed(item, f"poison {id_}", final=self.rng.chance(0.5))
-            case "fail" if is_first:
-                return await consumer.failed(item, "try again", delay=self.rng.choice([None, 0.3]))
-            case "leave" if self.rng.chance(0.3) and not self.testbed.is_stopping:
-                raise SessionExpired("this error counts against no message")
-            case "slow" if is_first:
-                await asyncio.sleep(self.rng.choice([1, 2]))
-            case "compare":
-                is_done = await consumer.done(item, writes, [txn.version(receipt).equals(99)])
-                self.expect(not is_done, f"{name} has acknowledged {id_} despite a false comparison")
-        handling.acknowledged_at = min(handling.acknowledged_at, next(self._numbers))
-        if handling.plan == "ack":
-            return await consumer.ack(item)
-        tasks = [Task(queue=name, name="idle", payload=receipt.encode())] if handling.plan == "task" else []
-        handling.outcomes[delivery] = await consumer.done(item, writes, tasks=tasks)
-        if not handling.outcomes[delivery]:
+    async def _handle(self, name: str, client: Client, consumer: Any, items: list[Any]) -> None:
+        batch = [self._note_delivery(name, item) for item in items]
+        if any(delivered.handling.plan != "ack" for delivered in batch):
+            await self.think(0.4)
+        succeeded = []
+        for delivered in batch:
+            item, id_, _, handling = delivered
+            match handling.plan:
+                case "raise":
+                    raise PoisonError(f"poison {id_}")
+                case "die":
+                    await client.close()
+                    return
+                case "reject":
+                    await consumer.failed(item, f"poison {id_}", final=self.rng.chance(0.5))
+                case "fail" if delivered.is_first:
+                    await consumer.failed(item, "try again", delay=self.rng.choice([None, 0.3]))
+                case "leave" if self.rng.chance(0.3) and not self.testbed.is_stopping:
+                    raise SessionExpired("this error counts against no message")
+                case "ack":
+                    handling.acknowledged_at = min(handling.acknowledged_at, next(self._numbers))
+                    await consumer.ack(item)
+                case "slow" if delivered.is_first:
+                    await asyncio.sleep(self.rng.choice([1, 2]))
+                    succeeded.append(delivered)
+                case _:
+                    succeeded.append(delivered)
+        if succeeded:
+            await self._commit(name, consumer, succeeded)
+
+    async def _commit(self, name: str, consumer: Any, batch: list[Delivered]) -> None:
+        writes = []
+        tasks = []
+        for _, (revision, key), delivery, handling in batch:
+            receipt = f"subscriptions/{name}/{revision} {key}"
+            writes.append(txn.increment(receipt, delivery) if delivery % 2 else txn.put(receipt, str(delivery)))
+            if handling.plan == "task":
+                tasks.append(Task(queue=name, name="idle", payload=receipt.encode()))
+        items = [delivered.item for delivered in batch]
+        done = partial(consumer.done, items if len(items) > 1 else items[0], writes)
+        plans = [delivered.handling.plan for delivered in batch]
+
+        if "compare" in plans:
+            is_done = await done([txn.version(receipt).equals(99)])
+            self.expect(not is_done, f"{name} has acknowledged {batch} despite a false comparison")
+        for delivered in batch:
+            delivered.handling.acknowledged_at = min(delivered.handling.acknowledged_at, next(self._numbers))
+        is_done = await done(tasks=tasks)
+        for delivered in batch:
+            delivered.handling.outcomes[delivered.number] = is_done
+        if not is_done:
             self.mark("done_refused")
-        elif handling.plan == "twice":
-            await consumer.done(item, writes)
-        return None
+            return
+        if len(batch) > 1:
+            self.mark("batch_done")
+        if "twice" in plans:
+            await done()
 
     async def check(self) -> None:
         await self.until_none(self._backlogs)

@@ -9,7 +9,7 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
 from kvstore.client.blocking import blocking
@@ -126,6 +126,20 @@ class SyncConsumer(_Consuming[Consumer]):
             else:
                 yield item
 
-    def has(self, message: Message) -> bool:
-        """Return whether the message is still assigned to this consumer, as far as the consumer knows."""
+    def batches(self, size: int) -> Iterator[list[Message]]:
+        """Iterate over lists of up to `size` messages, as `Consumer.batches` does."""
+        self._target._check_batch_size(size)
+        return self._target._spans.around(self._batches(size))
+
+    def _batches(self, size: int) -> Iterator[list[Message]]:
+        thread, consumer = self._reach()
+        thread.run(consumer._require_batches())
+        while (item := thread.run(consumer._next_batch(size))) is not None:
+            if isinstance(item, PendingGap):
+                item.report_blocking(thread.run)
+            else:
+                yield item
+
+    def has(self, message: Message | Sequence[Message]) -> bool:
+        """Return whether each message is still assigned to this consumer, as far as the consumer knows."""
         return self._target.has(message)

@@ -31,6 +31,7 @@ class ReportingCalls(TaskCallsBase):
         txn: AnyTxn | None = None,
         tasks: Sequence[Task] = (),
         *,
+        acks: Sequence[tuple[str, int]] = (),
         received_signals: int | None = None,
         took_ms: int | None = None,
         timeout: float | None = None,
@@ -39,10 +40,11 @@ class ReportingCalls(TaskCallsBase):
 
         Raises `StaleAttempt` if `token` is no longer the task's current fencing token.
 
+        acks: other messages of the same consumer group, as (id, token), which complete together with this one.
         received_signals: for workflow runs, as in `TaskCompleteRequest`.
         took_ms: how long the attempt has run. By default, its time counts from its assignment.
         """
-        if txn is None and not tasks:  # the common case, which needs no checks and no tracing
+        if txn is None and not tasks and not acks:  # the common case, which needs no checks and no tracing
             request = pb.TaskCompleteRequest(
                 id=id_, token=token, result=result, received_signals=received_signals, took_ms=took_ms
             )
@@ -52,6 +54,8 @@ class ReportingCalls(TaskCallsBase):
             return _COMPLETED  # no comparison can have failed
 
         await require_features(self._calls, tasks, txn, timeout)
+        if acks:
+            await self._require_batches(timeout)
         for task in tasks:
             task.id = task.id or new_id()
 
@@ -60,6 +64,7 @@ class ReportingCalls(TaskCallsBase):
             token=token,
             result=result,
             tasks=tasks,
+            acks=[pb.TaskAck(id=ack_id, token=ack_token) for ack_id, ack_token in acks],
             received_signals=received_signals,
             took_ms=took_ms,
             **await self._txn_field(txn, timeout),
@@ -69,8 +74,9 @@ class ReportingCalls(TaskCallsBase):
 
         # A false comparison leaves the attempt open, so only the idempotency key keeps a late copy from committing.
         # Such a completion is sent alone, because one that is resent from a batch gets another key.
+        # CompleteMany takes no `acks` either.
         with tracing.sending(request, self._calls):
-            if txn is not None and txn.compare:
+            if acks or (txn is not None and txn.compare):
                 response = await self._write(lambda e: e.tasks.Complete, request, timeout)
             else:
                 response = await self._completions.complete(request, timeout)
@@ -80,6 +86,9 @@ class ReportingCalls(TaskCallsBase):
         ids = tuple(task.id for task in duplicates)
         outcome = txn_result(response)
         return Completed(response.completed, outcome, ids, response.unread_signals)
+
+    async def _require_batches(self, timeout: float | None = None) -> None:
+        await self._calls.require_level(levels.EVENTS, "batches of messages", timeout)
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
         """Complete up to 1,000 attempts without writes, given as (id, token).

@@ -62,7 +62,7 @@ class Receiver:
         self.background_error: Exception | None = None
         self.wakeup = asyncio.Event()
 
-        self.handling_token: int | None = None  # set by the consumer's loop while its handler has a message
+        self.handling_tokens: set[int] = set()  # set by the consumer's loop: the message or batch that its handler has
         # The handler is still busy with an attempt that the cluster has cancelled, as after a run timeout. Until the
         # handler returns, this consumer accepts no messages, so that the other consumers get them.
         self.is_handler_stuck = False
@@ -82,7 +82,7 @@ class Receiver:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def close(self, failure: str) -> None:
-        """Return all messages to the group. If `failure` is set, the message being handled fails with that error."""
+        """Return all messages to the group. If `failure` is set, the messages being handled fail with that error."""
         try:
             if self._task is not None:
                 self._task.cancel()
@@ -96,7 +96,7 @@ class Receiver:
         self.assigned = {}
         requests = []
         for token, id_ in assigned.items():
-            if failure and token == self.handling_token:
+            if failure and token in self.handling_tokens:
                 give_back = partial(self._tasks.fail, id_, token, failure, is_released=False, is_leaving=True)
             else:  # releasing a message does not count as an attempt
                 give_back = partial(self._tasks.fail, id_, token, "", is_released=True, is_leaving=True)
@@ -148,6 +148,11 @@ class Receiver:
         finally:
             self._returning.pop(token, None)
 
+    async def release(self, tokens: list[int]) -> None:
+        """Give back those of the messages that this consumer still has, without counting their attempts."""
+        ids = {token: self.assigned.pop(token) for token in tokens if token in self.assigned}
+        await asyncio.gather(*[self.fail(id_, token, is_released=True) for token, id_ in ids.items()])
+
     async def _acknowledge_gap(self, attempt: TaskAttempt) -> None:
         with suppress(SessionExpired):  # if the session has expired, another consumer gets the gap again
             await self.session.retry(lambda: self._tasks.complete_many([(attempt.task.id, attempt.token)]))
@@ -195,12 +200,12 @@ class Receiver:
             else:
                 await self._handle_missing_message(attempt)
 
-        for token in response.cancelled:
-            if token == self.handling_token:
-                self.is_handler_stuck = True
-                stream.set_capacity(0)
-            if token in self.assigned:
-                await self.fail(self.assigned[token], token, "cancelled")
+        if not self.handling_tokens.isdisjoint(response.cancelled):
+            self.is_handler_stuck = True
+            stream.set_capacity(0)
+        cancelled = {token: self.assigned[token] for token in response.cancelled if token in self.assigned}
+        if cancelled:
+            await asyncio.gather(*[self.fail(id_, token, "cancelled") for token, id_ in cancelled.items()])
         if self.is_handler_stuck:
             await self._release_prefetched()
 
@@ -218,7 +223,4 @@ class Receiver:
         """Return the buffered messages to the group, so that they do not wait for a stuck handler."""
         entries = list(self.buffer)  # copied, because a blocking consumer takes entries on its own thread
         attempts = [entry.attempt if isinstance(entry, BufferedGap) else entry for entry in entries]
-        waiting = [attempt for attempt in attempts if attempt.token in self.assigned]
-        for attempt in waiting:
-            self.forget(attempt.token)
-        await asyncio.gather(*[self.fail(attempt.task.id, attempt.token, is_released=True) for attempt in waiting])
+        await self.release([attempt.token for attempt in attempts])

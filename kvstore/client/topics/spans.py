@@ -1,12 +1,12 @@
 """The OpenTelemetry spans of the messages that a consumer or an ordered subscriber handles."""
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeVar, final
 
 from kvstore.client.tracing import Span, set_error, start_processing, tracer
 from kvstore.client.types import Change, Message
 
-M = TypeVar("M", Message, Change)
+M = TypeVar("M", Message, Change, list[Message])
 _DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, of the message that is being handled
 
 
@@ -59,26 +59,48 @@ class ConsumerSpans:
         if key is not None:
             self._end_span(key)
 
-    def _begin_span(self, item: Message | Change) -> None:
-        from opentelemetry import context, propagate
+    def _begin_span(self, item: Message | Change | list[Message]) -> None:
+        from opentelemetry import context
+
+        outer_context = context.get_current()
+        span = self._start_batch_span(item) if isinstance(item, list) else self._start_message_span(item)
+        if span is None:
+            return
+        key = id(item)
+        self._end_span(key)
+        self._open_spans[key] = span
+        context.attach(context.set_value(_DELIVERY, _Delivery(self, key, span, outer_context)))
+
+    def _start_batch_span(self, batch: list[Message]) -> Span | None:
+        """A span has only one parent, so a batch starts a trace of its own, with links to those of its messages."""
+        from opentelemetry import context, propagate, trace
+
+        parents = [propagate.extract(message.headers, context.Context()) for message in batch]
+        senders = [trace.get_current_span(parent).get_span_context() for parent in parents]
+        links = [sender for sender in senders if sender.is_valid]
+        if not links:
+            return None
+        attributes = {**self._attributes, "messaging.batch.message_count": len(batch)}
+        span = start_processing(batch[0].topic, batch[0].topic, {}, attributes)
+        for link in links:
+            span.add_link(link)
+        return span
+
+    def _start_message_span(self, item: Message | Change) -> Span | None:
+        from opentelemetry import propagate
 
         if isinstance(item, Message):
             message = item
         elif item.event.type == "DELETE":
-            return
+            return None
         else:
             message = Message.of(item)
         if message.headers.keys().isdisjoint(propagate.get_global_textmap().fields):
-            return  # the message has no trace context
+            return None  # the message has no trace context
 
-        outer_context = context.get_current()
         change = message.change
         attributes = {**self._attributes, "messaging.message.id": f"{change.revision}.{change.sub}"}
-        key = id(item)
-        self._end_span(key)
-        span = start_processing(message.topic, message.topic, message.headers, attributes)
-        self._open_spans[key] = span
-        context.attach(context.set_value(_DELIVERY, _Delivery(self, key, span, outer_context)))
+        return start_processing(message.topic, message.topic, message.headers, attributes)
 
     def _end_span(self, key: int) -> None:
         if (span := self._open_spans.pop(key, None)) is not None:
@@ -101,7 +123,7 @@ class ConsumerSpans:
         context.attach(delivery.outer_context)
         return delivery.key
 
-    def failed(self, item: Message | Change, error: BaseException | str) -> None:
+    def failed(self, item: Message | Change | Sequence[Message], error: BaseException | str) -> None:
         if (span := self._open_spans.get(id(item))) is not None:
             set_error(span, error)
 
