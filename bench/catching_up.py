@@ -1,208 +1,194 @@
-"""`make bench WHAT=catch-up`: a new member joins a cluster of four that holds a few gigabytes.
+"""`make bench WHAT=catch-up`: a learner joins three voters and copies their data, beside 200 puts a second.
 
-The member first gets the state from the followers, which is the default, and then from the leader alone. The output
-shows the time to catch up, the cost to the leader, and the effect on clients.
-
-The cluster grows from one member that was filled first, so the members share most files and several can serve them.
-With --bootstrapped, all four exist from the start. Their files then differ, and one follower serves everything.
+Both systems have their default settings but for the quota, and hold values of 16 KiB that cannot be compressed.
+The time runs from the start of the learner's process until it is less than a second behind.
+The filled clusters are kept for later runs. kvstore's voters share their files, so the disk needs twice the data.
 """
 
 import argparse
 import asyncio
-import json
+import contextlib
 import os
-import statistics
-import sys
-import tempfile
+import shutil
 import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Final
 
+from bench import kept, large
 from bench.__main__ import event_loop
-from bench.clusters import Members, cpu_seconds
+from bench.clusters import Members, cpu_seconds, etcd_release, resident_bytes
 from bench.histogram import Histogram
-from bench.load import Connection, Load, connect, disconnect
-from bench.measure import RefusedError
-from bench.messages import Keys
+from bench.load import Load, connect, disconnect
+from bench.measure import MIB, RefusedError
+from bench.messages import VALUE_BYTES, Keys
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.server.data.folders import StateFolders
 
-FOUR: Final = 4
-RATE: Final = 200.0  # puts per second, round-robin over all members
-VALUE_BYTES: Final = 16 << 10  # of each value that the cluster is filled with
-IDLE_SECONDS: Final = 20.0
+VOTERS: Final = 3
+LEARNER: Final = 3  # its number
+RATE: Final = 200  # puts per second, to the voters in turn
+LOGGED_VALUES: Final = 10_000  # more than kvstore keeps of its log
+BEFORE_SECONDS: Final = 6.0  # etcd adds no member unless the others have been connected for five seconds
 JOIN_SECONDS: Final = 1800.0
-WAYS: Final = {  # the new member's flags for each source of the snapshot
-    "from followers": [],
-    "from the leader": ["--failpoints=catchUpBeforeOpen=error"],
-}
-Numbers = dict[str, float]
+COPY_BEGINS: Final = {"kvstore": "is receiving the snapshot", "etcd": "receiving database snapshot"}  # in the log
 
 
 class Growing(Members):
-    """A cluster that further members can join."""
+    """Three voters, and a learner that starts later."""
 
-    def __init__(self, folder: Path, founders: int, size: int) -> None:
-        """`founders` members bootstrap the cluster, which can grow to `size` members."""
-        super().__init__("kvstore", folder, size=size)
-        self.size = self._founders = founders
-        self.flags: list[str] = []  # extra flags for the members that are started next
+    def __init__(self, system: str, folder: Path) -> None:
+        super().__init__(system, folder, size=VOTERS + 1, flags=[f"--quota-backend-bytes={large.QUOTA_BYTES}"])
+        self.size = VOTERS
+        saved = folder / "urls"  # a kept cluster needs the ports that its members have stored
+        if not saved.exists():
+            saved.write_text(" ".join([*self.urls, *self.peer_urls]))
+        urls = saved.read_text().split()
+        self.urls = urls[: VOTERS + 1]
+        self.peer_urls = self.listen_peer_urls = urls[VOTERS + 1 :]
 
     def command(self, number: int) -> list[str]:
-        others = [one for one in super().command(number) if not one.startswith(("--initial-cluster", "--log-level"))]
-        common = [*others, "--log-level=info", "--log-format=json", *self.flags]
-        if number >= self._founders:
-            return [*common, f"--join={self.peer_urls[0].partition('://')[2]}", f"--vote-after={int(number < FOUR)}s"]
-        peers = ",".join(f"m{one + 1}={self.peer_urls[one]}" for one in range(self._founders))
-        return [*common, f"--initial-cluster={peers}"]
+        if number == LEARNER:
+            return [*super().command(number), "--initial-cluster-state=existing", "--log-level=info"]
+        voters = ",".join(f"m{voter + 1}={self.peer_urls[voter]}" for voter in range(VOTERS))
+        return [*super().command(number), f"--initial-cluster={voters}"]
 
-    async def grow(self) -> int:
-        """Add members until there are four voters. Returns the leader's number."""
-        while self.size < FOUR:
-            self.start_member(self.size)
-            self.size += 1
-            await self.until(self._has_votes)
-        return await self.settled()
+    def store(self, number: int) -> Path:
+        if self.system == "etcd":
+            return self.data_dir(number) / "member" / "snap"
+        return StateFolders(self.data_dir(number)).open_current()
 
-    async def _has_votes(self) -> bool:
-        answer = await self.ask(0, "/etcdserverpb.Cluster/MemberList", b"")
-        members = pb.MemberListResponse.FromString(answer).members
-        return [one.isLearner for one in members] == [False] * self.size
-
-    async def until(self, condition: Callable[[], Any]) -> None:
-        deadline = time.monotonic() + JOIN_SECONDS
-        while not await condition():
-            self.check_running()
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"the new member did not catch up\n{self.log_tail()}")
-            await asyncio.sleep(0.05)
-
-    def pid(self, number: int) -> int:
-        return self._processes[number].pid
-
-    def logged(self, number: int, message: str) -> list[dict[str, Any]]:
-        lines = self._log_path(number).read_text().splitlines()
-        return [line for line in map(json.loads, lines) if line["msg"] == message]
+    def copies(self) -> int:
+        return self._log_path(LEARNER).read_text().count(COPY_BEGINS[self.system])
 
 
-@final
-class Clients:
-    """A light load of puts on all members."""
-
-    def __init__(self, connections: list[Connection], pids: list[int]) -> None:
-        self._connections = connections
-        self._pids = pids
-        self._keys = Keys(b"clients/")
-
-    async def during(self, work: "asyncio.Future[None]") -> float:
-        """Put until `work` is done, and return the p99 latency in milliseconds."""
-        put = self._keys.put()
-        found = Histogram()
-        while not work.done():
-            measured = await Load(self._connections, lambda: put, self._pids).paced(RATE, 1.0)
-            if measured.failed:
-                raise RefusedError(f"calls failed: {measured.failed}")
-            found.merge(measured.histogram)
-        await work
-        return found.percentile(99) * 1000
+async def fill_offline(members: Growing, values: int) -> None:
+    """Write into the store of one stopped voter, and link its files for the others."""
+    await members.start()
+    members.stop()
+    with contextlib.closing(MvccStore.open(members.store(0))) as store:
+        for first in range(0, values, large.ENTRY_OBJECTS):
+            keys = map(large.LARGE.key, range(first, min(first + large.ENTRY_OBJECTS, values)))
+            await large.put_directly(store, {key: large.random_value(large.LARGE_BYTES) for key in keys})
+        await store.flush()
+        while store.engine.merges_left:
+            await store.budget().stall()
+    for number in range(1, VOTERS):
+        shutil.rmtree(members.store(number))
+        kept.clone(members.store(0), members.store(number))
 
 
-async def fill(members: Members, leader: int, size: int) -> None:
-    put = Keys(b"state/").put(VALUE_BYTES)
-    connections = await connect([members.urls[leader]], 8, large=True)
-    measured = await Load(connections, lambda: put, members.pids).counted(32, size // VALUE_BYTES)
-    await disconnect(connections)
-    if measured.failed:
-        raise RefusedError(f"calls failed: {measured.failed}")
-
-
-async def join(members: Growing, leader: int, way: str, clients: Clients) -> Numbers:
-    """Add a new member, measure how it catches up, and remove it again."""
-    number = members.size
-    members.flags = WAYS[way]
-    busy = members.pid(leader)
-    await asyncio.to_thread(os.sync)  # unsynced writes of the last step would distort the idle baseline
-    await clients.during(asyncio.ensure_future(asyncio.sleep(IDLE_SECONDS / 2)))
-    cpu = cpu_seconds([busy])
-    began = time.perf_counter()
-    idle = await clients.during(asyncio.ensure_future(asyncio.sleep(IDLE_SECONDS)))
-    rate = (cpu_seconds([busy]) - cpu) / (time.perf_counter() - began)
-
-    async def caught_up() -> bool:
-        ahead = await members.state(leader)
-        behind = await members.state(number)
-        return ahead is not None and behind is not None and behind.applied >= ahead.applied - RATE
-
-    cpu = cpu_seconds([busy])
-    began = time.perf_counter()
-    members.start_member(number)
-    members.size += 1
-    p99 = await clients.during(asyncio.ensure_future(members.until(caught_up)))
-    seconds = time.perf_counter() - began
-    cpu = cpu_seconds([busy]) - cpu
-    state = await members.state(leader)
-    new = await members.state(number)
-    assert state is not None
-    assert new is not None
-    given = members.logged(number, "fetched a snapshot")
-    if bool(given) == (way == "from the leader"):
-        raise RefusedError(f"the state did not come {way}\n{members.log_tail(number)}")
-    size = members.logged(leader, "took a snapshot")[-1]["bytes"] if not given else 0
-    await members.ask(
-        leader, "/etcdserverpb.Cluster/MemberRemove", pb.MemberRemoveRequest(ID=new.member_id).SerializeToString()
-    )
-    members.kill(number)
-    return {
-        "seconds until it has everything": seconds,
-        "members that gave it the state": len(given[-1]["bytes_by_member"]) if given else 1,
-        "MB of it from the leader": size / 1e6,
-        "the leader's CPU meanwhile, % of a core": 100 * cpu / seconds,
-        "... before": 100 * rate,
-        "clients' p99 meanwhile, ms": p99,
-        "... before, ms": idle,
-    }
-
-
-async def measure(size: int, rounds: int, bootstrapped: bool) -> None:
-    found: dict[str, list[Numbers]] = {way: [] for way in WAYS}
-    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        members = Growing(Path(folder), FOUR if bootstrapped else 1, FOUR + rounds * len(WAYS))
-        try:
-            leader, began = await members.start(), time.perf_counter()
-            await fill(members, leader, size)
-            leader = await members.grow()
-            print(f"four members with {size / 1e9:.1f} GB after {time.perf_counter() - began:.0f} s", flush=True)
-            connections = await connect(members.urls[:FOUR], 2 * FOUR)
-            clients = Clients(connections, members.pids)
-            for turn in range(rounds):
-                for way in list(WAYS)[:: -1 if turn % 2 else 1]:
-                    numbers = await join(members, leader, way, clients)
-                    found[way].append(numbers)
-                    shown = ", ".join([f"{name}: {value:,.1f}" for name, value in numbers.items()])
-                    print(f"round {turn + 1}, {way}: {shown}", flush=True)
-            await disconnect(connections)
-        finally:
-            await members.close()
-    print(f"\n| medians of {rounds} | {' | '.join(WAYS)} |\n|---|--:|--:|")
-    for name in found["from followers"][0]:
-        values = [statistics.median([one[name] for one in numbers]) for numbers in found.values()]
-        print(f"| {name} | {' | '.join(f'{value:,.1f}' for value in values)} |")
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench.catching_up", description="Measure a new member joining four.")
-    parser.add_argument("--gigabytes", type=float, default=2.0, help="the amount of data in the cluster")
-    parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument(
-        "--bootstrapped", "--founded", action="store_true", help="start all four before loading the data"
-    )
-    options = parser.parse_args()
+async def fill(system: str, values: int, folder: Path) -> None:
+    members = Growing(system, folder)
     try:
-        event_loop()(measure(int(options.gigabytes * 1e9), options.rounds, options.bootstrapped))
-    except KeyboardInterrupt:
-        return 130
-    return 0
+        if system == "kvstore":
+            await fill_offline(members, values - LOGGED_VALUES)
+            values = LOGGED_VALUES  # these push out the start of the log, which the learner would otherwise replay
+        put = Keys(b"logged/").put(large.LARGE_BYTES)
+        connections = await connect([members.urls[await members.start()]], 8, large=True)
+        measured = await Load(connections, lambda: put, members.pids).counted(32, values)
+        await disconnect(connections)
+        if measured.failed:
+            raise RefusedError(f"calls failed: {measured.failed}")
+        await members.settled()
+    finally:
+        await members.close()
+
+
+async def p99_during(work: "asyncio.Task[float]", members: Growing, value_bytes: int) -> float:
+    """Put until `work` is done, and return the p99 latency in milliseconds."""
+    put = Keys(b"clients/%d/" % len(members.pids)).put(value_bytes)
+    latencies = Histogram()
+    connections = await connect(members.urls[:VOTERS], 2 * VOTERS, large=True)
+    while not work.done():
+        measured = await Load(connections, lambda: put, []).paced(RATE, 1.0)
+        if measured.failed:
+            raise RefusedError(f"calls failed: {measured.failed}")
+        latencies.merge(measured.histogram)
+    await disconnect(connections)
+    return latencies.percentile(99) * 1000
+
+
+async def seconds_to_catch_up(members: Growing, leader: int) -> float:
+    began = time.perf_counter()
+    async with asyncio.timeout(JOIN_SECONDS):
+        while True:
+            members.check_running()
+            behind = await members.state(LEARNER)
+            ahead = await members.state(leader)
+            if ahead is not None and behind is not None and behind.revision >= ahead.revision - RATE:
+                return time.perf_counter() - began
+            await asyncio.sleep(0.1)
+
+
+async def measure(members: Growing, value_bytes: int, figures: large.Figures) -> None:
+    leader = await members.start()
+    await asyncio.to_thread(os.sync)  # or the writing of the working copy would be measured too
+    waiting = asyncio.create_task(asyncio.sleep(BEFORE_SECONDS, BEFORE_SECONDS))
+    figures["p99 of puts before, ms"] = await p99_during(waiting, members, value_bytes)
+
+    add = pb.MemberAddRequest(peerURLs=[members.peer_urls[LEARNER]], isLearner=True)
+    await members.ask(leader, "/etcdserverpb.Cluster/MemberAdd", add.SerializeToString())
+    voters = members.pids
+    cpu_before = cpu_seconds(voters)
+    members.start_member(LEARNER)
+    joining = asyncio.create_task(seconds_to_catch_up(members, leader))
+    figures["p99 of puts meanwhile, ms"] = await p99_during(joining, members, value_bytes)
+    figures["time to catch up, s"] = await joining
+    figures["copies begun"] = members.copies()
+    figures["CPU time of the learner, s"] = cpu_seconds([members.pids[LEARNER]])
+    figures["CPU time of the voters, with the puts, s"] = cpu_seconds(voters) - cpu_before
+    figures["peak memory of the learner, MiB"] = resident_bytes(members.pids[LEARNER], "VmHWM") / MIB
+    figures["peak memory of any member, MiB"] = large.peak_memory(members)
+
+
+def copy_plainly(members: Growing, figures: large.Figures) -> None:
+    """Copy the files of a stopped voter into the learner's place, and wait until they are on the disk."""
+    target = members.data_dir(LEARNER)
+    shutil.rmtree(target)
+    os.sync()
+    began = time.perf_counter()
+    shutil.copytree(members.store(0), target)
+    os.sync()
+    figures["a plain copy of the store, s"] = time.perf_counter() - began
+
+
+async def run(options: argparse.Namespace, columns: dict[str, large.Figures]) -> None:
+    values = int(options.gigabytes * 1e9 / large.LARGE_BYTES)
+    for system in options.systems:
+        title = f"etcd {etcd_release()}" if system == "etcd" else system
+        folder = options.folder / f"catch-up-{title.replace(' ', '-')}-{options.gigabytes:g}"
+        await kept.keep(folder, partial(fill, system, values))
+        if options.only_fill:
+            continue
+        figures = columns[title] = {}
+        with kept.working_copy(folder) as copy:
+            members = Growing(system, copy)
+            try:
+                await measure(members, options.value_bytes, figures)
+            finally:
+                await members.close()
+            figures["the learner's store, GB"] = sum(map(os.path.getsize, members.store(LEARNER).iterdir())) / 1e9
+            if options.plain_copy:
+                copy_plainly(members, figures)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="bench.catching_up", description=__doc__)
+    parser.add_argument("--gigabytes", type=float, default=1.5, help="the amount of data; at least 0.2")
+    parser.add_argument("--systems", nargs="+", choices=list(COPY_BEGINS), default=list(COPY_BEGINS))
+    parser.add_argument("--value-bytes", type=int, default=VALUE_BYTES, help="of the clients' puts; 10000 is 2 MB/s")
+    parser.add_argument("--plain-copy", action="store_true", help="also time a copy of the store's files")
+    parser.add_argument("--only-fill", action="store_true", help="prepare the clusters for a later run")
+    kept.add_folder_option(parser)
+    options = parser.parse_args()
+    columns: dict[str, large.Figures] = {}
+    try:
+        event_loop()(run(options, columns))
+    finally:
+        large.show(columns)  # also after Ctrl-C
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -35,8 +35,13 @@ async def keep(folder: Path, fill: Callable[[Path], Awaitable[None]]) -> None:
 def working_copy(folder: Path) -> Iterator[Path]:
     """Yield a temporary copy, so that every run starts from the same state."""
     with tempfile.TemporaryDirectory(prefix="copy-", dir=folder.parent) as copy:
-        shutil.copytree(folder, copy, copy_function=_link_or_copy, dirs_exist_ok=True, ignore=_sockets)
+        clone(folder, Path(copy))
         yield Path(copy)
+
+
+def clone(folder: Path, target: Path) -> None:
+    """Copy a folder, with hard links where possible."""
+    shutil.copytree(folder, target, copy_function=_link_or_copy, dirs_exist_ok=True, ignore=_sockets)
 
 
 def _sockets(folder: str, names: list[str]) -> list[str]:

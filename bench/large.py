@@ -5,26 +5,22 @@ the member's own memory, not to the page cache, from which the store's files are
 """
 
 import argparse
-import asyncio
 import contextlib
 import os
 import random
-import time
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench import catching_up, kept
+from bench import kept
 from bench.__main__ import MACHINE, event_loop
-from bench.catching_up import RATE, Clients, Growing
-from bench.clusters import resident_bytes
-from bench.load import Operation, connect, disconnect
-from bench.measure import MIB, Effort, RefusedError, Scene, closed, restart
+from bench.clusters import Members, resident_bytes
+from bench.load import Operation
+from bench.measure import MIB, Effort, Scene, closed, restart
 from bench.messages import POOL, PUT, RANGE, VALUE_BYTES, Keys, field
 from bench.report import commit, markdown
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.data.folders import StateFolders
 from kvstore.state.origins import encode_author, encode_plain_origin, encode_record
 
@@ -33,7 +29,6 @@ QUOTA_BYTES: Final = 64 << 30
 LARGE_BYTES: Final = 16 << 10
 SMALL_PER_LARGE: Final = 2
 ENTRY_OBJECTS: Final = 64  # large values in each entry of the fill
-LOGGED_BYTES: Final = 160 << 20  # more than a member keeps of its log
 PAGE_KEYS: Final = 500
 SMALL: Final = Keys(b"small/")
 LARGE: Final = Keys(b"large/")
@@ -41,12 +36,11 @@ LARGE: Final = Keys(b"large/")
 Figures = dict[str, float]
 
 
-class Limited(Growing):
-    """One member with limited memory, which a second one can join."""
+class Limited(Members):
+    """One member with limited memory."""
 
-    def __init__(self, folder: Path, *flags: str) -> None:
-        super().__init__(folder, 1, 2)
-        self.flags = [f"--quota-backend-bytes={QUOTA_BYTES}", *flags]
+    def __init__(self, folder: Path) -> None:
+        super().__init__("kvstore", folder, size=1, flags=[f"--quota-backend-bytes={QUOTA_BYTES}"])
 
     def command(self, number: int) -> list[str]:
         return ["prlimit", f"--data={MEMORY_BYTES}", *super().command(number)]
@@ -125,62 +119,7 @@ async def rates(scene: Scene, title: str, operation: Operation, clients: int) ->
     }
 
 
-def received_bytes(members: Limited) -> int:
-    """Return the size of the new member's incomplete snapshot."""
-    size = 0
-    with contextlib.suppress(FileNotFoundError):  # the member renames what is complete
-        for path in members.data_dir(1).glob("state-*.part/*"):
-            size += path.stat().st_size
-    return size
-
-
-async def follow_copy(members: Limited, figures: Figures) -> None:
-    """Keep the figures of the copy up to date, so that an interrupted run shows them too."""
-    began = time.perf_counter()
-    while not received_bytes(members):
-        figures["until the copy begins, s"] = time.perf_counter() - began
-        await asyncio.sleep(0.1)
-    began = time.perf_counter()
-    while True:
-        await asyncio.sleep(1)
-        megabytes = received_bytes(members) / 1e6
-        if megabytes > figures.get("copied, MB", 0):
-            figures["copied, MB"] = megabytes
-            figures["copied, MB/s"] = megabytes / (time.perf_counter() - began)
-
-
-async def catch_up(members: Limited, scene: Scene, figures: Figures) -> None:
-    """Start a second member while clients put, and wait until it has applied nearly everything."""
-    # The log lacks the keys of `fill`. Push its first entries out, or the new member would replay it instead.
-    await catching_up.fill(members, 0, LOGGED_BYTES)
-    moved = pb.MemberUpdateRequest(ID=(await scene.state()).member_id, peerURLs=members.peer_urls[:1])
-    await members.ask(0, "/etcdserverpb.Cluster/MemberUpdate", moved.SerializeToString())  # each run has new ports
-
-    async def has_caught_up() -> bool:
-        leader = await members.state(0)
-        new = await members.state(1)
-        if leader is None or new is None:
-            return False
-        if new.applied >= leader.applied and new.revision < leader.revision:
-            raise RefusedError("the new member has not copied the store")
-        return new.revision >= leader.revision - RATE
-
-    connections = await connect(members.urls[:1], 8)
-    clients = Clients(connections, members.pids)
-    began = time.perf_counter()
-    members.start_member(1)
-    following = asyncio.ensure_future(follow_copy(members, figures))
-    waiting = asyncio.ensure_future(members.until(has_caught_up))
-    try:
-        figures["p99 of puts during the catch-up, ms"] = await clients.during(waiting)
-    finally:
-        following.cancel()
-        waiting.cancel()
-    figures["a new member catches up, s"] = time.perf_counter() - began
-    await disconnect(connections)
-
-
-def peak_memory(members: Limited) -> float:
+def peak_memory(members: Members) -> float:
     return max(resident_bytes(pid, "VmHWM") for pid in members.pids) / MIB
 
 
@@ -192,9 +131,6 @@ async def measure(members: Limited, objects: int, options: argparse.Namespace, f
             figures |= await rates(scene, f"{size:,} B, {title}", operation, clients)
     figures["peak memory, MiB"] = peak_memory(members)
     figures["restart after `kill -9`, s"] = (await restart(scene))["restart_s"]
-    if not options.no_catch_up:
-        await catch_up(members, scene, figures)
-        figures["peak memory of either member meanwhile, MiB"] = peak_memory(members)
 
 
 async def run(options: argparse.Namespace, columns: dict[str, Figures]) -> None:
@@ -207,7 +143,7 @@ async def run(options: argparse.Namespace, columns: dict[str, Figures]) -> None:
             continue
         with kept.working_copy(folder) as copy:
             drop_from_page_cache(copy)
-            members = Limited(copy, f"--snapshot-bytes-per-second={options.copy_rate * MIB}")
+            members = Limited(copy)
             try:
                 await measure(members, objects, options, columns.setdefault(f"{gigabytes:g} GB", {}))
             finally:
@@ -224,11 +160,9 @@ def show(columns: dict[str, Figures]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.large", description=__doc__)
-    parser.add_argument("--gigabytes", type=float, default=30, help="of values; the disk needs 2.5 times as much")
+    parser.add_argument("--gigabytes", type=float, default=30, help="of values; the disk needs 1.5 times as much")
     kept.add_folder_option(parser)
     parser.add_argument("--seconds", type=float, default=3, help="the length of each window")
-    parser.add_argument("--copy-rate", type=int, default=1024, help="the limit for copying to the new member, in MiB/s")
-    parser.add_argument("--no-catch-up", action="store_true", help="add no member")
     parser.add_argument("--no-tenth", action="store_true", help="leave out the smaller store")
     parser.add_argument("--only-fill", action="store_true", help="prepare the stores for a later run")
     options = parser.parse_args()
