@@ -1,6 +1,8 @@
 """Log compaction: decides how much of the log can be removed, and removes it."""
 
 import asyncio
+import logging
+from collections.abc import Callable
 
 from raft.config import NodeConfig
 from raft.core import membership
@@ -11,9 +13,12 @@ from raft.runtime import Runtime
 from raft.storage.base import LogStorage
 from raft.types import Index
 
+logger = logging.getLogger("raft.node")
+
 
 class Compactions:
     def __init__(self, config: NodeConfig, storage: LogStorage) -> None:
+        self.pin_bytes_max: Callable[[], int] = lambda: config.snapshot_pin_bytes
         self._config = config
         self._storage = storage
         self._asked: list[tuple[Index, asyncio.Future[None]]] = []
@@ -37,6 +42,7 @@ class Compactions:
         if self._must_seal:
             self._must_seal = False
             await runtime.run(self._storage.seal)
+        first_index = self._storage.first_index
         index = self._target(raw, applied, pinned)
         sealed = self._storage.sealed_index
         if sealed is not None and sealed <= min(max([asked for asked, _ in self._asked]), applied):
@@ -46,6 +52,13 @@ class Compactions:
         elif index >= self._storage.first_index:
             await fail_async("raftBeforeCompact")
             await runtime.run(self._storage.compact, index, *raw.configuration_at(index))
+        if pinned is not None and first_index <= pinned + 1 < self._storage.first_index:
+            cause = "it was sealed" if sealed is not None else f"it outgrew the room of {self.pin_bytes_max()} bytes"
+            logger.warning(
+                "%x gave up the log that it kept for the receiver of a snapshot, which needs a newer one now: %s",
+                self._config.core.node_id,
+                cause,
+            )
         membership.compacted(raw.raft)
         for _, future in self._asked[:count]:
             if not future.done():
@@ -66,7 +79,7 @@ class Compactions:
         if (
             pinned is not None
             and storage.first_index - 1 <= pinned < index
-            and storage.bytes_after(pinned) <= self._config.snapshot_pin_bytes
+            and storage.bytes_after(pinned) <= self.pin_bytes_max()
         ):
             return pinned
         return index

@@ -361,6 +361,10 @@ class Node(Copyable):
         """Set a callback that gets other members to send a snapshot in the leader's place (see sending.py)."""
         self._sending.deputy = deputy
 
+    def limit_pinned_log(self, bytes_max: Callable[[], int]) -> None:
+        """Replace NodeConfig.snapshot_pin_bytes by a limit that can change, such as the free disk space."""
+        self._compactions.pin_bytes_max = bytes_max
+
     # The loop
 
     async def _drive(self, raw: RawNode) -> None:

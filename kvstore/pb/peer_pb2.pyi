@@ -1485,21 +1485,27 @@ class OpenStateRequest(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    ACCEPTS_TAGS_FIELD_NUMBER: _builtins.int
     header: _builtins.bytes
-    """The header of another member's checkpoint. If set, the receiver does not create a checkpoint. Instead it reports
-    which of the header's files it also has.
-    """
+    """Members up to 0.5 set this to look for further sources of another member's checkpoint. The response is then empty."""
     member: _builtins.int
-    """The caller's id, for metrics. Older members send 0."""
+    """The caller's id. Older members send 0."""
+    index: _builtins.int
+    """The checkpoint must include this committed entry. 0: it must include all that was committed before the call."""
+    accepts_tags: _builtins.bool
+    """The header may identify files by tags instead of hashes, and pieces may have 1 MiB. Not set by members up to 0.5."""
     def __init__(
         self,
         *,
         header: _builtins.bytes = ...,
         member: _builtins.int = ...,
+        index: _builtins.int = ...,
+        accepts_tags: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "member", b"member"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tags", b"accepts_tags", "header", b"header", "index", b"index", "member", b"member"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1513,25 +1519,19 @@ class OpenStateResponse(_message.Message):
 
     NUMBER_FIELD_NUMBER: _builtins.int
     HEADER_FIELD_NUMBER: _builtins.int
-    COMMON_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Identifies the checkpoint, which is kept for a minute after its last read."""
     header: _builtins.bytes
     """An encoded raft.v1.SnapshotChunk."""
-    @_builtins.property
-    def common(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions, in the request's header, of the files that the receiver also has."""
-
     def __init__(
         self,
         *,
         number: _builtins.int = ...,
         header: _builtins.bytes = ...,
-        common: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["common", b"common", "header", b"header", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "number", b"number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1546,33 +1546,29 @@ class ReadStateRequest(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     FILE_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    SIZE_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
+    FILE_ID_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """As in OpenStateResponse."""
     file: _builtins.int
     """The file's position in the header."""
     offset: _builtins.int
-    name: _builtins.str
-    """An alternative to `number`: the name of a file that the receiver shares with another member's checkpoint."""
-    size: _builtins.int
-    """The size of that file, in bytes."""
     done: _builtins.bool
     """The transfer is complete, so the checkpoint can be deleted. The response has no piece."""
+    file_id: _builtins.str
+    """The file's hash or tag in hex, since a restarted member uses `number` again. Not set by members up to 0.5."""
     def __init__(
         self,
         *,
         number: _builtins.int = ...,
         file: _builtins.int = ...,
         offset: _builtins.int = ...,
-        name: _builtins.str = ...,
-        size: _builtins.int = ...,
         done: _builtins.bool = ...,
+        file_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "file", b"file", "name", b"name", "number", b"number", "offset", b"offset", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "file", b"file", "file_id", b"file_id", "number", b"number", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1652,12 +1648,15 @@ class CatchUpRequest(_message.Message):
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     SOURCES_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
     leader: _builtins.int
     term: _builtins.int
     """The leader's term."""
+    index: _builtins.int
+    """The leader keeps its log after this committed entry, and is itself the last source. Leaders up to 0.5 send 0."""
     @_builtins.property
     def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Members that have the complete state, the best source first."""
+        """Followers that have the complete state, in the order in which to try them."""
 
     def __init__(
         self,
@@ -1665,10 +1664,11 @@ class CatchUpRequest(_message.Message):
         leader: _builtins.int = ...,
         term: _builtins.int = ...,
         sources: _abc.Iterable[_builtins.int] | None = ...,
+        index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader", "sources", b"sources", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "leader", b"leader", "sources", b"sources", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1681,15 +1681,19 @@ class CatchUpResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INSTALLED_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     installed: _builtins.bool
+    failure: _builtins.str
+    """Why the fetch has failed, if the request has an `index`. After an error status, the leader pushes its snapshot."""
     def __init__(
         self,
         *,
         installed: _builtins.bool = ...,
+        failure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["installed", b"installed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "installed", b"installed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

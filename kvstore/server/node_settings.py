@@ -10,6 +10,7 @@ from raft.node import NodeConfig
 # to batch a few consecutive writes of one client.
 THRIFT_SECONDS: Final = 0.005
 INLINE_BYTES_MAX: Final = 64 << 10  # larger log writes run in a thread, so an entry can be applied meanwhile
+UNLIMITED_RATE: Final = 1 << 50  # bytes per second; to the node, 0 means its own default limit
 
 
 def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
@@ -24,7 +25,7 @@ def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
         sync="thread" if config.sync == "thread" else "inline",
         inline_bytes_max=INLINE_BYTES_MAX,
         thrift_seconds=THRIFT_SECONDS,
-        snapshot_bytes_per_second=config.snapshot_bytes_per_second,
+        snapshot_bytes_per_second=config.snapshot_bytes_per_second or UNLIMITED_RATE,
         catch_up_bytes=config.snapshot_catchup_bytes,
         catch_up_entries=config.snapshot_catchup_entries,
         check_fitness=True,

@@ -105,7 +105,7 @@ _MEMBER: Final = [
         "snapshot-bytes-per-second",
         "int",
         "0",
-        "Rate limit for sending or receiving a snapshot; 0 means 32 MiB per second.",
+        "Rate limit for sending or receiving a snapshot; 0 means no limit.",
     ),
     Setting(
         "log-segment-bytes",

@@ -17,16 +17,8 @@ from raft.types import NodeId
 Receive = Callable[[list[Message]], None]
 Respond = Callable[[bytes], Awaitable[bytes]]
 
-# The bounds on the speed of a snapshot transfer, in bytes per second. A transfer takes at most a quarter of the event
-# loop's time.
-SPEED_MIN: Final = 8 << 20
-SPEED_MAX: Final = 32 << 20
-LATE_SECONDS: Final = 0.005
-# A transfer that falls behind may catch up by at most this many seconds, so it averages SPEED_MIN on a busy loop.
-BEHIND_SECONDS: Final = 0.25
-# The speed is multiplied by this factor after each piece sent on time, and halved after a late one. It levels off when
-# one piece in 70 is late. Clients see those delays in their 99th percentile latency.
-FASTER: Final = 1.01
+SPEED_MAX: Final = 32 << 20  # the default limit of a snapshot transfer, in bytes per second
+BEHIND_SECONDS: Final = 0.25  # a transfer that falls behind its limit may make up for this much time
 
 
 class Transport(ABC):
@@ -86,35 +78,20 @@ class Network(ABC):
 
 @final
 class Pace:
-    """Rate-limits a snapshot transfer, and backs off in favour of other work.
-
-    If a piece's timer fires late, the event loop is busy and clients are delayed too. The transfer then halves its
-    speed, and speeds up again with each piece that is on time.
-    """
+    """Rate-limits a snapshot transfer."""
 
     def __init__(self, bytes_per_second: int = 0) -> None:
         """A limit of 0 means SPEED_MAX."""
-        self._most = bytes_per_second or SPEED_MAX
+        self._speed = bytes_per_second or SPEED_MAX
         # Each piece has a fixed cost, so a raised limit is reached with larger pieces instead of more of them.
-        scale = min(max(self._most // SPEED_MAX, 1), PIECE_BYTES_MAX // PIECE_BYTES)
+        scale = min(max(self._speed // SPEED_MAX, 1), PIECE_BYTES_MAX // PIECE_BYTES)
         self.piece_bytes = scale * PIECE_BYTES
-        self._least = min(self._most, scale * SPEED_MIN)
-        self._speed: float = self._least
         self._due = 0.0  # when the next piece may leave, on the loop's clock
-        self._slowed = 0.0  # the time at which the loop was last late
 
     async def spend(self, size: int) -> None:
-        clock = asyncio.get_running_loop().time
-        asked = clock()
-        self._due = max(self._due, asked - BEHIND_SECONDS) + size / self._speed
-        due = max(self._due, asked)
-        await asyncio.sleep(due - asked)
-        now = clock()
-        if now - due <= LATE_SECONDS:
-            self._speed = min(self._speed * FASTER, self._most)
-        elif asked >= self._slowed:  # halve the speed once per stall, however many pieces were waiting
-            self._slowed = now
-            self._speed = max(self._speed / 2, self._least)
+        now = asyncio.get_running_loop().time()
+        self._due = max(self._due, now - BEHIND_SECONDS) + size / self._speed
+        await asyncio.sleep(max(self._due - now, 0))
 
 
 def by_peer(messages: list[Message]) -> dict[NodeId, list[Message]]:

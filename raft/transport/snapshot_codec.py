@@ -92,17 +92,17 @@ def encode_piece(piece: Piece) -> bytes:
     return pb.SnapshotChunk(piece=body).SerializeToString()
 
 
-def decode_piece(data: bytes) -> Piece:
+def decode_piece(data: bytes, bytes_max: int = CHUNK_BYTES_MAX) -> Piece:
     """Decode a piece. Raises MalformedMessage, also for a wrong checksum."""
-    if len(data) > CHUNK_BYTES_MAX:
+    if len(data) > bytes_max:
         raise MalformedMessage(f"a snapshot's piece of {len(data)} bytes is too large")
     chunk = _parse(pb.SnapshotChunk, data)
-    piece = chunk.piece
-    if chunk.WhichOneof("body") != "piece" or not piece.data:
+    piece = Piece(chunk.piece.file, chunk.piece.offset, chunk.piece.data)  # each access to the field copies its data
+    if not piece.data:
         raise MalformedMessage("a snapshot's piece without data")
-    if crc32(piece.data) != piece.crc:
+    if crc32(piece.data) != chunk.piece.crc:
         raise MalformedMessage("a snapshot piece was corrupted in transit")
-    return Piece(piece.file, piece.offset, piece.data)
+    return piece
 
 
 def encode_greeting(cluster_id: int, node_id: NodeId, instance: int, offsets: list[int]) -> bytes:

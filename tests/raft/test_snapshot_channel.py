@@ -22,7 +22,7 @@ from raft.snapshot import (
     SnapshotReceiver,
 )
 from raft.transport import base
-from raft.transport.base import LATE_SECONDS, SPEED_MAX, SPEED_MIN, Pace
+from raft.transport.base import SPEED_MAX, Pace
 from raft.transport.grpc import METADATA_KEYS, Arguments, default_channel
 from raft.transport.grpc_snapshots import METHOD, WINDOW_BYTES
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_ack, decode_piece, encode_header, encode_piece
@@ -285,32 +285,12 @@ def test_pieces_grow_only_with_a_raised_limit() -> None:
     assert sizes == [PIECE_BYTES, PIECE_BYTES, 2 * PIECE_BYTES, PIECE_BYTES_MAX]
 
 
-async def test_pace_keeps_a_minimum_rate_even_if_every_sleep_overshoots(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pace_reaches_its_limit_even_if_every_sleep_overshoots(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     pace = Pace()
     clock.late = 0.05
     await clock.speed(pace, 1000)
-    assert await clock.speed(pace, 1000) == pytest.approx(SPEED_MIN, rel=0.05)
-
-
-async def test_raised_limit_raises_the_minimum_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock(monkeypatch)
-    clock.late = 0.05
-    pace = Pace(100 * SPEED_MAX)
-    await clock.speed(pace, 1000)
-    assert await clock.speed(pace, 1000) == pytest.approx(4 * SPEED_MIN, rel=0.05)
-
-
-async def test_pace_slows_down_while_the_event_loop_lags(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock(monkeypatch)
-    pace = Pace()
-    await clock.speed(pace, 1000)
-    assert await clock.speed(pace, 100) == pytest.approx(SPEED_MAX, rel=0.01)
-    clock.late = 2 * LATE_SECONDS
-    assert await clock.speed(pace, 1000) < SPEED_MAX / 2
-    clock.late = 0.0
-    await clock.speed(pace, 1000)
-    assert await clock.speed(pace, 100) == pytest.approx(SPEED_MAX, rel=0.01)
+    assert await clock.speed(pace, 1000) == pytest.approx(SPEED_MAX, rel=0.05)
 
 
 # gRPC

@@ -1,9 +1,9 @@
-"""Catch-up: a member that needs a snapshot fetches it from followers, so that the leader has time for writes.
+"""Catch-up: a member that needs a snapshot fetches it, from a follower if possible, to spare the leader.
 
-    leader --CatchUp(followers)--> the member --OpenState, ReadState--> followers     (fetching.py)
+    leader --CatchUp(followers, index)--> the member --OpenState, ReadState--> a follower, or the leader  (fetching.py)
 
-Installation is the same as for a snapshot from the leader (raft/receiving.py). The leader sends its own snapshot if no
-follower can provide one.
+The leader keeps its log after `index` meanwhile, and the snapshot includes that entry. If either of the two runs 0.5 or
+earlier, and no follower provides a snapshot, the leader pushes its own as the raft library does (raft/sending.py).
 """
 
 import asyncio
@@ -14,6 +14,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.failpoints import fail_async
+from kvstore.common.room import DISK_RESERVE_BYTES, free_disk_bytes
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.pb.peer_pb2 import CatchUpRequest, CatchUpResponse
 from kvstore.server.data.fetching import fetch
@@ -29,7 +30,7 @@ log = structlog.get_logger(__name__)
 RESPONSE_SECONDS: Final = 2.0
 ASK_SECONDS: Final = 10.0  # the leader's timeout for that call
 
-ANOTHER_LEADER: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was superseded by another leader's request")
+SUPERSEDED: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was superseded by a later request")
 
 
 @final
@@ -40,53 +41,70 @@ class CatchUp:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._fetching: asyncio.Task[KvError | None] | None = None
-        self._requested_by = (0, 0)  # the id and the term of the leader that requested the current fetch
+        self._fetching: asyncio.Task[str] | None = None
+        self._request = CatchUpRequest()  # the request for the current fetch
+        self._last_source = 0
         calls.methods[CATCH_UP] = self._answer
+        replica.node.limit_pinned_log(self._room_for_log)
 
     # The leader
 
+    def _room_for_log(self) -> int:
+        """The log for a receiver may grow as large as the free space, so it takes half of the room at most."""
+        return max(free_disk_bytes(self._replica.config.data_dir) - DISK_RESERVE_BYTES, 0)
+
     async def depute(self, peer: int, term: int) -> bool:
-        """Have `peer` fetch a snapshot from followers, and return whether it did. Implements raft.sending.Deputy."""
-        sources = self._sources(peer)
-        if not sources:
-            return False
+        """Have `peer` fetch a snapshot, and return whether it did. Implements raft.sending.Deputy."""
+        replica = self._replica
         name = self._peers.name_of(peer)
-        request = CatchUpRequest(leader=self._replica.member_id, term=term, sources=sources).SerializeToString()
+        index = replica.node.status().commit
+        request = CatchUpRequest(leader=replica.member_id, term=term, sources=self._sources(peer), index=index)
         try:
-            while not await self._request_catch_up(peer, request):
-                pass  # no pause is needed, since the peer delays each response for up to RESPONSE_SECONDS
+            # No pause is needed, since the peer delays each response for up to RESPONSE_SECONDS.
+            while not await self._request_catch_up(peer, request.SerializeToString()):
+                if replica.log.first_index > index + 1:
+                    # A new attempt keeps the files that have arrived, whereas they are lost to it once installed.
+                    raise SnapshotFailed("the log after it was deleted, for lack of disk space or for an erasure")
         except KvError as error:
             # The peer is unreachable, so the leader could not send to it either.
             if error in (TIMEOUT, TIMEOUT_CONNECTION_LOST):
                 raise SnapshotFailed(error.message) from error
-            log.info("no follower can provide a snapshot; the leader sends its own", member=name, reason=error.message)
+            log.info("member cannot fetch a snapshot; the leader sends its own", member=name, reason=error.message)
             return False
-        log.info("member received a snapshot from followers", member=name)
+        log.info("member has fetched and installed its snapshot", member=name)
         return True
 
     async def _request_catch_up(self, peer: int, request: bytes) -> bool:
         """Have the peer start or continue its fetch, and return whether it has installed the snapshot."""
-        return CatchUpResponse.FromString(await self._calls.ask(peer, CATCH_UP, request, ASK_SECONDS)).installed
+        response = CatchUpResponse.FromString(await self._calls.ask(peer, CATCH_UP, request, ASK_SECONDS))
+        if response.failure:
+            raise SnapshotFailed(response.failure)
+        return response.installed
 
     def _sources(self, peer: int) -> list[int]:
-        """Return the connected followers that are replicating, sorted by log length, longest first."""
+        """Return the connected followers that are replicating. A fixed order lets a restarted peer resume."""
         connected = {link.member for link in self._peers.links() if link.is_connected}
         connected.discard(peer)
         followers = []
         for member, progress in self._replica.node.status().progress.items():
             if member in connected and progress.state is ProgressState.REPLICATE:
-                followers.append((progress.match_index, member))
-        return [member for _, member in sorted(followers, reverse=True)]
+                followers.append(member)
+        return sorted(followers)
 
     # The member that needs the snapshot
 
     async def _answer(self, raw: bytes) -> bytes:
         """Start the fetch unless it is running, wait for it briefly, and report whether the snapshot is installed."""
+        try:
+            await fail_async("catchUpBeforeOpen")
+        except OSError as error:
+            raise KvError(Code.ABORTED, f"etcdserver: {error}") from error
+
         request = CatchUpRequest.FromString(raw)
-        if self._fetching is None or self._requested_by != (request.leader, request.term):
+        # The leader keeps no log between two attempts, so each of them needs a new frozen copy.
+        if self._fetching is None or self._request != request:
             self.stop()
-            self._requested_by = request.leader, request.term
+            self._request = request
             self._fetching = asyncio.create_task(self._fetch(request))
 
         fetching = self._fetching
@@ -94,30 +112,35 @@ class CatchUp:
         if not fetching.done():
             return CatchUpResponse(installed=False).SerializeToString()
         if self._fetching is not fetching:
-            raise ANOTHER_LEADER.fresh()
+            raise SUPERSEDED.fresh()
 
         self._fetching = None
-        error = fetching.result()
-        if error is not None:
-            raise error.fresh()
-        return CatchUpResponse(installed=True).SerializeToString()
+        failure = fetching.result()
+        if failure and not request.index:  # a leader up to 0.5 expects an error status
+            raise KvError(Code.ABORTED, f"etcdserver: {failure}")
+        return CatchUpResponse(installed=not failure, failure=failure).SerializeToString()
 
-    async def _fetch(self, request: CatchUpRequest) -> KvError | None:
-        """Fetch and install the snapshot. An error is returned, since no call may be waiting for this task."""
+    async def _fetch(self, request: CatchUpRequest) -> str:
+        """Fetch and install the snapshot. A failure's reason is returned, since no call may wait for this task."""
 
         async def begin(header: SnapshotHeader) -> SnapshotArrival:
             """Receive the snapshot as if it came from the leader, so that the leader gets the acknowledgement."""
-            return await self._replica.node.receiver.begin(replace(header, sender=request.leader, term=request.term))
+            arrival = await self._replica.node.receiver.begin(replace(header, sender=request.leader, term=request.term))
+            self._last_source = header.sender
+            return arrival
 
+        sources = list(request.sources)
+        if request.index:
+            sources.append(request.leader)
+        # Only the source of an interrupted fetch has the files that have already arrived, so it goes first.
+        sources.sort(key=lambda source: source != self._last_source)
         try:
-            await fail_async("catchUpBeforeOpen")
             meter = partial(self._peers.traffic.transfer, "receive")
-            await fetch(self._calls.ask, self._replica.member_id, list(request.sources), begin, meter)
-        except KvError as error:
-            return error
+            await fetch(self._calls.ask, self._replica.member_id, sources, begin, meter, request.index)
         except (SnapshotFailed, OSError) as error:
-            return KvError(Code.ABORTED, f"etcdserver: {error}")
-        return None
+            return str(error)
+        self._last_source = 0
+        return ""
 
     def stop(self) -> None:
         if self._fetching is not None:

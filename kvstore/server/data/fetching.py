@@ -1,8 +1,7 @@
-"""Fetches a snapshot from other members, whose side is in sharing.py.
+"""Fetches a snapshot from another member, whose side is in sharing.py.
 
-One member, the *first source*, makes a frozen copy of its store and lists the files. They are then downloaded from it
-and from any other member that has them too (transfer.py). If the first source fails, the next member takes its place.
-Data that has already arrived is kept for the files that the new frozen copy also has.
+The *source* makes a frozen copy of its store and lists the files, which are then downloaded (transfer.py). If the
+source fails, the next member takes its place. Complete files are kept if the next frozen copy has them too.
 """
 
 from collections.abc import Awaitable, Callable
@@ -11,14 +10,16 @@ from functools import partial
 from typing import Final, TypeAlias, final
 
 import structlog
+from google.protobuf.message import DecodeError
 
-from kvstore.errors import Code, KvError
+from kvstore.errors import KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest
 from kvstore.server.data.snapshot_writer import FolderWriter
-from kvstore.server.data.transfer import SOURCE_ERRORS, Transfer
+from kvstore.server.data.transfer import Transfer
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, Ask
-from raft.snapshot import SnapshotArrival, SnapshotFile, SnapshotHeader
+from raft.errors import MalformedMessage
+from raft.snapshot import SnapshotArrival, SnapshotFailed, SnapshotFile, SnapshotHeader
 from raft.transport.snapshot_codec import decode_header
 from raft.types import SnapshotMeta
 
@@ -26,48 +27,47 @@ log = structlog.get_logger(__name__)
 
 # Prepares this member to receive the snapshot with the given header, as SnapshotReceiver.begin does.
 BeginArrival: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]
-# Takes the first source's id, and returns a context manager that records the transfer in the metrics.
+# Takes the source's id, and returns a context manager that records the transfer in the metrics.
 TransferMeter: TypeAlias = Callable[[int], AbstractContextManager[object]]
 
-OPEN_SECONDS: Final = 600.0  # a source may need this long to compute the checksums of a large state
+OPEN_SECONDS: Final = 600.0  # a source up to 0.5 hashes its whole store first
 RELEASE_SECONDS: Final = 5.0
-
-NO_SOURCE: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
 
 
 async def fetch(
-    ask: Ask, own_id: int, members: list[int], begin: BeginArrival, meter: TransferMeter = nullcontext
+    ask: Ask, own_id: int, members: list[int], begin: BeginArrival, meter: TransferMeter = nullcontext, index: int = 0
 ) -> SnapshotMeta:
-    """Fetch a snapshot from `members`. Returns once all files have arrived and `SnapshotArrival.finish` is done.
+    """Fetch a snapshot from the first of `members` that provides one. Raises SnapshotFailed, OSError.
 
-    `ask` calls an RPC of another member. Raises NO_SOURCE if no member can provide a snapshot. Errors from `begin` and
-    from the SnapshotArrival propagate.
+    `ask` calls an RPC of another member. The snapshot includes the entry `index`, or by default all committed ones.
     """
-    for first in members:
-        others = [member for member in members if member != first]
+    request = OpenStateRequest(member=own_id, index=index, accepts_tags=True).SerializeToString()
+    reason = "no other member has one"
+    for source in members:
         try:
-            return await _fetch_from(ask, own_id, first, others, begin, meter)
-        except SOURCE_ERRORS as error:
-            log.warning("could not fetch a snapshot from a member", member=f"{first:x}", reason=str(error))
-    raise NO_SOURCE.fresh()
+            return await _fetch_from(ask, source, request, begin, meter)
+        except (KvError, DecodeError, MalformedMessage, SnapshotFailed) as error:
+            reason = str(error)
+            log.warning("could not fetch a snapshot from a member", member=f"{source:x}", reason=reason)
+    raise SnapshotFailed(f"could not fetch a snapshot: {reason}")
 
 
-async def _fetch_from(
-    ask: Ask, own_id: int, first: int, others: list[int], begin: BeginArrival, meter: TransferMeter
-) -> SnapshotMeta:
-    request = OpenStateRequest(member=own_id).SerializeToString()
-    frozen_copy = OpenStateResponse.FromString(await ask(first, OPEN_STATE, request, OPEN_SECONDS))
-    header = decode_header(frozen_copy.header, first)
+async def _fetch_from(ask: Ask, source: int, request: bytes, begin: BeginArrival, meter: TransferMeter) -> SnapshotMeta:
+    frozen_copy = OpenStateResponse.FromString(await ask(source, OPEN_STATE, request, OPEN_SECONDS))
+    header = decode_header(frozen_copy.header, source)
 
-    with meter(first):
+    with meter(source):
         arrival = await begin(header)
+        missing_bytes = header.size - sum(arrival.offsets)
+        log.info("fetching a snapshot", member=f"{source:x}", bytes=header.size, missing_bytes=missing_bytes)
         try:
-            await Transfer(ask, first, frozen_copy.number, header, arrival).run(others)
+            await Transfer(ask, source, frozen_copy.number, header.files).run(arrival)
+            log.info("fetched a snapshot", bytes_by_member={f"{source:x}": missing_bytes})
             await arrival.finish()
         finally:
             arrival.abandon()  # has no effect after `finish`
 
-    await _release_copy(ask, first, frozen_copy.number)
+    await _release_copy(ask, source, frozen_copy.number)
     return header.meta
 
 

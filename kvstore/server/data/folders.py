@@ -3,7 +3,7 @@
     DATA/CURRENT          "1 state-120": the format, and the folder in use
     DATA/state-120/       a state that was installed as the snapshot of entry 120
     DATA/state-0/         the state of a member that has never installed a snapshot
-    DATA/state-560.part/  a snapshot that is being received; its files are named by their checksums
+    DATA/state-560.part/  a snapshot that is being received; its files are named by their hashes or tags
     DATA/snapshot-3/      a frozen copy of the state that is being sent, the third one of this process
 
 One rename of CURRENT replaces the state: the old directory is in use before it, and the new one after it. Both are

@@ -1,46 +1,40 @@
 """Serves this member's state to a member that fetches a snapshot (fetching.py).
 
-The receiver downloads from several members at once. It asks one of them, the first source, for a *frozen copy*: a
-folder of hard links to the files of that member's store.
+The snapshot is a *frozen copy*: a folder of hard links to the files of this member's store.
 
     OpenState()                       makes a frozen copy, and returns its number and a header that lists its files
-    ReadState(number, file, offset)   returns a piece of a file of the frozen copy
+    ReadState(number, file, offset)   returns a piece of a file of the frozen copy, with its CRC
     ReadState(number, done)           removes the frozen copy
-
-The other members make no copy. They help with those of the listed files that their current stores have too.
-
-    OpenState(header)                 returns which of the header's files this member has
-    ReadState(name, offset)           returns a piece of such a file
 
 Headers and pieces use the same encoding and checks as raft's snapshots.
 """
 
 import asyncio
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final, final
 
 from kvstore.common import failpoints
-from kvstore.errors import MALFORMED, TOO_MANY_REQUESTS, Code, KvError
+from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
-from kvstore.server.data.snapshot_reader import FolderReader, is_immutable
+from kvstore.server.data.snapshot_reader import FolderReader
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, LeaderCalls
 from kvstore.server.members.traffic import PeerTraffic
+from kvstore.server.node_settings import UNLIMITED_RATE
 from kvstore.server.replica import Replica
-from raft.errors import MalformedMessage
 from raft.snapshot import SnapshotHeader
 from raft.transport.base import Pace
-from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_header, encode_header, encode_piece
+from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, encode_header, encode_piece
 
 KEEP_SECONDS: Final = 60.0  # a frozen copy is removed when nobody has read it for this long
 # The maximum number of frozen copies that are open at the same time.
 OPEN_MAX: Final = 4
+LARGE_PIECE_BYTES: Final = 1 << 20
 
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
+BEHIND: Final = KvError(Code.UNAVAILABLE, "etcdserver: this member is too far behind to provide a snapshot")
 
 
 @dataclass(slots=True)
@@ -48,6 +42,8 @@ class _OpenCopy:
     """A frozen copy that another member reads."""
 
     reader: FolderReader
+    receiver: int
+    piece_bytes: int
     record_end: Callable[[bool], None]  # records in the metrics whether the transfer has succeeded
     idle_timer: asyncio.TimerHandle
 
@@ -59,7 +55,8 @@ class StateSource:
     def __init__(self, replica: Replica, calls: LeaderCalls, snapshots: Snapshots, traffic: PeerTraffic) -> None:
         self._replica = replica
         self._snapshots = snapshots
-        self._pace = Pace(replica.config.snapshot_bytes_per_second)
+        self._pace = Pace(replica.config.snapshot_bytes_per_second or UNLIMITED_RATE)
+        self._reading = asyncio.Lock()  # reads in order let the kernel read ahead, and leave the other cores alone
         self._traffic = traffic
         self._open_copies: dict[int, _OpenCopy] = {}  # the open frozen copies, by the number that OpenState returned
         self._last_number = 0
@@ -68,35 +65,41 @@ class StateSource:
 
     async def _serve_open_state(self, raw: bytes) -> bytes:
         request = OpenStateRequest.FromString(raw)
-        if request.header:  # the caller fetches another member's frozen copy, and looks for further sources
-            return await self._report_common_files(request.header)
-        return await self._open_copy(request.member)
+        if request.header:  # a member up to 0.5 looks for further sources, and does without them
+            return OpenStateResponse().SerializeToString()
 
-    async def _open_copy(self, receiver: int) -> bytes:
-        """Make a frozen copy that has everything that was committed before the call."""
-        await self._replica.linearizable()
+        await self._wait_for_entry(request.index)
+        for number, copy in list(self._open_copies.items()):
+            if request.member and copy.receiver == request.member:  # it has given up its earlier attempt
+                self._close(number)
         if len(self._open_copies) >= OPEN_MAX:
             raise TOO_MANY_REQUESTS.fresh()
 
-        reader = await self._snapshots.take()
+        replica = self._replica
+        reader = await self._snapshots.take(replica.member_id if request.accepts_tags else None)
+        # Under a low rate limit, calls for large pieces would time out.
+        has_large_pieces = request.accepts_tags and not replica.config.snapshot_bytes_per_second
         self._last_number += 1
-        record_end = self._traffic.begin("send", receiver)
-        self._open_copies[self._last_number] = _OpenCopy(reader, record_end, self._close_later(self._last_number))
-        header = SnapshotHeader(reader.meta, self._replica.member_id, self._replica.node.term, reader.files)
+        self._open_copies[self._last_number] = _OpenCopy(
+            reader=reader,
+            receiver=request.member,
+            piece_bytes=LARGE_PIECE_BYTES if has_large_pieces else PIECE_BYTES_MAX,
+            record_end=self._traffic.begin("send", request.member),
+            idle_timer=self._close_later(self._last_number),
+        )
+        header = SnapshotHeader(reader.meta, replica.member_id, replica.node.term, reader.files)
         return OpenStateResponse(number=self._last_number, header=encode_header(header)).SerializeToString()
 
-    async def _report_common_files(self, header: bytes) -> bytes:
-        """Report which files of another member's frozen copy this member's store has too."""
+    async def _wait_for_entry(self, index: int) -> None:
+        """Wait until this entry is applied, or for 0 all that are committed. Only the latter needs a quorum."""
+        if not index:
+            await self._replica.linearizable()
+            return
         try:
-            files = decode_header(header, self._replica.member_id).files
-        except MalformedMessage as error:
-            raise MALFORMED.fresh() from error
-        sizes = await in_thread(lambda: _file_sizes(self._snapshots.current_folder))
-        # Only immutable files can be shared. Name and size suffice here, since the receiver verifies the checksum.
-        common = [
-            index for index, file in enumerate(files) if is_immutable(file.name) and sizes.get(file.name) == file.size
-        ]
-        return OpenStateResponse(common=common).SerializeToString()
+            async with asyncio.timeout(self._replica.config.request_timeout):
+                await self._replica.node.wait_applied(index)
+        except TimeoutError:
+            raise BEHIND.fresh() from None
 
     async def _serve_read_state(self, raw: bytes) -> bytes:
         request = ReadStateRequest.FromString(raw)
@@ -105,34 +108,26 @@ class StateSource:
             return ReadStateResponse().SerializeToString()
 
         await failpoints.fail_async("stateBeforeRead")
-        # A file of the store in use is requested by name, and a file of a frozen copy by its position.
-        read = self._read_current if request.name else self._read_frozen
-        data = await read(request)
-        if not data:
-            raise GONE.fresh()
-        await self._pace.spend(len(data))
-        return ReadStateResponse(piece=encode_piece(Piece(request.file, request.offset, data))).SerializeToString()
-
-    async def _read_frozen(self, request: ReadStateRequest) -> bytes:
-        """Read a piece of a frozen copy, and keep that copy open. Returns b"" if there is no such piece."""
         copy = self._open_copies.get(request.number)
         if copy is None or request.file >= len(copy.reader.files):
-            return b""
+            raise GONE.fresh()
+        file = copy.reader.files[request.file]
+        size = min(copy.piece_bytes, file.size - request.offset)
+        if size <= 0 or request.file_id not in ("", file.sha256):
+            raise GONE.fresh()
         copy.idle_timer.cancel()
         copy.idle_timer = self._close_later(request.number)
 
-        reader = copy.reader
-        file = reader.files[request.file]
-        size = min(PIECE_BYTES_MAX, file.size - request.offset)
-        if size <= 0:
-            return b""
-        return await in_thread(lambda: reader.read(file.name, request.offset, size))
+        def read() -> bytes:
+            piece = Piece(request.file, request.offset, copy.reader.read(file.name, request.offset, size))
+            return ReadStateResponse(piece=encode_piece(piece)).SerializeToString()
 
-    async def _read_current(self, request: ReadStateRequest) -> bytes:
-        """Read a piece of an immutable file of the store in use. Returns b"" if there is no such piece."""
-        if not is_immutable(request.name):
-            return b""
-        return await in_thread(lambda: _read_piece(self._snapshots.current_folder, request))
+        await self._pace.spend(size)
+        try:
+            async with self._reading:
+                return await in_thread(read)
+        except OSError as error:
+            raise KvError(Code.ABORTED, f"etcdserver: cannot read {file.name}: {error.strerror}") from error
 
     def _close_later(self, number: int) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(KEEP_SECONDS, self._close, number)
@@ -147,19 +142,3 @@ class StateSource:
     def stop(self) -> None:
         for number in list(self._open_copies):
             self._close(number)
-
-
-def _file_sizes(folder: Path) -> dict[str, int]:
-    with os.scandir(folder) as entries:
-        return {entry.name: entry.stat().st_size for entry in entries}
-
-
-def _read_piece(folder: Path, request: ReadStateRequest) -> bytes:
-    """Read the requested piece, or return b"" if the folder has no file of that name and size."""
-    try:
-        with (folder / request.name).open("rb", buffering=0) as file:
-            if os.fstat(file.fileno()).st_size != request.size:
-                return b""
-            return os.pread(file.fileno(), PIECE_BYTES_MAX, request.offset)
-    except FileNotFoundError:
-        return b""

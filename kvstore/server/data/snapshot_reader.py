@@ -1,7 +1,8 @@
 """Reads a snapshot that this member sends. It is a *frozen copy*: a folder of hard links to the store's files.
 
-The receiver needs a checksum of every file. Most files are immutable and appear in one snapshot after another, so their
-checksums are computed only once.
+The header identifies each file, so that a receiver can keep the complete files of an interrupted transfer. A small,
+mutable file is identified by its SHA-256. An immutable one gets a *tag*, which is made from its metadata like an ETag,
+so nothing large is read in advance. Only receivers up to 0.5 need the SHA-256 of every file.
 """
 
 import errno
@@ -9,39 +10,26 @@ import hashlib
 import os
 import re
 import shutil
-import time
 from pathlib import Path
-from typing import Final, NamedTuple, final
+from typing import Final, final
 
 from raft.snapshot import SnapshotFile, SnapshotReader
 from raft.types import SnapshotMeta
 
-_HASH_BYTES: Final = 1 << 20
-
-
-class FileKey(NamedTuple):
-    """Identifies a file. The name alone would not, because another database may reuse it."""
-
-    name: str
-    inode: int
-    modified_ns: int
-    size: int
-
-
-def is_immutable(name: str) -> bool:
-    """Whether the RocksDB file with this name is immutable, as 000012.sst and 000013.blob are."""
-    return re.fullmatch(r"[0-9]{1,20}\.(sst|blob)", name) is not None
+TAG_PREFIX: Final = "0" * 32  # a tag takes the place of a SHA-256 in hex, which never begins like this
+_IMMUTABLE_NAME: Final = re.compile(r"[0-9]+\.(sst|blob)")
 
 
 def _checksum(path: Path) -> str:
-    digest = hashlib.sha256()  # releases the GIL for each piece
-    with path.open("rb", buffering=0) as file:
-        began = time.monotonic()
-        while piece := file.read(_HASH_BYTES):
-            digest.update(piece)
-            time.sleep(time.monotonic() - began)  # use only half a core, to leave time for clients
-            began = time.monotonic()
-    return digest.hexdigest()
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _tag(path: Path, member_id: int) -> str:
+    """The name alone would not identify a file, because every database numbers its files from 1."""
+    stat = path.stat()
+    identity = f"{member_id} {path.name} {stat.st_size} {stat.st_mtime_ns}"
+    return TAG_PREFIX + hashlib.sha256(identity.encode()).hexdigest()[len(TAG_PREFIX) :]
 
 
 @final
@@ -53,19 +41,16 @@ class FolderReader(SnapshotReader):
         self.meta = meta
         self.index = meta.index
         self.term = meta.term
-        # Filled by `compute_checksums`.
         self.files = []
-        self.reusable_checksums: dict[FileKey, str] = {}
 
-    def compute_checksums(self, known: dict[FileKey, str]) -> None:
-        """List the files with their checksums. `known` is the `reusable_checksums` of an earlier reader. Blocks."""
+    def list_files(self, tagged_by: int | None = None) -> None:
+        """Fill `files`. Without this member's id in `tagged_by`, all files are hashed. Blocks."""
         for path in sorted(self._folder.iterdir()):
-            stat = path.stat()
-            key = FileKey(path.name, stat.st_ino, stat.st_mtime_ns, stat.st_size)
-            checksum = known.get(key) or _checksum(path)
-            self.files.append(SnapshotFile(path.name, stat.st_size, checksum))
-            if is_immutable(path.name):
-                self.reusable_checksums[key] = checksum
+            if tagged_by is not None and _IMMUTABLE_NAME.fullmatch(path.name):
+                file_id = _tag(path, tagged_by)
+            else:
+                file_id = _checksum(path)
+            self.files.append(SnapshotFile(path.name, path.stat().st_size, file_id))
 
     def read(self, name: str, offset: int, size: int) -> bytes:
         with (self._folder / name).open("rb", buffering=0) as file:

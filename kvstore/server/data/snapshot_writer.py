@@ -1,8 +1,8 @@
 """Writes a snapshot that this member receives, and checks it before it is installed (snapshots.py).
 
-The node checks names and sizes. Here the free space is checked before the first byte, and the checksum of each file
-after its last one. Then the database must open, belong to this cluster, and have the index, term and configuration that
-the header announced.
+The caller checks names, sizes and the CRC of each piece. Here the free space is checked before the first byte, and a
+file that was announced with a hash is hashed as it arrives. Then the database must open, belong to this cluster, and
+have the index, term and configuration that the header announced.
 """
 
 import errno
@@ -17,39 +17,28 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.backup.complete.disk import PART, write_behind
 from kvstore.common.fsync import sync_directory, sync_file
 from kvstore.mvcc.store import MvccStore, StoreError, StoreOptions
 from kvstore.server.data.folders import StateFolders
+from kvstore.server.data.snapshot_reader import TAG_PREFIX
 from kvstore.server.members.member_lists import configuration_of
 from kvstore.state.cluster.members import ClusterTable
-from raft.snapshot import (
-    SnapshotFailed,
-    SnapshotFile,
-    SnapshotWriter,
-)
-from raft.storage.file_system import sync_data
+from raft.snapshot import SnapshotFailed, SnapshotFile, SnapshotWriter
 from raft.types import Index, SnapshotMeta
 
 log = structlog.get_logger(__name__)
 
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free besides the snapshot, since the log grows meanwhile
-PART: Final = ".part"  # the suffix of an incomplete file
-# Fsync at this interval, because a single fsync of a whole file would delay other fsyncs on the disk.
-_SYNC_BYTES: Final = 256 << 10
 _DISK_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
-
-
-class CorruptFile(SnapshotFailed):
-    """A file does not match its checksum. It has been removed, and can be fetched from another member."""
 
 
 @final
 class FolderWriter(SnapshotWriter):
     """Writes a received snapshot into a folder. The same writer is reused until `finish` has succeeded.
 
-    Until the snapshot is complete, each file is named by its checksum. The name ends in `.part` until the file is
-    verified and durable. So received data can be reused for any snapshot that has the same file, whichever member sends
-    it, and also after a restart. Several files may arrive at once, each of them in order.
+    Files arrive one after the other. Until the snapshot is complete, each is named by its hash or tag, and that name
+    ends in `.part` until the file is durable. So a later snapshot reuses the complete files, also after a restart.
 
     All methods hold the lock, since `discard` may be called at any time from another thread.
     """
@@ -62,6 +51,7 @@ class FolderWriter(SnapshotWriter):
         self._options = options
         self._meta: SnapshotMeta | None = None  # None before `begin` and after `discard`
         self._files: dict[str, SnapshotFile] = {}
+        self._digest = hashlib.sha256()  # of the file that is arriving
         self._lock = threading.RLock()
 
     @property
@@ -88,38 +78,31 @@ class FolderWriter(SnapshotWriter):
             return received
 
     def _reuse_folder(self, index: Index) -> None:
-        """Reuse the folder of the previous snapshot, and keep only the files that the new snapshot has too."""
+        """Reuse the folder of the previous snapshot, and keep only complete files that the new snapshot has too."""
         previous_folder = self.folder
         self.index = index  # this changes `self.folder`
         if previous_folder.exists():
             previous_folder.rename(self.folder)
         self.folder.mkdir(mode=0o700, exist_ok=True)
-        checksums = {file.sha256 for file in self._files.values()}
+        file_ids = {file.sha256 for file in self._files.values()}
         for path in self.folder.iterdir():
-            if path.name.removesuffix(PART) not in checksums:
+            if path.name not in file_ids:
                 path.unlink()
 
     def _resume_file(self, file: SnapshotFile) -> int:
-        """Prepare a file for writing, and return how many of its bytes have already arrived."""
-        if (self.folder / file.sha256).exists():
-            return file.size
-        part = self.folder / (file.sha256 + PART)
-        part.touch(mode=0o600)  # create the file here, because `write` is never called for an empty file
-        size = part.stat().st_size
-        if size < file.size:
-            return size
-        try:
-            self._verify_and_keep(file)  # an earlier process may have exited before verifying the file
-        except CorruptFile:
-            return 0
-        return size
+        """Return how many bytes of a file have already arrived: all, or none."""
+        if not file.size:
+            self._append(file, 0, b"")  # `write` is never called for an empty file
+        return file.size if (self.folder / file.sha256).exists() else 0
 
     def _check_room(self, needed: int) -> None:
         free = self._folders.free_bytes()
         if free < needed + ROOM_BYTES:
             self.discard()  # free the partial snapshot's space, so that the disk does not fill up
             log.warning("refused a snapshot: not enough disk space", needed_bytes=needed, free_bytes=free)
-            raise SnapshotFailed(f"the snapshot needs {needed} bytes of disk, {free} are free")
+            raise SnapshotFailed(
+                f"the snapshot needs {needed} bytes of disk and {ROOM_BYTES} to spare, {free} are free"
+            )
 
     def write(self, name: str, offset: int, data: bytes) -> None:
         with self._lock:
@@ -129,36 +112,29 @@ class FolderWriter(SnapshotWriter):
             if (self.folder / file.sha256).exists():
                 return  # a file with the same content has already arrived
             try:
-                self._write(self.folder / (file.sha256 + PART), offset, data)
+                self._append(file, offset, data)
             except OSError as error:
                 if error.errno in _DISK_FULL:
                     self.discard()
                 raise
-            if offset + len(data) == file.size:
-                self._verify_and_keep(file)
 
-    def _write(self, path: Path, offset: int, data: bytes) -> None:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        start_offset = offset
-        try:
-            while data:
-                written = os.pwrite(descriptor, data, offset)
-                data = data[written:]
-                offset += written
-            if offset // _SYNC_BYTES > start_offset // _SYNC_BYTES:  # the write has crossed a multiple of _SYNC_BYTES
-                sync_data(descriptor)
-        finally:
-            os.close(descriptor)
-
-    def _verify_and_keep(self, file: SnapshotFile) -> None:
-        """Make a complete file durable and drop its `.part`. If its checksum is wrong, remove it and raise."""
+    def _append(self, file: SnapshotFile, offset: int, data: bytes) -> None:
+        """Write a piece. After the last one, make the file durable and drop its `.part`."""
         part = self.folder / (file.sha256 + PART)
-        # This hashing is not throttled, because the whole transfer waits for it.
-        with part.open("rb") as content:
-            checksum = hashlib.file_digest(content, "sha256").hexdigest()
-        if part.stat().st_size != file.size or checksum != file.sha256:
-            part.unlink()
-            raise CorruptFile(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
+        if offset == 0:
+            part.touch(mode=0o600)
+            self._digest = hashlib.sha256()
+        with part.open("r+b") as output:
+            output.seek(offset)
+            write_behind(output, data)
+
+        has_hash = not file.sha256.startswith(TAG_PREFIX)
+        if has_hash:
+            self._digest.update(data)
+        if offset + len(data) < file.size:
+            return
+        if has_hash and self._digest.hexdigest() != file.sha256:
+            raise SnapshotFailed(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
         sync_file(part)
         part.rename(self.folder / file.sha256)
 

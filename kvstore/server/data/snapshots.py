@@ -1,7 +1,7 @@
 """Snapshots of the state: how they are taken, received and installed (Raft thesis 5). folders.py has the folders.
 
-    leader     take      flush, frozen copy (hard links), checksums in a thread -> FolderReader
-    follower   incoming  FolderWriter: writes the pieces to state-560.part/, verifies and fsyncs each file, opens the
+    source     take      flush, frozen copy (hard links), list of files -> FolderReader
+    receiver   incoming  FolderWriter: writes the pieces to state-560.part/, fsyncs each file, opens the
                          database once to check its content, and renames it to state-560/ (snapshot_writer.py)
                install   opens it, changes CURRENT, and puts it in the place of the old state in the MvccStore
 
@@ -25,7 +25,7 @@ from kvstore.common import failpoints
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders
-from kvstore.server.data.snapshot_reader import FileKey, FolderReader
+from kvstore.server.data.snapshot_reader import FolderReader
 from kvstore.server.data.snapshot_writer import FolderWriter
 from kvstore.server.members.member_lists import configuration_of
 from raft.snapshot import ReceivedSnapshot
@@ -48,14 +48,8 @@ class Snapshots:
         self._loop = asyncio.get_running_loop()
         self.installing = False
         self._copies_taken = 0  # frozen copies taken by this process; used to number their folders
-        self._checksums: dict[FileKey, str] = {}  # the checksums of the newest frozen copy's immutable files
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
-
-    @property
-    def current_folder(self) -> Path:
-        """The folder of the state that is in use."""
-        return self._folders.current
 
     # Sending
 
@@ -74,19 +68,18 @@ class Snapshots:
         self._store.engine.freeze(folder)
         return folder
 
-    async def take(self) -> FolderReader:
-        """Take a snapshot of the current state. Raises StoreError, OSError."""
+    async def take(self, tagged_by: int | None = None) -> FolderReader:
+        """Take a snapshot of the current state; see `FolderReader.list_files`. Raises StoreError, OSError."""
         folder = await self.freeze()
         state = self._store.state
         configuration, context = configuration_of(self._store)
         reader = FolderReader(folder, SnapshotMeta(state.applied_index, state.applied_term, configuration, context))
         try:
             await failpoints.fail_async("snapshotAfterCheckpoint")
-            await in_thread(lambda: reader.compute_checksums(known=self._checksums))
+            await in_thread(lambda: reader.list_files(tagged_by))
         except BaseException:
             self._start_removal(partial(_remove_folder, folder))
             raise
-        self._checksums = reader.reusable_checksums
         log.info("took a snapshot", index=reader.index, bytes=sum([file.size for file in reader.files]))
         return reader
 

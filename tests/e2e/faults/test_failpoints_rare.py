@@ -60,7 +60,7 @@ def test_members_agree_after_a_crash_during_a_snapshot_transfer(
         [helper] = [member for member in cluster.members if member not in (leader, away)]
         victim = {**dict.fromkeys(SENDER, leader), **dict.fromkeys(HELPER, helper)}.get(name, away)
         if victim is leader:
-            helper.arm(*HELPER, "error")  # forces the leader to send its own snapshot
+            away.environment["KVSTORE_FAILPOINTS"] = "catchUpBeforeOpen=error"  # the leader must push its snapshot
         if victim is not away:
             victim.arm(name, "1*panic")
         else:

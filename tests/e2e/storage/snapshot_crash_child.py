@@ -42,7 +42,11 @@ SEGMENT_BYTES = 4096
 SNAPSHOT = "snapshot"  # the folder of a frozen copy, next to the data directory
 META = "meta.json"  # holds the snapshot's index and term
 
-OS_CALLS = ("rename", "replace", "unlink", "rmdir", "mkdir", "fsync", "fdatasync", "ftruncate", "pwrite", "pwritev")
+# The log writes with pwritev, and posix_fadvise follows the write of each piece of a snapshot.
+OS_CALLS = (
+    *("rename", "replace", "unlink", "rmdir", "mkdir", "fsync", "fdatasync", "ftruncate"),
+    *("pwrite", "pwritev", "posix_fadvise"),
+)
 ENGINE_CALLS = ("__init__", "freeze", "close", "flush")
 
 
@@ -126,7 +130,7 @@ async def receive(folder: Path) -> None:
     snapshots = snapshots_of(member)
     index, term = json.loads((folder / META).read_text())
     reader = FolderReader(folder / SNAPSHOT, SnapshotMeta(index, term, Configuration(()), b""))
-    reader.compute_checksums(known={})
+    reader.list_files()
     configuration, context = configuration_of(member.store)
     meta = SnapshotMeta(index, term, configuration, context)
     writer = snapshots.incoming()

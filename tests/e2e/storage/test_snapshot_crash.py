@@ -212,7 +212,7 @@ def test_kill_during_a_snapshot_installation_leaves_the_old_or_the_new_state(
 def test_state_survives_a_second_kill_at_every_step_of_the_recovery(children: Children, tmp_path: Path) -> None:
     world = asyncio.run(prepare(tmp_path))
     steps = children.steps("receive", world.follower)
-    pieces = [step for step in steps if step[0].startswith("pwrite data/state-")]
+    pieces = [step for step in steps if step[0].startswith("posix_fadvise data/state-")]
     after = steps[steps.index(("replace data/CURRENT.new", 1)) + 1 :]
     left = [
         (pieces[len(pieces) // 2], "old"),  # half received
@@ -237,7 +237,7 @@ def test_snapshot_files_are_synced_before_current_points_to_them(children: Child
     files = [sha256(path.read_bytes()).hexdigest() for path in (world.follower / SNAPSHOT).iterdir()]
     renamed = names.index(f"rename data/{part}")
     swing = names.index("replace data/CURRENT.new")
-    written = max(at for at, name in enumerate(names) if name.startswith(f"pwrite data/{part}/"))
+    written = max(at for at, name in enumerate(names) if name.startswith(f"posix_fadvise data/{part}/"))
     assert written < renamed
     for file in files:
         assert names.index(f"fsync data/{part}/{file}.part") < names.index(f"rename data/{part}/{file}.part")

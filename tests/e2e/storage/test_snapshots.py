@@ -257,3 +257,40 @@ def test_snapshots_are_exchanged_with_members_of_an_earlier_build(make_cluster: 
                 load.stop()
             for member in cluster.members:
                 assert load.acknowledged.items() <= everything(cluster, member).items()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_receiver_old", [False, True], ids=["from 0.5", "to 0.5"])
+def test_snapshots_are_exchanged_with_release_0_5(make_cluster: MakeCluster, is_receiver_old: bool) -> None:
+    """The receiver fetches from a follower under a leader of either release, and then gets the leader's own."""
+    cluster = make_cluster(3, flags=FLAGS)
+    away, alike, other = cluster.members
+    for member in cluster.members:
+        member.wrapper = ["env", f"--chdir={build_of(commit_of('446ef5fa'))}"]
+    with cluster:
+        for upgraded in [other] if is_receiver_old else [away, alike]:
+            upgraded.kill()
+            upgraded.wrapper = []
+            upgraded.start()
+            upgraded.wait_ready()
+        request = rpc_pb2.PutRequest(key=b"several pieces", value=os.urandom(1_200_000))
+        cluster.kv(cluster.wait_leader()).Put(request, timeout=30)
+        for leader, has_follower in ((alike, True), (other, True), (other, False)):
+            if cluster.wait_leader() is not leader:
+                cluster.move_leader(leader)
+            away.kill()
+            load = Load(cluster, [alike, other])
+            try:
+                wait_log_gone(cluster, away, 100)
+            finally:
+                load.stop()
+            if not has_follower:
+                alike.kill()
+            away.start()
+            wait_for(lambda: installed(away), f"{away.name} installs a snapshot")
+            away.wait_ready()
+            assert ("fetched a snapshot" in away.log()) == has_follower
+            if not has_follower:
+                alike.start()
+                alike.wait_ready()
+            check_equal(cluster, load)

@@ -1,156 +1,172 @@
-"""Tests fetching a state from several members at once: they share the common files, and a failed source is replaced."""
+"""Tests that a fetch of another member's state ends in that state or in a clear error, whatever fails meanwhile."""
 
+import errno
+import os
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, final
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.pb.peer_pb2 import ReadStateRequest, ReadStateResponse
-from kvstore.server.data.fetching import NO_SOURCE, begin_in_folder, fetch
-from kvstore.server.data.sharing import StateSource
+from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
+from kvstore.server.data import sharing, snapshot_writer
+from kvstore.server.data.fetching import begin_in_folder, fetch
+from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE
 from kvstore.server.members.traffic import PeerTraffic
-from raft.snapshot import ReceivedSnapshot
-from raft.transport.snapshot_codec import Piece, decode_piece, encode_piece
-from tests.kvstore.server.snapshot_support import Side, transfer
+from raft.snapshot import ReceivedSnapshot, SnapshotFailed
+from raft.transport.snapshot_codec import decode_header, decode_piece
+from tests.kvstore.server.snapshot_support import Side, put
 from tests.kvstore.state.support import state_hash
 
 FIRST = 5
 SECOND = 6
-STRANGER = 7
 NEW = 8
+PIECE_BYTES = 4096
+MIDWAY = 12  # this many pieces are more than one file
+
+
+class Killed(Exception):
+    pass
 
 
 @final
-class Sources:
-    """Members that serve their states. `given` counts the bytes that each member has sent."""
+class Members:
+    """Two sources with different states, and a new member. `fault` sees each piece of FIRST from MIDWAY on."""
 
-    def __init__(self, sides: dict[int, Side]) -> None:
-        self.given: Counter[int] = Counter()
-        self.answers: dict[int, dict[str, Callable[[bytes], Awaitable[bytes]]]] = {}
-        self.sources: list[StateSource] = []
-        self.traffic: dict[int, PeerTraffic] = {}
-        for member, side in sides.items():
-            config = SimpleNamespace(snapshot_bytes_per_second=0)
-            replica: Any = SimpleNamespace(
-                member_id=member, config=config, node=SimpleNamespace(term=1), linearizable=self._at_once
-            )
-            calls: Any = SimpleNamespace(methods=self.answers.setdefault(member, {}))
-            self.traffic[member] = PeerTraffic(SimpleNamespace())
-            self.sources.append(StateSource(replica, calls, side.snapshots, self.traffic[member]))
+    def __init__(self, path: Path) -> None:
+        self.sides = {member: Side(path / str(member)) for member in (FIRST, SECOND, NEW)}
+        self.new = self.sides[NEW]
+        self.pieces: Counter[int] = Counter()  # by source
+        self.requests: list[ReadStateRequest] = []
+        self.fault: Callable[[bytes], bytes] = bytes
+        self.methods: dict[int, dict[str, Any]] = {FIRST: {}, SECOND: {}}
+        self.traffic = {member: PeerTraffic(SimpleNamespace()) for member in self.methods}
+        self.sources = {member: self.start_source(member) for member in self.methods}
 
-    async def _at_once(self) -> None:
-        pass
+    def start_source(self, member: int) -> sharing.StateSource:
+        config = SimpleNamespace(snapshot_bytes_per_second=0)
+        replica = Mock(member_id=member, config=config, node=SimpleNamespace(term=1), linearizable=AsyncMock())
+        calls = Mock(methods=self.methods[member])
+        return sharing.StateSource(replica, calls, self.sides[member].snapshots, self.traffic[member])
 
-    async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
-        answer = await self.answers[member][method](request)
-        if method == READ_STATE and answer:
-            self.given[member] += len(decode_piece(ReadStateResponse.FromString(answer).piece).data)
-        return answer
+    async def ask(self, member: int, method: str, request: bytes, timeout: float = 0) -> bytes:
+        response: bytes = await self.methods[member][method](request)
+        if method != READ_STATE or not response:
+            return response
+        self.requests.append(ReadStateRequest.FromString(request))
+        self.pieces[member] += 1
+        return self.fault(response) if member == FIRST and self.pieces[FIRST] >= MIDWAY else response
 
-    def break_after(self, member: int, pieces: int) -> None:
-        """Make the member unreachable after it has sent this number of pieces."""
-        read = self.answers[member][READ_STATE]
-        left = pieces
+    async def copy(self, *sources: int) -> None:
+        writer = self.new.snapshots.incoming()
+        meta = await fetch(self.ask, NEW, list(sources), begin_in_folder(writer))
+        await self.new.snapshots.install(ReceivedSnapshot(meta, writer))
 
-        async def lost(request: bytes) -> bytes:
-            nonlocal left
-            left -= 1
-            if left < 0:
-                raise TIMEOUT_CONNECTION_LOST.fresh()
-            return await read(request)
-
-        self.answers[member][READ_STATE] = lost
+    def has_state_of(self, member: int) -> bool:
+        return state_hash(self.new.store) == state_hash(self.sides[member].store)
 
 
 @pytest.fixture
-async def sides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[int, Side]]:
-    """FIRST and SECOND share a large file. STRANGER has the same rows, but in different files."""
-    monkeypatch.setattr("kvstore.server.data.transfer.TRIES", 1)
-    made = {member: Side(tmp_path / str(member)) for member in (FIRST, SECOND, STRANGER)}
-    for member in (FIRST, STRANGER):
-        await made[member].fill(range(300), size=500)
-    await transfer(made[FIRST], made[SECOND])
-    for side in made.values():
-        await side.fill(range(300, 310))
-    yield made
-    for side in made.values():
+async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Members]:
+    monkeypatch.setattr("kvstore.server.data.transfer.RETRY_SECONDS", 0)
+    monkeypatch.setattr(sharing, "LARGE_PIECE_BYTES", PIECE_BYTES)
+    members = Members(tmp_path)
+    for member in (FIRST, SECOND):  # their files have the same names and sizes
+        for number in range(3):
+            await members.sides[member].apply(put(b"%d" % number, os.urandom(6 * PIECE_BYTES)))
+            await members.sides[member].store.flush()
+    yield members
+    for source in members.sources.values():
+        source.stop()
+    for side in members.sides.values():
         await side.close()
 
 
-@pytest.fixture
-async def new(tmp_path: Path) -> AsyncIterator[Side]:
-    side = Side(tmp_path / "new")
-    yield side
-    await side.close()
+def flip(response: bytes, at: int = -1) -> bytes:
+    flipped = bytearray(response)
+    flipped[at] ^= 1
+    return bytes(flipped)
 
 
-async def take(sources: Sources, members: list[int], new: Side) -> None:
-    writer = new.snapshots.incoming()
-    meta = await fetch(sources.ask, NEW, members, begin_in_folder(writer))
-    await new.snapshots.install(ReceivedSnapshot(meta, writer))
-    for source in sources.sources:
-        source.stop()
+@pytest.mark.parametrize("at", [0, 1, 7, -1])
+async def test_piece_with_a_flipped_byte_is_requested_again(members: Members, at: int) -> None:
+    members.fault = lambda response: flip(response, at) if members.pieces[FIRST] == MIDWAY else response
+    await members.copy(FIRST, SECOND)
+    assert members.has_state_of(FIRST)
+    assert members.requests.count(members.requests[MIDWAY - 1]) == 2
+    assert not members.pieces[SECOND]
 
 
-async def test_files_that_two_members_share_are_fetched_from_both(sides: dict[int, Side], new: Side) -> None:
-    sources = Sources(sides)
-    await take(sources, [FIRST, STRANGER, SECOND], new)
-    assert state_hash(new.store) == state_hash(sides[FIRST].store)
-    assert sources.given[SECOND] > sources.given[FIRST] > 0
-    assert sources.given[STRANGER] == 0
+async def test_source_that_keeps_flipping_bytes_is_given_up(members: Members) -> None:
+    members.fault = flip
+    with pytest.raises(SnapshotFailed, match="corrupted in transit"):
+        await members.copy(FIRST)
+    await members.copy(FIRST, SECOND)
+    assert members.has_state_of(SECOND)
 
 
-async def test_second_source_takes_over_without_resending_received_data(sides: dict[int, Side], new: Side) -> None:
-    sources = Sources(sides)
-    sources.break_after(FIRST, 4)
-    size = sum([path.stat().st_size for path in sides[SECOND].folders.current.glob("*.sst")])
-    await take(sources, [FIRST, SECOND], new)
-    found = {member: traffic.snapshots["send", NEW] for member, traffic in sources.traffic.items()}
-    assert [(sum(found[one].seconds.counts), found[one].failures) for one in (FIRST, SECOND)] == [(0, 1), (1, 0)]
-    assert not any(one.under_way for one in found.values())
-    assert state_hash(new.store) == state_hash(sides[SECOND].store)
-    assert sources.given[SECOND] < 1.5 * size
+async def test_next_source_replaces_a_killed_one(members: Members) -> None:
+    members.fault = Mock(side_effect=TIMEOUT_CONNECTION_LOST.fresh())
+    await members.copy(FIRST, SECOND)
+    assert members.has_state_of(SECOND)
+
+    members.sources[FIRST].stop()
+    sent = [traffic.snapshots["send", NEW] for traffic in members.traffic.values()]
+    assert [(sum(metrics.seconds.counts), metrics.failures) for metrics in sent] == [(0, 1), (1, 0)]
+    assert not any(metrics.under_way for metrics in sent)
 
 
-async def test_corrupt_file_from_a_secondary_source_is_fetched_again_from_the_first(
-    sides: dict[int, Side], new: Side
-) -> None:
-    sources = Sources(sides)
-    read = sources.answers[SECOND][READ_STATE]
+async def test_killed_receiver_keeps_its_complete_files_for_a_newer_snapshot(members: Members) -> None:
+    new = members.new
+    members.fault = Mock(side_effect=Killed)
+    for _ in range(sharing.OPEN_MAX + 1):
+        with pytest.raises(Killed):
+            await members.copy(FIRST)
+    complete = {path.name for path in new.path.glob("*.part/*") if path.stat().st_size and not path.suffix}
+    assert complete
 
-    async def damaged(request: bytes) -> bytes:
-        piece = decode_piece(ReadStateResponse.FromString(await read(request)).piece)
-        data = bytes([piece.data[0] ^ 1]) + piece.data[1:]
-        wrong = encode_piece(Piece(piece.file, piece.offset, data))
-        return ReadStateResponse(piece=wrong).SerializeToString()
-
-    sources.answers[SECOND][READ_STATE] = damaged
-    await take(sources, [FIRST, SECOND], new)
-    assert sources.given[SECOND] > 0
-    assert state_hash(new.store) == state_hash(sides[FIRST].store)
-
-
-async def test_fetch_fails_if_all_sources_are_unreachable(sides: dict[int, Side], new: Side) -> None:
-    sources = Sources(sides)
-    for member in (FIRST, SECOND):
-        sources.break_after(member, 0)
-    with pytest.raises(KvError) as raised:
-        await take(sources, [FIRST, SECOND], new)
-    assert raised.value == NO_SOURCE
-    for source in sources.sources:
-        source.stop()
+    await members.sides[FIRST].fill(range(3))
+    new.folders.remove_orphans()
+    new.snapshots = Snapshots(new.store, new.folders, new.cluster.cluster_id)
+    members.fault = bytes
+    members.requests.clear()
+    await members.copy(FIRST)
+    assert members.has_state_of(FIRST)
+    assert complete.isdisjoint(request.file_id for request in members.requests)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["../CURRENT", "CURRENT", "/etc/passwd", "1.sst/..", "1.sst\n", "MANIFEST-000005"])
-async def test_only_immutable_store_files_can_be_requested_by_name(sides: dict[int, Side], name: str) -> None:
-    sources = Sources(sides)
-    request = ReadStateRequest(name=name, size=12).SerializeToString()
+@pytest.mark.parametrize("call", ["write_behind", "sync_file"])
+async def test_disk_that_fills_up_midway_is_freed_and_named_in_the_error(members: Members, call: str) -> None:
+    full = Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
+    with pytest.MonkeyPatch.context() as patch:
+        members.fault = lambda response: patch.setattr(snapshot_writer, call, full) or response
+        with pytest.raises(OSError, match="No space left"):
+            await members.copy(FIRST)
+    assert members.new.names() == ["CURRENT", "state-0"]
+
+    members.fault = bytes
+    await members.copy(FIRST)
+    assert members.has_state_of(FIRST)
+
+
+async def test_piece_of_another_frozen_copy_with_the_same_number_is_refused(members: Members) -> None:
+    """A restarted source numbers its frozen copies from 1 again."""
+    await members.copy(FIRST)
+    await members.ask(SECOND, OPEN_STATE, OpenStateRequest(accepts_tags=True).SerializeToString())
     with pytest.raises(KvError, match="snapshot file does not exist"):
-        await sources.answers[FIRST][READ_STATE](request)
-    assert OPEN_STATE in sources.answers[FIRST]
+        await members.ask(SECOND, READ_STATE, members.requests[0].SerializeToString())
+
+
+async def test_receiver_of_an_earlier_release_gets_the_hash_of_every_file(members: Members) -> None:
+    frozen_copy = OpenStateResponse.FromString(await members.ask(FIRST, OPEN_STATE, b""))
+    for position, file in enumerate(decode_header(frozen_copy.header, FIRST).files):
+        if file.size:
+            request = ReadStateRequest(number=frozen_copy.number, file=position).SerializeToString()
+            response = ReadStateResponse.FromString(await members.ask(FIRST, READ_STATE, request))
+            assert sha256(decode_piece(response.piece).data).hexdigest() == file.sha256

@@ -3,9 +3,7 @@
 import asyncio
 import errno
 import gc
-import os
 from collections.abc import AsyncIterator
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +17,9 @@ from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
-from kvstore.server.data import snapshot_reader
+from kvstore.server.data import snapshot_reader, snapshot_writer
 from kvstore.server.data.snapshot_reader import FolderReader
-from kvstore.server.data.snapshot_writer import ROOM_BYTES, CorruptFile
+from kvstore.server.data.snapshot_writer import ROOM_BYTES
 from kvstore.server.data.snapshots import Snapshots, configuration_of
 from raft.snapshot import ReceivedSnapshot, SnapshotFailed, SnapshotFile
 from raft.types import Configuration, SnapshotMeta
@@ -112,7 +110,7 @@ async def test_snapshot_taken_during_a_big_delete_shows_the_state_before_the_del
         SnapshotMeta(leader.store.applied_index, leader.store.applied_term, Configuration(()), b""),
     )
     leader.store.engine.freeze(leader.path / "snapshot-1")
-    reader.compute_checksums(known={})
+    reader.list_files()
     assert (reader.index, deleting.done()) == (index, False)
     meta = meta_of(reader, leader)
     writer = follower.snapshots.incoming()
@@ -147,27 +145,21 @@ async def test_frozen_copy_is_unchanged_until_it_is_closed(leader: Side) -> None
     assert leader.names() == ["CURRENT", "state-0"]
 
 
-async def test_next_frozen_copy_computes_checksums_only_for_new_files(
-    leader: Side, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_immutable_files_are_tagged_without_being_read(leader: Side, monkeypatch: pytest.MonkeyPatch) -> None:
     await leader.fill(range(10))
-    first = await leader.snapshots.take()
-    await leader.fill(range(10, 20))
     read: list[str] = []
     checksum = snapshot_reader._checksum
-    monkeypatch.setattr(snapshot_reader, "_checksum", lambda path: read.append(path.name) or checksum(path))
-    second = await leader.snapshots.take()
-    old = {file.name for file in first.files if file.name.endswith(".sst")}
-    assert old
-    assert old.isdisjoint(read)
-    assert {file.name for file in second.files} > old
-    for file in second.files:
-        assert sha256(second.read(file.name, 0, file.size)).hexdigest() == file.sha256
-    first.close()
-    second.close()
+    monkeypatch.setattr(snapshot_reader, "_checksum", lambda path: read.append(path.suffix) or checksum(path))
+    tags = []
+    for member in (5, 5, 6):
+        reader = await leader.snapshots.take(tagged_by=member)
+        tags.append([file.sha256 for file in reader.files if file.name.endswith(".sst")])
+        reader.close()
+    assert ".sst" not in read
+    assert tags[0] == tags[1] != tags[2]
 
 
-async def test_interrupted_transfer_resumes_at_its_last_offset(leader: Side, follower: Side) -> None:
+async def test_incomplete_file_is_sent_again_since_it_was_not_durable(leader: Side, follower: Side) -> None:
     await leader.fill(range(20), size=500)
     reader = await leader.snapshots.take()
     meta = meta_of(reader, leader)
@@ -176,7 +168,7 @@ async def test_interrupted_transfer_resumes_at_its_last_offset(leader: Side, fol
     writer.begin(meta, reader.files)
     writer.write(largest.name, 0, reader.read(largest.name, 0, 100))
     again = follower.snapshots.incoming()
-    assert again.begin(meta, reader.files)[largest.name] == 100
+    assert again.begin(meta, reader.files)[largest.name] == 0
     await copy(reader, again, meta)
     await follower.snapshots.install(ReceivedSnapshot(meta, again))
     assert state_hash(follower.store) == state_hash(leader.store)
@@ -235,7 +227,7 @@ async def test_file_with_a_corrupt_byte_is_transferred_again(leader: Side, follo
         data = bytearray(reader.read(file.name, 0, file.size))
         if file.name.endswith(".sst"):
             data[at] ^= 1
-            with pytest.raises(CorruptFile, match="failed its checksum"):
+            with pytest.raises(SnapshotFailed, match="failed its checksum"):
                 writer.write(file.name, 0, bytes(data))
         else:
             writer.write(file.name, 0, bytes(data))
@@ -304,7 +296,7 @@ async def test_partial_snapshot_is_deleted_if_the_disk_fills_up(
     writer.begin(meta_of(reader, leader), reader.files)
     largest = max(reader.files, key=lambda file: file.size)
     writer.write(largest.name, 0, b"x")
-    monkeypatch.setattr(os, "pwrite", full)
+    monkeypatch.setattr(snapshot_writer, "write_behind", full)
     with pytest.raises(OSError, match="No space left"):
         writer.write(largest.name, 1, b"x")
     assert follower.names() == ["CURRENT", "state-0"]

@@ -10,8 +10,10 @@ opened in a directory with only that file starts with those rows.
 """
 
 import asyncio
+import os
 import sys
 import weakref
+import zlib
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -25,7 +27,7 @@ from kvstore.mvcc.slices import Budget, in_thread
 from raft.testing.loop import SECOND, Process
 from raft.testing.sim.rng import SimRng
 
-CHECKPOINT: Final = "ROWS"
+CHECKPOINT: Final = "000001.sst"  # named like an immutable file, so that it is sent as those are
 _NAME: Final = "NAME"
 _LENGTHS: Final = Struct(">II")
 _Change: TypeAlias = tuple[bytes, bytes | None]  # (key, value); the value is None for a delete
@@ -297,7 +299,9 @@ class MemoryEngine:
 
     def freeze(self, path: Path) -> None:
         path.mkdir(mode=0o700)
-        (path / CHECKPOINT).write_bytes(self._table.encode())
+        rows = self._table.encode()
+        (path / CHECKPOINT).write_bytes(rows)
+        os.utime(path / CHECKPOINT, (0, zlib.crc32(rows) >> 1))  # a file's tag must not depend on real time
 
     def on_unused(self, call: Callable[[Callable[[], None]], None]) -> None:
         weakref.finalize(self, _unused, self._process, call, self._rows).atexit = False

@@ -133,8 +133,10 @@ class World(Environment):
         depute = server.catching_up.depute
 
         async def observed_depute(peer: int, term: int) -> bool:
-            installed = await depute(peer, term)
-            self.mark("snapshot_of_follower" if installed else "snapshot_of_leader")
+            # Some random runs push their snapshots, as a leader does for a member of an earlier release.
+            pushes = self.options.kinds and self.options.stream("pushed snapshots").chance(0.2)
+            installed = not pushes and await depute(peer, term)
+            self.mark("snapshot_fetched" if installed else "snapshot_pushed")
             return installed
 
         server.node.depute(observed_depute)

@@ -1,0 +1,92 @@
+"""Tests that a slow copy of the store finishes in a simulated cluster, although the log moves on meanwhile."""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+import pytest
+
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.server.node_settings import node_config
+from kvstore.state.command import Op
+from tests.sim.member.member import Member
+from tests.sim.member.world import World
+from tests.sim.scripted_cluster import simulate, start, until
+
+RATE = 64 << 10
+COPY_SECONDS = 8
+SETTINGS = {"snapshot_count": 5, "snapshot_catchup_entries": 0, "snapshot_bytes_per_second": RATE}
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.server.data.sharing.PIECE_BYTES_MAX", RATE // 4)
+    monkeypatch.setattr(
+        "kvstore.server.server.node_config", lambda *arguments: replace(node_config(*arguments), snapshot_pin_bytes=1)
+    )
+
+
+async def write(member: Member, value: bytes = b"") -> None:
+    """Write enough entries for a compaction of the log."""
+    for request in [PutRequest(key=b"%d" % len(value), value=value), *[PutRequest(key=b"k", value=bytes(500))] * 10]:
+        await member.spawn(member.server.propose_one(Op.PUT, request.SerializeToString()))
+    await asyncio.sleep(0.3)
+
+
+def copy(meanwhile: Callable[[World, Member, Member, Member], Awaitable[None]]) -> str:
+    """Call `meanwhile` during a copy, check that one installed snapshot suffices, and return the trace."""
+
+    async def script(world: World) -> None:
+        leader, source, receiver = await start(world.members)
+        receiver.kill(power=False)
+        await write(leader, random.Random(1).randbytes(COPY_SECONDS * RATE))
+        receiver.start()
+        await until(lambda: any(receiver.config.data_dir.glob("*.part/*")))
+        await meanwhile(world, leader, source, receiver)
+        assert not world.marks["snapshot_installed"]
+        await until(lambda: receiver.is_published, seconds=60)
+        assert receiver.server.store.get_latest(b"k") == leader.server.store.get_latest(b"k")
+        assert (world.marks["snapshot_installed"], world.marks["snapshot_pushed"]) == (1, 0)
+
+    return simulate(script, settings=SETTINGS, segment_bytes=1024)
+
+
+def test_leader_keeps_its_log_while_the_disk_has_room() -> None:
+    trace = copy(lambda world, leader, source, receiver: write(leader))
+    assert trace.count("took a snapshot") == 1
+
+
+def test_leader_without_room_says_so_and_starts_a_newer_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.server.data.catching_up.free_disk_bytes", lambda path: 0)
+    trace = copy(lambda world, leader, source, receiver: write(leader))
+    assert "gave up the log that it kept" in trace
+    assert "for lack of disk space" in trace
+
+
+def test_leader_replaces_a_killed_source_without_a_quorum() -> None:
+    async def kill_source(world: World, leader: Member, source: Member, receiver: Member) -> None:
+        source.kill(power=False)
+        leader.kill(power=False)  # in its next term, it can commit nothing before the copy is done
+        leader.start()
+
+    copy(kill_source)
+
+
+def test_copy_survives_a_power_cut_of_the_receiver() -> None:
+    async def kill_receiver(world: World, leader: Member, source: Member, receiver: Member) -> None:
+        receiver.kill(power=True)
+        await write(leader)
+        receiver.start()
+
+    copy(kill_receiver)
+
+
+def test_copy_continues_from_its_source_under_a_new_leader() -> None:
+    async def move_leader(world: World, leader: Member, source: Member, receiver: Member) -> None:
+        await leader.spawn(leader.server.move_leader(source.server.member_id))
+        await asyncio.sleep(1)
+        await write(source)
+        assert not any(leader.config.data_dir.glob("snapshot-*"))
+
+    copy(move_leader)
