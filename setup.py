@@ -65,8 +65,8 @@ MODULES: Final = {
     "kvstore/state/tasks/admission": "quotas",
     "kvstore/state/tasks/commands": "appends attempts backoff cancellation configuration duplicates failures "
     "follow_ups receipts retries signals submission timeouts timers workers",
-    "kvstore/state/tasks/ledger": "assignment bulk deliveries index keys lines ordering queue_state state usage "
-    "workers",
+    "kvstore/state/tasks/ledger": "assignment bulk deliveries index keys lines ordering queue_state refusals state "
+    "usage workers",
     "kvstore/state/tasks/tables": "consumer_groups finished journals",
     "kvstore/state/tasks/transitions": "creation group_members outcomes removal runs unique_keys",
     "kvstore/state/topics": "dispatch selection",

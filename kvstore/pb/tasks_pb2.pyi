@@ -529,6 +529,7 @@ class TaskJournalResponse(_message.Message):
     OFFSET_MS_FIELD_NUMBER: _builtins.int
     SEEN_FIELD_NUMBER: _builtins.int
     HAS_UNTRIED_WORKERS_FIELD_NUMBER: _builtins.int
+    UNFIT_SIGNALS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """There may be more entries after this page."""
     serial: _builtins.int
@@ -541,6 +542,8 @@ class TaskJournalResponse(_message.Message):
     """The `seen` of the run's last Suspension. 0 below feature level 6."""
     has_untried_workers: _builtins.bool
     """Another worker would get the run if its worker reported `is_unfit`."""
+    unfit_signals: _builtins.int
+    """As in the run's last Suspension. 0 below feature level 10."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -558,10 +561,11 @@ class TaskJournalResponse(_message.Message):
         offset_ms: _builtins.int = ...,
         seen: _builtins.int = ...,
         has_untried_workers: _builtins.bool = ...,
+        unfit_signals: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "has_untried_workers", b"has_untried_workers", "header", b"header", "more", b"more", "now_ms", b"now_ms", "offset_ms", b"offset_ms", "seen", b"seen", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "has_untried_workers", b"has_untried_workers", "header", b"header", "more", b"more", "now_ms", b"now_ms", "offset_ms", b"offset_ms", "seen", b"seen", "serial", b"serial", "unfit_signals", b"unfit_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -628,6 +632,7 @@ class Suspension(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
+    UNFIT_SIGNALS_FIELD_NUMBER: _builtins.int
     seen: _builtins.int
     """Number of the last entry that the worker has read. If there is a later one, the run is due now."""
     until_ms: _builtins.int
@@ -636,6 +641,8 @@ class Suspension(_message.Message):
     """Text for TaskStatus.progress, cut to 128 characters."""
     received_signals: _builtins.int
     """As in TaskCompleteRequest. It counts if the run is cancelled before its next attempt."""
+    unfit_signals: _builtins.int
+    """Number of signals that no worker could decode, so that the run has got an error instead."""
     def __init__(
         self,
         *,
@@ -643,10 +650,11 @@ class Suspension(_message.Message):
         until_ms: _builtins.int = ...,
         reason: _builtins.str = ...,
         received_signals: _builtins.int = ...,
+        unfit_signals: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "received_signals", b"received_signals", "seen", b"seen", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "received_signals", b"received_signals", "seen", b"seen", "unfit_signals", b"unfit_signals", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3455,6 +3463,7 @@ class TaskDelivery(_message.Message):
     FORMER_UNIQUE_KEY_FIELD_NUMBER: _builtins.int
     REFUSED_BY_FIELD_NUMBER: _builtins.int
     UNFIT_FOR_FIELD_NUMBER: _builtins.int
+    UNFIT_SIGNALS_FIELD_NUMBER: _builtins.int
     WAS_ASKED_TO_STOP_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
@@ -3483,6 +3492,8 @@ class TaskDelivery(_message.Message):
     """For a task that waits for its unique key: when it would otherwise be due."""
     former_unique_key: _builtins.str
     """The unique key that the task gave up when it was cancelled."""
+    unfit_signals: _builtins.int
+    """As in the run's last Suspension."""
     was_asked_to_stop: _builtins.bool
     """The run has got a CANCEL entry, so it may have a successor (successors.py)."""
     @_builtins.property
@@ -3517,11 +3528,12 @@ class TaskDelivery(_message.Message):
         former_unique_key: _builtins.str = ...,
         refused_by: _abc.Iterable[_builtins.int] | None = ...,
         unfit_for: _abc.Iterable[_builtins.int] | None = ...,
+        unfit_signals: _builtins.int = ...,
         was_asked_to_stop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unfit_for", b"unfit_for", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unfit_for", b"unfit_for", "unfit_signals", b"unfit_signals", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

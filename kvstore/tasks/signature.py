@@ -72,10 +72,16 @@ class Signature:
     def _check_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         if not self._parameters.wrapper_signature.parameters:
             return  # a program that only submits tasks may declare them as stubs without parameters
+        if mismatch := self.mismatch(args, kwargs):
+            raise InvalidOption(mismatch)
+
+    def mismatch(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """Return why the arguments cannot be bound to the function's parameters, or "" if they can."""
         try:
             self._parameters.wrapper_signature.bind(*args, **kwargs)
         except TypeError as error:
-            raise InvalidOption(f"the arguments do not fit the task {self._name}: {error}") from None
+            return f"the arguments do not fit the task {self._name}: {error}"
+        return ""
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments in a payload, as their declared types. Warns of text in place of a number."""

@@ -141,7 +141,7 @@ class RandomTasks:
             return
         token = self.rng.choice(sorted(running))
         id_ = running[token].item
-        failures: list[dict[str, Any]] = [{}, {"is_final": True}, {"is_released": True}]
+        failures: list[dict[str, Any]] = [{}, {"is_final": True}, {"is_released": True}, {"is_unfit": True}]
         is_run = read_head(TaskRows(self.server.store), id_) is not None
         if is_run and not running[token].task.is_cancelled:
             suspension = pb.Suspension(seen=await self._append_entry(id_, token))

@@ -20,6 +20,7 @@ NAMES: Final = (
     "operator",
     "workflows",
     "interruptions",
+    "deploys",
 )
 
 

@@ -125,6 +125,7 @@ class ReportingCalls(TaskCallsBase):
         delay: float | None = None,
         is_cancelled: bool = False,
         is_astray: bool = False,
+        is_unfit: bool = False,
         suspension: pb.Suspension | None = None,
         took_ms: int | None = None,
         timeout: float | None = None,
@@ -135,6 +136,7 @@ class ReportingCalls(TaskCallsBase):
         is_released: return the task to its queue without counting the attempt.
         is_leaving: assign no more tasks to this worker.
         delay: the seconds until the next attempt, instead of the backoff. A released task then shows `error`.
+        is_unfit: the task does not fit this worker's code, so offer it to the queue's other workers first.
         is_cancelled, is_astray, suspension: for workflow runs, as in `TaskFailRequest`.
         took_ms: as in `complete`.
         """
@@ -143,6 +145,7 @@ class ReportingCalls(TaskCallsBase):
         request.is_released = is_released
         request.is_leaving = is_leaving
         request.is_astray = is_astray
+        request.is_unfit = is_unfit
         if took_ms is not None:
             request.took_ms = took_ms
         if delay is not None:

@@ -35,6 +35,7 @@ from kvstore.services.tasks.workers import Workers
 from kvstore.services.writes import Writes
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.admission.permissions import refuse_reading_queue, refuse_reading_task
+from kvstore.state.tasks.commands.failures import describe_refusals
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, PRUNED, no_journal, queue_of, read_status
 from kvstore.state.tasks.rows import TaskRows
@@ -151,6 +152,8 @@ class TaskService:
             now_ms=store.last_entry_time // MILLISECOND,
             offset_ms=read_offset(store) // MILLISECOND,
         )
+        if delivery := Ledger.read(rows, request.id):
+            describe_refusals(response, self._server.tasks.ledger, store.feature_level, delivery)
         self.reply(call, response)
 
     def _check_task_visible(self, call: Call, rows: TaskRows, task_id: str) -> None:

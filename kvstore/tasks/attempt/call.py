@@ -16,6 +16,7 @@ from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import check_async_connections, fresh_connections
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.hooks import around, around_async
+from kvstore.tasks.signature import InvalidPayload
 
 
 @dataclass(slots=True)
@@ -30,6 +31,7 @@ class Call:
     context: Context | None = None  # the context variables inside the task hooks, for the outcome hooks
     is_result_invalid: bool = False  # kept here, because a hook may replace the exception of `_encode`
     are_arguments_invalid: bool = False
+    arguments: tuple[list[Any], dict[str, Any]] | None = None  # set once they are decoded
 
     def run(self) -> Outcome:
         """Call an ordinary function."""
@@ -99,8 +101,11 @@ class Call:
         failure = Failure.of(error)
         if self.is_result_invalid and not failure.is_requested:
             return replace(failure, is_final=True)  # a retry would only repeat the function's effects
-        if self.are_arguments_invalid and self.function._is_strict:
-            return replace(failure, is_astray=True)
+        if self.are_arguments_invalid:
+            return replace(failure, is_unfit=not isinstance(error, InvalidPayload), is_astray=self.function._is_strict)
+        # Only binding tells this from a TypeError of the function itself. It is too slow to do before each call.
+        if isinstance(error, TypeError) and self.arguments is not None:
+            return replace(failure, is_unfit=bool(self.function._signature().mismatch(*self.arguments)))
         return failure
 
     def _bind_arguments(self) -> Callable[[], Any]:
@@ -112,4 +117,5 @@ class Call:
         except ValueError:
             self.are_arguments_invalid = True
             raise
+        self.arguments = args, kwargs
         return partial(self.function.function, *args, **kwargs)

@@ -6,6 +6,7 @@ from typing import Final, TypeAlias
 
 from kvstore.client.errors import NoSpace, RateLimited, RequestTooLarge
 from kvstore.client.tracebacks import full_traceback, stored_error
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Suspension, Task
 from kvstore.tasks.errors import NonRetryable, Retry
@@ -40,6 +41,7 @@ class Failure:
     is_throttled: bool = False  # put the task back with a backoff, as after `RateLimited` or `NoSpace`
     is_cancelled: bool = False  # a workflow run has stopped because it was cancelled
     is_astray: bool = False  # this worker's code cannot replay a strict run, but that of another worker may
+    is_unfit: bool = False  # the task does not fit this worker's code, so the other workers get it first
     suspension: Suspension | None = None  # a workflow run is waiting, and has not failed
     step_error: str = ""  # the error of a step that the suspended run will retry
     kind: OutcomeKind | None = None  # set only if the kind does not follow from the flags
@@ -62,6 +64,11 @@ class Failure:
             is_requested=len(retries) == len(errors),
             exception=error,
         )
+
+    @staticmethod
+    def refusal(reason: str) -> "Failure":
+        """Build the outcome that leaves a run to the other workers. If they have left by now, it is assigned again."""
+        return Failure(shorten(reason, ERROR_LENGTH_MAX), is_unfit=True, is_released=True, delay=0.0)
 
     @property
     def is_stopped(self) -> bool:

@@ -87,7 +87,8 @@ class Executor:
         functions = self._app.functions
         if name not in functions:
             known = ", ".join(sorted(functions))
-            return released_outcome(job, f"this worker has no task named {name!r}; registered tasks: {known}")
+            reason = f"this worker has no task named {name!r}; registered tasks: {known}"
+            return released_outcome(job, reason, is_unfit=True)
 
         task = asyncio.current_task()
         assert task is not None

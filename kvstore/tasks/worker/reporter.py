@@ -69,10 +69,10 @@ class Reporter:
 
     async def _log_and_send_failure(self, session: Session, job: Job, failure: Failure) -> None:
         if failure.is_throttled:  # the task has met a rate limit or a lack of space, so it is released with a backoff
-            failure = released_outcome(job, failure.error)
+            failure = released_outcome(job, failure.error, is_unfit=failure.is_unfit)
         if failure.is_conflict:  # the task has lost a race with another write
             self._log.conflicted(job)
-        elif not failure.is_stopped:  # a stop at the cluster's request is logged below, when the state is known
+        elif not failure.is_stopped and not failure.is_unfit:  # those are logged below, when the state is known
             self._log.failed(job, failure)
 
         try:
@@ -85,6 +85,8 @@ class Reporter:
 
         if failure.is_stopped:
             self._log.stopped(job)
+        elif failure.is_unfit:
+            self._log.failed(job, failure)
         if job.task_state == "failed":
             self._log.dead_lettered(job)
 
@@ -136,6 +138,7 @@ class Reporter:
             delay=failure.delay,
             is_cancelled=failure.is_cancelled,
             is_astray=failure.is_astray,
+            is_unfit=failure.is_unfit,
             suspension=failure.suspension,
             took_ms=int(1000 * job.run_seconds),
         )

@@ -18,10 +18,10 @@ DELAY_SECONDS_MAX: Final = 10.0
 REMEMBERED_MAX: Final = 10_000  # the number of tasks whose conflicts are remembered
 
 
-def released_outcome(job: Job, reason: str) -> Failure:
+def released_outcome(job: Job, reason: str, *, is_unfit: bool = False) -> Failure:
     """Return the outcome of an attempt that this worker cannot run, although another worker may be able to."""
     delay = _backoff(PUT_BACK_SECONDS, job.assignment.releases)
-    return Failure(shorten(reason, ERROR_LENGTH_MAX), is_released=True, delay=delay)
+    return Failure(shorten(reason, ERROR_LENGTH_MAX), is_released=True, is_unfit=is_unfit, delay=delay)
 
 
 class _Conflicts(NamedTuple):

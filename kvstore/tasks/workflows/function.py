@@ -103,8 +103,7 @@ class WorkflowFunction(TaskFunction[P, R]):
             try:
                 run = self._new_run(journal, args, kwargs)
             except ValueError as error:  # the arguments of `continue_as_new` do not fit this code
-                if self._is_strict:
-                    attempt._failure = replace(Failure.of(error), is_astray=True)
+                attempt._failure = replace(Failure.of(error), is_unfit=True, is_astray=self._is_strict)
                 raise
 
         try:
@@ -122,6 +121,8 @@ class WorkflowFunction(TaskFunction[P, R]):
         """Return a run that is about to replay the journal."""
         if journal.continued.number:  # `continue_as_new` has replaced the arguments
             args, kwargs = self.decode_arguments(journal.continued.data)
+        if journal.has_untried_workers and (mismatch := self._signature().mismatch(args, kwargs)):
+            raise RunStopped(Failure.refusal(mismatch))
         body = partial(self._body, *args, **kwargs)
         if self.is_async:
             return self._run_type(journal, self, partial(_call_in_task, body))

@@ -16,6 +16,7 @@ from kvstore.client.logs import Logger, log_once, warn
 from kvstore.client.task_ids import check_name
 from kvstore.common import codec
 from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.engine.timers import end_of_wait
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
@@ -98,6 +99,12 @@ def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> 
         return codec.decode_untagged(json.loads(entry.data or b"null"), value_type)
     except Exception as error:  # a constructor or a validator may raise anything
         decode_error = ValueError(f"the signal {name} has an unfit value: {error}")
+        journal = run.journal
+        journal.unfit_signals += 1
+        # The known ones have been offered to all workers, which need not be repeated in each replay.
+        is_new = journal.unfit_signals > journal.known_unfit_signals
+        if is_new and journal.has_untried_workers and run.function._is_strict:
+            raise run.stop(Failure.refusal(str(decode_error))) from None
         run.causes.blame(decode_error, entry_numbers=[entry.number])
         raise decode_error from error
 

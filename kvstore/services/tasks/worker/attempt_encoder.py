@@ -15,6 +15,7 @@ from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt
 from kvstore.state.queue_commands import Tasks
+from kvstore.state.tasks.commands.failures import describe_refusals
 from kvstore.state.tasks.commands.losses import is_suspect
 from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
@@ -55,6 +56,7 @@ class AttemptEncoder:
         if is_workflow_run:  # a new run comes with its empty journal, which saves the worker a request
             journal = self._tasks.empty_journal(task_id)
             if journal is not None:
+                describe_refusals(journal, self._tasks.ledger, self._store.feature_level, delivery)
                 parts.append(field(_JOURNAL_TAG, journal.SerializeToString()))
         if delivery.awaits_start:  # the worker has to report when it starts this attempt
             parts.append(_AWAITS_START)

@@ -4,7 +4,7 @@ fail      the task is retried after a backoff, or dead-lettered
 release   the task is enqueued again, and the attempt is not counted
 suspend   a release by which a workflow run waits for a time, or for a new entry in its journal
 cancel    a workflow run finishes as cancelled
-refuse    the worker cannot replay a workflow run, which goes to the other workers, or is set aside as astray
+refuse    the task does not fit the worker's code, and goes to the others; a run that none can replay is astray
 
 Each function takes the ledger's record of the task, whose `at` is the earliest start of the next attempt.
 """
@@ -24,17 +24,20 @@ from kvstore.pb.tasks_pb2 import (
     Suspension,
     Task,
     TaskFailRequest,
+    TaskJournalResponse,
     TaskState,
 )
 from kvstore.state.tasks.commands.backoff import retry_or_finish, set_error
 from kvstore.state.tasks.commands.losses import COUNT_MAX
+from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY
+from kvstore.state.tasks.ledger.refusals import REFUSALS_MAX, has_untried_workers, refusers, untried_workers
 from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER, NO_TIMER
 from kvstore.state.tasks.transitions.astray import forget_refusals, set_aside
 
-REFUSALS_MAX: Final = 1000  # a run is offered to at most this many workers, since it stores their ids
-# The backoff of a refused run while the workers that have not tried it are busy.
+# Below levels.OTHER_WORKERS: the backoff of a refused run while the workers that have not tried it are busy.
 _OFFER_BACKOFF_MS: Final = 250
 _OFFER_BACKOFF_MAX_MS: Final = 5000
 
@@ -58,6 +61,10 @@ def end_incomplete_attempt(
 
     if request.is_astray and _may_be_refused(lifecycle, delivery):
         return _refuse(lifecycle, delivery, error, now)
+    if (request.is_unfit or request.is_astray) and _may_be_unfit(lifecycle.level, delivery):
+        _note_unfit(delivery)
+        if not delay_ms and has_untried_workers(lifecycle.ledger, delivery):
+            return _offer_to_others(lifecycle, delivery, error, now)
 
     has_failed = not request.is_released
     if has_failed or delivery.task.is_cancelled:  # a cancelled task is finished, and never retried
@@ -81,19 +88,45 @@ def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "
     ledger = lifecycle.ledger
     if delivery.holder not in delivery.task.refused_by:
         delivery.task.refused_by.append(delivery.holder)
-    refused_by = set(delivery.task.refused_by)
-    workers = [worker for worker in ledger.workers.values() if delivery.queue in worker.queues]
-    untried = [worker for worker in workers if worker.id not in refused_by]
+    if delivery.task.unfit_for and not has_untried_workers(ledger, delivery):
+        # A worker that has only refused a signal may well replay the run, and must now raise the error in it.
+        delivery.task.ClearField("unfit_for")
 
-    if not untried or len(refused_by) >= REFUSALS_MAX:
+    untried = untried_workers(ledger, delivery)
+    if not untried:
         ledger.queues[delivery.queue].failed += 1
         set_error(lifecycle, delivery, "")
         set_aside(lifecycle, delivery, error, now)
         return FAILED
+    if lifecycle.level >= levels.OTHER_WORKERS:
+        return _offer_to_others(lifecycle, delivery, error, now)
     if ledger.hand_over(delivery, untried, now):
         return WAITING
     options = Task(id=delivery.item, backoff_ms=_OFFER_BACKOFF_MS, backoff_max_ms=_OFFER_BACKOFF_MAX_MS)
     return _release(lifecycle, delivery, error, backoff_ms(options, delivery.task.releases + 1), now)
+
+
+def describe_refusals(page: TaskJournalResponse, ledger: Ledger, level: int, delivery: Delivery) -> None:
+    """Tell a run's worker what it needs to choose between refusing the run and raising an error in it."""
+    page.has_untried_workers = _may_be_unfit(level, delivery) and has_untried_workers(ledger, delivery)
+    page.unfit_signals = delivery.task.unfit_signals
+
+
+def _may_be_unfit(level: int, delivery: Delivery) -> bool:
+    return level >= levels.OTHER_WORKERS and not delivery.task.is_cancelled and not is_subscription(delivery.queue)
+
+
+def _note_unfit(delivery: Delivery) -> None:
+    tried = refusers(delivery)
+    if delivery.holder not in tried and len(tried) < REFUSALS_MAX:
+        delivery.task.unfit_for.append(delivery.holder)
+
+
+def _offer_to_others(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "TaskState.ValueType":
+    delivery.attempt -= 1  # the attempt uses up no retry
+    set_error(lifecycle, delivery, error)
+    lifecycle.ledger.enqueue_refused(delivery, untried_workers(lifecycle.ledger, delivery), now)
+    return WAITING
 
 
 def _record_read_position(lifecycle: Lifecycle, id_: str, journal: JournalHead, suspension: Suspension) -> None:
@@ -131,6 +164,8 @@ def _suspend(
     delivery.losses = 0  # how often its worker was lost
     delivery.task.late = NO_TIMER  # the timer of the start timeout
     forget_refusals(delivery)
+    if lifecycle.level >= levels.OTHER_WORKERS:
+        delivery.task.unfit_signals = suspension.unfit_signals
     set_error(lifecycle, delivery, "")
 
     wake_time = NEVER

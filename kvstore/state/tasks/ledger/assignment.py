@@ -24,6 +24,7 @@ Every member must make the same decisions, even after a restart, so none may dep
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery
+from kvstore.state.tasks.ledger import refusals
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY, NO_WORKER, is_overdue, set_worker
 from kvstore.state.tasks.ledger.index import ABSENT, PRESENT, is_run, write_rows
 from kvstore.state.tasks.ledger.keys import Key
@@ -35,6 +36,7 @@ from kvstore.state.tasks.timer_rows import DELIVERY, timer_row
 SHARE: Final = 10  # each queue may run this many tasks even when the global limit is reached
 _NO_LIMIT: Final = 2**60
 _UNBLOCKED_MAX: Final = 1000  # maximum number of queues that `unblocked_queues` returns
+SWEEP_MAX: Final = 256  # how many of a queue's refused tasks a sweep visits in one request
 
 
 @final
@@ -81,7 +83,7 @@ class Ledger(LedgerState):
             delivery.task.progress = ""
         key = Key(self, queue, delivery.key) if delivery.key else None
         is_held_by_key = key is not None and (key.has_waiting_tasks or not key.may_start(delivery))
-        if not queue.row.waiting and not is_held_by_key:  # no task is ahead of it, so it may start at once
+        if not (queue.row.waiting or queue.cursors or is_held_by_key):  # no task is ahead, so it may start at once
             worker = queue.next_worker(self.workers)
             if worker is not None and self._may_start(queue, now):
                 self._assign(delivery, queue, key, worker, now)
@@ -96,7 +98,7 @@ class Ledger(LedgerState):
         delivery.number = waiting.number
         delivery.generation = waiting.generation + 1
         key = Key(self, queue, delivery.key) if delivery.key else None
-        self._add_waiting(delivery, queue, key, waiting.item)
+        self._add_waiting(delivery, queue, key, "" if waiting.is_refused else waiting.item)
 
     def _add_waiting(self, delivery: Delivery, queue: Queue, key: Key | None, behind_id: str = "") -> None:
         if key is None:
@@ -128,7 +130,9 @@ class Ledger(LedgerState):
             self.rows.drop(timer_row(delivery.at, delivery.number))
             write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, DELAYED, ABSENT)
         else:
-            if delivery.key:
+            if delivery.is_refused:
+                refusals.remove_refused(self, queue, delivery)
+            elif delivery.key:
                 key = Key(self, queue, delivery.key)
                 key.remove_waiting(delivery, uses_turn=False)
                 key.save()
@@ -141,13 +145,19 @@ class Ledger(LedgerState):
 
     def assign_waiting(self, now: int) -> None:
         """Assign waiting tasks to workers with spare capacity. Call this at the end of each request."""
+        if self.cursor_count:
+            self._attend_to_refused(now)
+
         # First fill the workers that have gained capacity.
         for worker in self.freed_workers.values():
             while worker.has_room:
                 queue = self._next_queue(worker, now)
                 if queue is None:
                     break
-                self._assign_first(queue, worker, now)
+                if worker.id in queue.cursors:
+                    self._offer_refused(queue, worker, now)
+                else:
+                    self._assign_first(queue, worker, now)
 
         # Then find workers for the queues that have changed.
         for name, queue in self.edited_queues.items():
@@ -173,7 +183,7 @@ class Ledger(LedgerState):
         best: Queue | None = None
         for name in worker.queues:
             queue = self.queues[name]
-            if not queue.row.waiting:
+            if not queue.row.waiting and worker.id not in queue.cursors:
                 continue
             is_earlier = best is None or queue.row.served < best.row.served  # `served` is its latest fencing token
             if is_earlier and self._may_start(queue, now):
@@ -202,7 +212,10 @@ class Ledger(LedgerState):
         self._assign(delivery, queue, key, worker, now)
 
     def hand_over(self, delivery: Delivery, workers: list[Worker], now: int) -> bool:
-        """Assign a task that was just unassigned to one of these workers. Returns False if none can start it now."""
+        """Assign a task that was just unassigned to one of these workers. Returns False if none can start it now.
+
+        Only levels below levels.OTHER_WORKERS do this.
+        """
         queue = self.mark_edited(delivery.queue)
         free_workers = [(worker.last_token, worker.id) for worker in workers if worker.has_room]
         if not free_workers or not self._may_start(queue, now):
@@ -271,6 +284,62 @@ class Ledger(LedgerState):
         """Return the tokens of the attempts whose run timeout has expired."""
         return [token for token, delivery in self.running.items() if is_overdue(delivery, now)]
 
+    # -- refused tasks (refusals.py) -----------------------------------------------------------------
+
+    def enqueue_refused(self, delivery: Delivery, untried: list[Worker], now: int) -> None:
+        """Let a task that was just unassigned wait for the next slot of an untried worker, which may also be new."""
+        queue = self.mark_edited(delivery.queue)
+        delivery.holder = NO_WORKER
+        delivery.awaits_start = False
+        delivery.at = NO_DELAY
+        delivery.since = now
+        refusals.add_refused(self, queue, delivery, untried)
+        write_rows(self.rows, delivery.listing, queue.name, delivery.item, WAITING, PRESENT)
+        self.write(delivery)
+
+    def _attend_to_refused(self, now: int) -> None:
+        """Advance the sweeps, and have the workers filled first for which refused tasks may be waiting.
+
+        Otherwise the other workers could use up a queue's limits for as long as it has a backlog.
+        """
+        awaited: dict[int, Worker] = {}
+        for queue in list(self.edited_queues.values()):
+            self._sweep(queue, now)
+            for _, id_ in sorted([(worker.last_token, worker.id) for worker in self._free_awaited_workers(queue)]):
+                awaited[id_] = self.workers[id_]
+        self.freed_workers = awaited | self.freed_workers
+
+    def _free_awaited_workers(self, queue: Queue) -> list[Worker]:
+        return [self.workers[id_] for id_ in queue.cursors if id_ != refusals.SWEEP and self.workers[id_].has_room]
+
+    def _offer_refused(self, queue: Queue, worker: Worker, now: int) -> None:
+        """Assign the next refused task, or pass it. It has had its turn, so only a higher priority goes before it."""
+        delivery = refusals.next_refused(self, queue, worker.id)
+        if worker.id in refusals.refusers(delivery):
+            refusals.move_cursor(self, queue, worker.id, delivery.item)
+            self.starts_left -= 1  # there may be more such tasks than one entry can visit
+        elif queue.row.waiting and self.first_waiting(queue).priority > delivery.priority:
+            self._assign_first(queue, worker, now)
+        else:
+            self.withdraw(delivery)
+            self._assign(delivery, queue, None, worker, now)  # its key has counted it already
+
+    def _sweep(self, queue: Queue, now: int) -> None:
+        """Requeue the next tasks whose untried workers have left. Their next attempt decides the outcome."""
+        for _ in range(SWEEP_MAX):
+            if refusals.SWEEP not in queue.cursors:
+                return
+            if not self.starts_left:
+                break
+            self.starts_left -= 1
+            delivery = refusals.next_refused(self, queue, refusals.SWEEP)
+            if refusals.has_untried_workers(self, delivery):
+                refusals.move_cursor(self, queue, refusals.SWEEP, delivery.item)
+            else:
+                self.withdraw(delivery)
+                self.enqueue(delivery, now)
+        self._may_have_hit_limit = True
+
     # -- limits --------------------------------------------------------------------------------------
 
     def set_limits(self, starts: int, running: int) -> None:
@@ -296,8 +365,13 @@ class Ledger(LedgerState):
     def unblocked_queues(self, now: int) -> list[str]:
         """Return the queues that were blocked by a rate limit or a global limit but can now assign a task."""
         queues = self.queues if self._may_have_hit_limit else self._rate_limited
-        waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
-        ready = [queue for queue in waiting if queue.next_worker(self.workers) is not None]
+        waiting = [queue for queue in queues.values() if (queue.row.waiting or queue.cursors) and queue.is_open(now)]
+        ready = [queue for queue in waiting if self._can_advance(queue)]
         if not ready:
             self._may_have_hit_limit = False  # nothing is held back, so the next call may skip most queues
         return [queue.name for queue in ready if self.is_within_running_limit(queue)][:_UNBLOCKED_MAX]
+
+    def _can_advance(self, queue: Queue) -> bool:
+        if queue.row.waiting and queue.next_worker(self.workers) is not None:
+            return True
+        return refusals.SWEEP in queue.cursors or bool(self._free_awaited_workers(queue))

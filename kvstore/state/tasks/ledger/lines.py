@@ -3,6 +3,7 @@
 A task's Delivery names its successor in `next`. That is enough for the messages of a consumer group (ordering.py),
 which leave only at the front. A task with a key (keys.py) may leave anywhere, so it also names the `previous` one.
 The `previous` of a line's first task and the `next` of its last task may be outdated, which saves a write.
+The refused tasks of a queue (refusals.py) form such a line too.
 """
 
 from kvstore.pb.tasks_pb2 import Delivery, LedgerLine
@@ -11,7 +12,7 @@ from kvstore.state.tasks.ledger.state import LedgerState
 
 def link(ledger: LedgerState, task_id: str, successor_id: str) -> str:
     """Give a task a new successor, and return its former one."""
-    delivery = _find(ledger, task_id)
+    delivery = find_in_line(ledger, task_id)
     former_id = delivery.next
     delivery.next = successor_id
     ledger.write(delivery)
@@ -53,12 +54,12 @@ def leave_line(ledger: LedgerState, line: LedgerLine, delivery: Delivery) -> Non
 
 
 def _link_back(ledger: LedgerState, task_id: str, predecessor_id: str) -> None:
-    delivery = _find(ledger, task_id)
+    delivery = find_in_line(ledger, task_id)
     delivery.previous = predecessor_id
     ledger.write(delivery)
 
 
-def _find(ledger: LedgerState, task_id: str) -> Delivery:
+def find_in_line(ledger: LedgerState, task_id: str) -> Delivery:
     delivery = ledger.find(task_id)
     assert delivery is not None, f"a task in a line has no delivery: {task_id}"
     return delivery

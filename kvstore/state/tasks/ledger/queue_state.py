@@ -78,6 +78,7 @@ class Queue:
         "_keyless",
         "_offers",
         "completed",
+        "cursors",
         "failed",
         "free_worker_ids",
         "free_workers",
@@ -101,6 +102,7 @@ class Queue:
 
         self._keyless = _Waiting(b"w", name, row.waiting > 0)  # all due tasks without a key
         self._offers = _Waiting(b"W", name, row.keyed > 0)  # the next task of each key (keys.py)
+        self.cursors: dict[int, str] = {}  # by worker: its position in the line of refused tasks (refusals.py)
 
         # A min-heap of (last fencing token, worker id), so the worker that has been idle longest is on top. It holds
         # every worker with spare capacity, and possibly others. Stale entries are corrected when they reach the top.
@@ -216,9 +218,9 @@ class Queue:
         """The number of tasks in the state WAITING.
 
         `row.waiting` counts only those from which the next assignment is chosen. The others are `row.behind` an
-        earlier task with the same key or ordering key.
+        earlier task with the same key or ordering key, or are `row.refused`.
         """
-        return self.row.waiting + self.row.behind
+        return self.row.waiting + self.row.behind + self.row.refused
 
     @property
     def unfinished_count(self) -> int:
@@ -230,7 +232,7 @@ class Queue:
         row = self.row
         if row.waiting or row.delayed or row.dead or self.running:  # `dead` counts the dead letters
             return False
-        if self.worker_count or row.clearing:
+        if self.worker_count or row.clearing or row.refused:
             return False
         has_settings = bool(row.paused or row.concurrency or row.rate or row.key_concurrency)
         return not has_settings and not row.HasField("source")  # `source` is the subscription that fills the queue

@@ -32,6 +32,7 @@ TOTALS: Final = b"n"
 LAST_OF_ORDERING_KEY: Final = b"l"
 QUEUES: Final = b"q"
 _WORKERS: Final = b"o"
+_CURSORS: Final = b"O"  # see refusals.py
 _ID: Final = Struct(">q")
 
 
@@ -52,7 +53,9 @@ class LedgerState:
         self.subscriptions: dict[str, Subscription] = {}  # by queue
         self.workers: dict[int, Worker] = {}
         self.running: dict[int, Delivery] = {}  # by fencing token
+        self.cursor_count = 0  # of all queues
         self._load_queues()
+        self._load_cursors()
         self._load_workers()
         self._load_running_tasks()
         self._link_workers_to_queues()
@@ -77,6 +80,13 @@ class LedgerState:
             self.queues[queue.name] = queue
             if queue.row.HasField("source"):
                 self.subscriptions[queue.name] = queue.row.source
+
+    def _load_cursors(self) -> None:
+        for row, task_id in all_rows(self.rows, _CURSORS):
+            (owner,) = _ID.unpack_from(row, len(_CURSORS))
+            name = row[len(_CURSORS) + _ID.size :].decode()
+            self.queues[name].cursors[owner] = task_id.decode()
+            self.cursor_count += 1
 
     def _load_workers(self) -> None:
         for row, value in all_rows(self.rows, _WORKERS):
@@ -153,10 +163,11 @@ class LedgerState:
 
     def waiting_since(self, queue: Queue) -> int:
         """Return the time at which the queue's next task began to wait, or 0 if no task is waiting."""
-        if not queue.row.waiting:
-            return 0
-        delivery = self.read(self.rows, queue.first_waiting(self.rows))
-        return 0 if delivery is None else delivery.since
+        task_ids = [queue.first_waiting(self.rows)] if queue.row.waiting else []
+        if queue.row.refused:
+            task_ids.append(queue.row.refused_line.first)
+        deliveries = [self.read(self.rows, task_id) for task_id in task_ids]
+        return min([delivery.since for delivery in deliveries if delivery is not None], default=0)
 
     def first_waiting(self, queue: Queue) -> Delivery:
         """Return the delivery of the task that will be assigned next. The queue must have a waiting task."""
@@ -194,6 +205,19 @@ class LedgerState:
         else:
             row.source.CopyFrom(subscription)
             self.subscriptions[name] = row.source
+
+    def set_cursor(self, queue: Queue, owner: int, task_id: str | None) -> None:
+        """Store a cursor, or with None delete an existing one."""
+        row = _CURSORS + _ID.pack(owner) + queue.name.encode()
+        if task_id is None:
+            del queue.cursors[owner]
+            self.cursor_count -= 1
+            self.rows.put(row, None)
+            return
+        if owner not in queue.cursors:
+            self.cursor_count += 1
+        queue.cursors[owner] = task_id
+        self.rows.put(row, task_id.encode())
 
     def remove_unused(self) -> None:
         """Remove the rows of unused queues. Earlier versions left such rows behind, on some members only."""

@@ -10,6 +10,7 @@ from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.deliveries import run_deadline
 from kvstore.state.tasks.ledger.queue_state import Worker
+from kvstore.state.tasks.ledger.refusals import change_queues
 
 
 def register_worker(
@@ -35,7 +36,9 @@ def register_worker(
         user=old_row.user or user,
         reports_starts=old_row.reports_starts,
     )
-    worker.queues = tuple(worker.row.queues)
+    names = tuple(worker.row.queues)
+    change_queues(ledger, worker, names)
+    worker.queues = names
     worker.capacity = capacity
     _count_in_queues(ledger, worker, 1)
     ledger.mark_freed(worker)  # so that it is offered waiting tasks at the end of the request
@@ -46,6 +49,7 @@ def remove_worker(ledger: Ledger, id_: int) -> list[Delivery]:
     worker = ledger.workers[id_]
     deliveries = [ledger.unassign(token) for token in sorted(worker.attempts)]
     _count_in_queues(ledger, worker, -1)
+    change_queues(ledger, worker, ())
     del ledger.workers[id_]
     ledger.freed_workers.pop(id_, None)
     ledger.dirty_workers.add(id_)  # so that its row is deleted

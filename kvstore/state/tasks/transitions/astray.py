@@ -36,6 +36,7 @@ def take_astray(store: TaskStore, id_: str) -> Delivery | None:
 
 
 def forget_refusals(delivery: Delivery) -> None:
-    if delivery.task.refused_by:
+    if delivery.task.refused_by or delivery.task.unfit_for:
+        delivery.task.ClearField("unfit_for")
         delivery.task.ClearField("refused_by")
         delivery.task.releases = 0

@@ -173,4 +173,5 @@ def went_astray(line: str, difference: str) -> Failure:
 
 def unknown_patch(patch: JournalEntry) -> Failure:
     """Return the outcome that puts the run back for a worker with newer code."""
-    return Failure(f"this worker's code does not know the patch {patch.name!r}", is_released=True, is_throttled=True)
+    reason = f"this worker's code does not know the patch {patch.name!r}"
+    return Failure(reason, is_released=True, is_throttled=True, is_unfit=True)

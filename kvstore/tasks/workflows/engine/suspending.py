@@ -21,6 +21,7 @@ def suspended_outcome(suspension: Suspension, *, is_leaving: bool = False) -> Fa
 
 async def suspend(run: Run, attempt: Attempt, suspension: Suspension) -> Failure:
     """Cache or close the run. Returns the attempt's outcome, with the error of a step that awaits its retry."""
+    suspension.unfit_signals = run.journal.unfit_signals
     cache: RunCache | None = attempt._run_cache
     if cache is not None and _may_stay_in_memory(attempt):
         await cache.keep(run)

@@ -55,6 +55,7 @@ class Journal:
         self.on_entry: Callable[[str], None] = lambda _: None  # called with the slot of each new entry
         self.serial = 0  # tells this run from an earlier one with the same id
         self.offset_ms = 0  # log time minus Unix time
+        self.has_untried_workers = False  # another worker would get the run if this one refused it
         self.clock = _LogClock(store.clock)
         self._refresh_lock = asyncio.Lock()
 
@@ -66,6 +67,8 @@ class Journal:
 
         self.undelivered: dict[str, deque[JournalEntry]] = defaultdict(deque)  # by slot
         self.received_signals = 0
+        self.unfit_signals = 0  # those of them that this code could not decode
+        self.known_unfit_signals = 0  # their number when the run was last suspended
         self.index = JournalIndex()
         self.past = Past()  # how far earlier attempts have come
         self.rewinds = Rewinds()  # the entries that no longer count, because the run was resumed or rerun
@@ -171,6 +174,8 @@ class Journal:
     def _note_page(self, page: TaskJournalResponse) -> None:
         self.serial = page.serial
         self.offset_ms = page.offset_ms
+        self.has_untried_workers = page.has_untried_workers and not self.store.is_dry
+        self.known_unfit_signals = page.unfit_signals
         if page.seen:  # the newest entry that the run had seen when it was suspended
             self.past.note_suspension(page.seen)
         self.clock.observe(page.now_ms)

@@ -34,8 +34,9 @@ async def test_run_is_offered_once_to_each_worker_of_its_queue(runs):
     assert runs.held().attempt == 1
 
 
+@pytest.mark.parametrize("level", [levels.DEPLOYS])
 @pytest.mark.parametrize("returns", [True, False])
-async def test_run_waits_for_a_worker_without_room_until_that_is_gone(runs, returns):
+async def test_earlier_level_backs_off_for_a_worker_without_room_until_that_is_gone(runs, returns):
     await runs.start()
     await runs.step("a")
     await runs.work(0, worker=6)

@@ -11,6 +11,7 @@ from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskCommand
 from kvstore.services.tasks.new_tasks import prepare_tasks
+from kvstore.state.tasks.ledger.refusals import untried_workers
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.tables import journals
 from tests.kvstore.state.task_support import WORKER, ack
@@ -18,6 +19,7 @@ from tests.kvstore.state.workflows.support import DAY, NEVER_TRUE, Kind, increme
 from tests.support.seed import tiered
 
 IDS = "abcdef"
+WORKERS = (WORKER, 6, 7)
 OPTIONS = {
     "then": IDS,
     "waits_for": [1],
@@ -55,8 +57,9 @@ def steps(runs, rng, seen):
     yield lambda: runs.retry(rng.choice(IDS))
     yield lambda: runs.wait(rng.choice([0.1, 2, 2, 8 * DAY]))
     yield lambda: runs.work(rng.choice([1, 9]))
+    yield lambda: runs.work(rng.choice([0, 0, 1]), rng.choice(WORKERS[1:]), rng.choice([("q",), ("q",), ("other",)]))
     if rng.random() < 0.2:
-        yield lambda: runs.must(LeaseRevoke(ids=[WORKER]))
+        yield lambda: runs.must(LeaseRevoke(ids=[rng.choice(WORKERS)]))
         yield lambda: runs.must(
             TaskCommand(due={"early": [row[1:] for row, _ in runs.store.scan(b"qt", b"qu").rows(5)]})
         )
@@ -71,6 +74,7 @@ def steps(runs, rng, seen):
     yield lambda: runs.finish(id_, tasks=tasks, keys_txn=some_txn(rng), result=entry["data"])
     yield lambda: runs.fail(held, **{rng.choice(["is_final", "is_released", "is_cancelled"]): rng.random() < 0.8})
     yield lambda: runs.fail(held, is_astray=True)
+    yield from [lambda: runs.fail(held, is_unfit=True)] * 2
     if rng.random() < 0.2:
         yield lambda: runs.must(ack(held))
 
@@ -97,21 +101,23 @@ async def test_random_commands_lose_no_wake_up_and_leave_no_rows(runs, monkeypat
         queues = runs.ledger.queues.values()
         assert states.count(FAILED) == sum(one.row.dead for one in queues)
         assert states.count(RUNNING) == sum(one.running for one in queues)
-        assert states.count(WAITING) == sum(one.row.waiting + one.row.behind for one in queues)
+        assert states.count(WAITING) == sum(one.waiting_count for one in queues)
         assert states.count(DELAYED) == sum(one.row.delayed for one in queues)
         for id_ in [one.task.id for one in statuses]:
             if (delivery := runs.ledger.find(id_)) and delivery.task.is_suspended:
                 assert (runs.state_of(id_), runs.head(id_).last) == (DELAYED, seen[id_])
                 suspended += 1
+            if delivery and delivery.is_refused:
+                assert {worker.has_room for worker in untried_workers(runs.ledger, delivery)} == {False}
     assert suspended
-    await runs.apply(LeaseRevoke(ids=[WORKER]))
+    await runs.apply(*[LeaseRevoke(ids=[worker]) for worker in WORKERS])
     for status in list_tasks(runs.store, "", 1000):
         await runs.cancel(status.task.id, force=True)
     for _ in range(100):
         await runs.wait(8 * DAY)
     # A group keeps its tasks for as long as its final task exists, and random groups may wait for each other.
     assert all(one.task.then for one in list_tasks(runs.store, "", 1000))
-    assert not {b"K", b"W", b"u", b"U"} & set(runs.row_kinds())
+    assert not {b"K", b"O", b"W", b"u", b"U"} & set(runs.row_kinds())
     heads = [runs.head(one.task.id) for one in list_tasks(runs.store, "", 1000) if one.task.is_workflow]
     for prefix in (b"qj", b"qm"):
         serials = {int.from_bytes(row[2:10]) for row, _ in runs.store.scan(prefix, prefix + b"\xff").rest()}

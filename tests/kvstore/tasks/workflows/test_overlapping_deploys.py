@@ -45,8 +45,7 @@ async def test_runs_finish_while_both_versions_run(member, runs):
 
     old, order = release("old")
     new, _ = release("new")
-    # Each worker has room for all runs, since a run backs off for seconds while the worker that it needs is busy.
-    async with old, new, working(old, concurrency=runs):
+    async with old, new, working(old, concurrency=2):
         handles = await begin(range(runs // 2))
         async with working(new, concurrency=runs):
             await until(have_both_registered)
