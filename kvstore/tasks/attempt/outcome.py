@@ -80,6 +80,12 @@ class Failure:
         """Whether the attempt has lost a race with another write, and runs again without using up a retry."""
         return self.is_released and self.error == CONDITION_FALSE
 
+    def is_left_to_others(self, task_state: str) -> bool:
+        """Whether the task has gone to other workers. After a lost response, its state is a later one, or unknown."""
+        if task_state == "failed":
+            return False
+        return self.is_astray or (self.is_unfit and task_state != "delayed")
+
     @property
     def summary(self) -> str:
         """The last line of the error, which names the exception if the error is a traceback."""

@@ -111,9 +111,7 @@ def _outcome(job: Job) -> AttemptOutcome:
 def _kind(job: Job, failure: Failure) -> OutcomeKind:
     if job.task_state == "cancelled" or failure.is_cancelled:
         return "cancelled"
-    is_left_to_others = failure.is_astray and job.task_state != "failed"
-    is_offered_to_others = failure.is_unfit and job.task_state == "waiting"
-    if failure.is_released or is_left_to_others or is_offered_to_others:
+    if failure.is_released or failure.is_left_to_others(job.task_state):
         return _released_kind(failure)
     if failure.kind is not None:
         return failure.kind

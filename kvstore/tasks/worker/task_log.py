@@ -45,7 +45,7 @@ class TaskLog:
             log.warning("this worker cannot replay the workflow run", **_fields(job), error=summary)
         elif failure.is_leaving:
             log.info("task put back", **_fields(job), reason=summary)
-        elif failure.is_released or job.task_state == "waiting":
+        elif failure.is_released or failure.is_left_to_others(job.task_state):
             log.warning("task put back", **_fields(job), reason=summary)
         elif failure.is_requested:
             log.info("task asked for a retry", **_fields(job), error=summary, after=failure.delay)
