@@ -46,7 +46,7 @@ class Deploys(Workload):
         start = self.testbed.start if self._has_lasting_workers else self.testbed.supervise
         for version in OWN_QUEUES:
             start(f"{version} shop", partial(self._work, version))
-            while not await self._has_stayed(version):
+            while (await persistently(self._app.handle(OWN_QUEUES[version]).info)).state != "running":
                 await asyncio.sleep(0.1)
 
     async def _has_stayed(self, version: str) -> bool:
@@ -122,17 +122,17 @@ class Deploys(Workload):
         await persistently(partial(self._app.client.txn, [txn.version(guard).equals(0)], writes))
 
     async def run(self) -> None:
-        chore = self._app.functions["chore"].using(delay=self.rng.between(3, 12))
+        chore = self._app.functions["chore"].using(delay=self.rng.between(6, 14))
         await self._submit_once("chores", chore.task(), chore.task())
         while not self.testbed.is_stopping:
-            ids = [f"{QUEUE}/orders/{len(self._orders) + number}" for number in range(self.rng.between(2, 5))]
+            ids = [f"{QUEUE}/orders/{len(self._orders) + number}" for number in range(self.rng.between(1, 2))]
             self._orders += ids
             await self._submit_once(ids[0], *map(self._new_order, ids))
-            await asyncio.sleep(2 + 3 * self.rng.random())
+            await asyncio.sleep(0.5 + 2 * self.rng.random())
 
     def _new_order(self, id_: str) -> Task:
         carrier = self.rng.choice(list(NewCarrier)).value
-        return self._app.functions["order"].using(id=id_).task(id_, carrier, has_extras=self.rng.chance(0.6))
+        return self._app.functions["order"].using(id=id_).task(id_, carrier, has_extras=self.rng.chance(0.7))
 
     async def _unfinished(self) -> list[object]:
         unfinished: list[object] = []
