@@ -45,6 +45,10 @@ _FAILURE: Final = 3
 _ATTEMPTS: Final = 1
 _SET_QUOTA: Final = 1
 _TOPIC: Final = 3
+# Of HistoryCommand:
+_KEEP: Final = 12
+_STOP_KEEPING: Final = 13
+_KEPT_SIZE: Final = 14
 
 _SIGNALS_IN_OP: Final[Paths] = {_REQUEST_SIGNAL: _STRIP}
 _SIGNALS_IN_TXN: Final[Paths] = {_SUCCESS: _SIGNALS_IN_OP, _FAILURE: _SIGNALS_IN_OP}
@@ -83,6 +87,7 @@ _PATHS: Final[dict[int, Paths]] = {
         },
         Op.ACK: {_ATTEMPTS: {_KEYS_TXN: _APPENDS_IN_TXN, _ACKS: _STRIP}},
         Op.KEYS: _APPENDS_IN_OP,
+        Op.HISTORY: {_KEEP: _STRIP, _STOP_KEEPING: _STRIP, _KEPT_SIZE: _STRIP},
     },
 }
 ALL_FIELDS_LEVEL: Final = max(_PATHS)  # from this level on, no field is stripped
