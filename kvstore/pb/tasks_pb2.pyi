@@ -2594,22 +2594,31 @@ class Gap(_message.Message):
     FIRST_REVISION_FIELD_NUMBER: _builtins.int
     LAST_REVISION_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
+    LAST_CHANGE_REVISION_FIELD_NUMBER: _builtins.int
+    LAST_CHANGE_SUB_FIELD_NUMBER: _builtins.int
     first_revision: _builtins.int
     """Inclusive."""
     last_revision: _builtins.int
     """Inclusive."""
     task: _builtins.str
     """Id of the task that reports the gap to a consumer group."""
+    last_change_revision: _builtins.int
+    """The offset of the last change in the gap that an ordered subscription wants. A subscriber that had received it
+    before the pruning has missed nothing. Revision 0: unknown. Set from feature level 10 on.
+    """
+    last_change_sub: _builtins.int
     def __init__(
         self,
         *,
         first_revision: _builtins.int = ...,
         last_revision: _builtins.int = ...,
         task: _builtins.str = ...,
+        last_change_revision: _builtins.int = ...,
+        last_change_sub: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_revision", b"first_revision", "last_revision", b"last_revision", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_revision", b"first_revision", "last_change_revision", b"last_change_revision", "last_change_sub", b"last_change_sub", "last_revision", b"last_revision", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,4 +1,4 @@
-"""Searches the history for the first change that each subscription has not read.
+"""Searches the history for the first or last change that each subscription has not read.
 
 Each change is stored as an *event*. The rows of events sort by revision, so a row also serves as a position in the
 history.
@@ -6,12 +6,14 @@ history.
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final, NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
+from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
@@ -109,6 +111,27 @@ async def search_all(store: MvccStore, searches: Sequence[Search], end_revision:
         active = [search for search in active if search.found_row is None]
 
 
+async def last_wanted(store: MvccStore, search: Search, end_revision: int) -> Place | None:
+    """Return the subscription's last unread change before `end_revision`, or None if the history has none."""
+    event_filter = _EventFilter(store, search)
+    first_row = max(search.first_row, schema.event_from(store.horizon.highest(search.low, search.high)))
+    end_row = schema.event_from(end_revision)
+    pages = events_of(store, search.low, search.high, first_row, end_row, backwards=True, list_events=1)
+    async with aclosing(pages):
+        async for events in pages:
+            records = Records(store)
+            for row, event in events:
+                if event_filter.would_receive(_describe(records, row, event)):
+                    revision, sub = schema.split_event(row)
+                    return Place(revision=revision, sub=sub)
+    return None
+
+
+def _describe(records: Records, row: bytes, event: bytes) -> _Event:
+    kind = Change.DELETE if is_delete(event) else Change.PUT
+    return _Event(event_key(event), row, kind, is_reclaimed(records, row, event))
+
+
 async def _read_chunk(
     store: MvccStore, begin: bytes, end: bytes, count: int, budget: Budget
 ) -> tuple[list[_Event], bytes]:
@@ -116,9 +139,7 @@ async def _read_chunk(
     events: list[_Event] = []
     async for rows in walk(store.scan, begin, end, budget, min(count, ROWS)):
         records = Records(store)
-        for row, event in rows:
-            kind = Change.DELETE if is_delete(event) else Change.PUT
-            events.append(_Event(event_key(event), row, kind, is_reclaimed(records, row, event)))
+        events += [_describe(records, row, event) for row, event in rows]
         if len(events) >= count:
             break
 

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
+from kvstore.common import levels
 from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.mvcc import schema
@@ -36,6 +37,7 @@ from kvstore.pb.tasks_pb2 import (
     TasksFeed,
 )
 from kvstore.server.replica import Replica
+from kvstore.server.space.change_search import Search, last_wanted
 from kvstore.server.space.subscription_progress import Progress, first_kept_revision
 from kvstore.server.space.unread import queued_messages, removable_messages
 from kvstore.state.command import Op
@@ -130,6 +132,13 @@ async def _record_gap(replica: Replica, progress: Progress, first_kept: int) -> 
 
     check = _new_check(progress, skip_to=max(progress.first_unread, first_kept))
     check.gap.CopyFrom(Gap(first_revision=progress.first_pending, last_revision=first_kept - 1))
+    # An ordered subscriber may hold these changes already. Its queue has retried dead letters, which no offset covers.
+    if progress.subscription.is_ordered and not lost and replica.store.feature_level >= levels.EVENTS:
+        search = Search.of(progress.subscription, progress.offset, progress.first_unread)
+        last_change = await last_wanted(replica.store, search, first_kept)
+        if last_change is not None:
+            check.gap.last_change_revision = last_change.revision
+            check.gap.last_change_sub = last_change.sub
     check.pruned.extend(first_batch)
     await _propose(replica, [check])
     _log_gap(progress, first_kept)

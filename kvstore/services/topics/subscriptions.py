@@ -36,7 +36,7 @@ from kvstore.state.tasks.admission.permissions import (
     refuse_taking_tasks,
 )
 from kvstore.state.tasks.reads import list_tasks
-from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION
+from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, next_revision
 from kvstore.state.topics.gaps import has_open_gap, resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of
 
@@ -132,7 +132,10 @@ class SubscriptionService:
         stored_offset = offset_of(self._server.store, subscription)
         offset = max(stored_offset, request.after, key=row_after)  # offsets are compared by their rows in the history
         gap = subscription.gap if has_open_gap(subscription, offset) else None
-        self._tasks.reply(call, pb.TaskSkipPrunedResponse(from_revision=resume_revision(subscription, offset), gap=gap))
+        response = pb.TaskSkipPrunedResponse(from_revision=resume_revision(subscription, offset), gap=gap)
+        if gap is not None:  # leave out what the subscriber held during the pruning, and has completed since
+            response.gap.first_revision = max(gap.first_revision, next_revision(stored_offset))
+        self._tasks.reply(call, response)
 
     def _ordered_subscription_for(self, call: Call, queue: str) -> Subscription:
         """Return the queue's ordered subscription. Raises KvError if there is none, or the caller may not use it."""

@@ -22,9 +22,13 @@ in between is for that group, its offset just moves to the end of 499. Otherwise
 
 from typing import Final
 
+from kvstore.common import levels
+from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import END_OF_REVISION
 from kvstore.mvcc import schema
-from kvstore.mvcc.store import Reader
+from kvstore.mvcc.history.kept import KeptPrefixes
+from kvstore.mvcc.store import Reader, history_state
+from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, TaskCancelRequest, TasksChecked
 from kvstore.state.tasks.admission.ids import id_in_queue
@@ -76,21 +80,31 @@ def has_open_gap(subscription: Subscription, offset: Place) -> bool:
     """Whether an ordered subscriber at this offset has yet to be told that unread messages were pruned."""
     if not subscription.HasField("gap") or not last_check_covers(subscription, offset):
         return False
-    return next_revision(offset) <= subscription.gap.last_revision
+    return _precedes_end(offset, subscription.gap)
 
 
-def apply_checks(lifecycle: Lifecycle, reader: Reader, command: TasksChecked, now: int) -> None:
+def _precedes_end(offset: Place, gap: Gap) -> bool:
+    if gap.last_change_revision:
+        return (offset.revision, offset.sub) < (gap.last_change_revision, gap.last_change_sub)
+    return next_revision(offset) <= gap.last_revision
+
+
+def apply_checks(lifecycle: Lifecycle, group: WriteGroup, command: TasksChecked, now: int) -> None:
     """Apply the leader's checks. A subscription that has changed meanwhile is skipped, and is checked again later."""
+    kept = KeptPrefixes(history_state(group.get_cluster_row(schema.HISTORY)).kept)
     for check in command.checks:
         subscription = lifecycle.ledger.subscriptions.get(check.queue)
         if subscription is None or _is_outdated(check, subscription):
             continue
+        low, high = range_bounds(subscription.key, subscription.range_end)
+        if check.HasField("gap") and kept.keeps(low, high, check.gap.last_revision):
+            continue  # the keys have been kept since the leader planned to prune them
         stored_queue = lifecycle.ledger.edit_queue(check.queue)  # this also persists the changes to its subscription
         if stored_queue.clearing:
             continue  # the queue's messages are being removed after a seek
         if check.HasField("checked"):
             if subscription.is_ordered:
-                _update_ordered(lifecycle, reader, subscription, check)
+                _update_ordered(lifecycle, group, subscription, check)
             else:
                 _update_consumer_group(lifecycle, subscription, check, now)
         _cancel_pruned_messages(lifecycle, check, now)
@@ -116,7 +130,13 @@ def _update_ordered(lifecycle: Lifecycle, reader: Reader, subscription: Subscrip
         if not is_gap_open:
             subscription.ClearField("gap")
     if check.HasField("gap"):
-        _store_gap(subscription, _new_gap(subscription, check, absorbs_previous=is_gap_open))
+        gap = _new_gap(subscription, check, absorbs_previous=is_gap_open)
+        last_change = Place(revision=check.gap.last_change_revision, sub=check.gap.last_change_sub)
+        would_hide_previous = is_gap_open and _precedes_end(last_change, subscription.gap)
+        if lifecycle.level >= levels.EVENTS and not would_hide_previous:
+            gap.last_change_revision = last_change.revision
+            gap.last_change_sub = last_change.sub
+        _store_gap(subscription, gap)
 
 
 def _update_consumer_group(
