@@ -38,7 +38,7 @@ class _Loader(yaml.SafeLoader):
 
 
 for _type in ("bool", "int", "float", "timestamp", "value"):
-    _Loader.add_constructor(f"tag:yaml.org,2002:{_type}", lambda loader, node: _Unquoted(loader.construct_scalar(node)))
+    _Loader.add_constructor(f"tag:yaml.org,2002:{_type}", lambda _, node: _Unquoted(node.value))
 
 
 class _Entry(NamedTuple):

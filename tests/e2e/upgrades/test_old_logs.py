@@ -7,8 +7,8 @@ from datetime import timedelta
 import grpc
 import pytest
 
-from kvstore.client import Client, SyncClient
-from kvstore.client.errors import QuotaExceeded, RateLimited
+from kvstore.client import Client, SyncClient, txn
+from kvstore.client.errors import QuotaExceeded, RateLimited, UpgradeRequired
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
@@ -213,4 +213,20 @@ def test_a_cluster_of_format_14_agrees_on_its_limits_once_all_members_are_upgrad
         with SyncClient(cluster.members[1].client_url, timeout=60) as other:
             wait_for(lambda: other.cluster_limits().quota_bytes == 3 << 30)
         assert client.get("kvstore/topics/orders/", prefix=True, count_only=True).count == 20
+        assert check_all_alike(cluster) == schema.FORMATS[-1]
+
+
+def test_a_stream_of_format_15_is_continued_by_a_transaction(make_cluster):
+    with old_cluster(make_cluster, FORMATS[15]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
+        client.append("accounts/7", "old")
+        upgrade(cluster.members[0])
+        client.append("accounts/7", "mixed")
+        with pytest.raises(UpgradeRequired):
+            client.txn(then=[txn.append("accounts/7", "refused")])
+        for member in cluster.members[1:]:
+            upgrade(member)
+        assert client.feature_level() == 9
+        client.keep_history("accounts/")
+        client.txn(then=[txn.append("accounts/7", "new", expected=2)])
+        assert [event.value for event in client.read_stream("accounts/7")] == [b"old", b"mixed", b"new"]
         assert check_all_alike(cluster) == schema.FORMATS[-1]
