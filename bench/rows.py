@@ -15,8 +15,9 @@ from bench.load import Operation
 from bench.measure import Effort, Numbers, Scene
 from bench.messages import Keys
 from bench.tasks import race as tasks
+from bench.topics import batches
 from bench.topics import race as topics
-from bench.topics.load import FANS, GROUP
+from bench.topics.load import FANS, GROUP, WRITERS
 from bench.turns import Turn
 from bench.workflows import race as workflows
 
@@ -77,7 +78,9 @@ TOPICS: Final = {
     "topics-group-wait": topics.Part("latency", "group", GROUP),
     "topics-busy-wait": topics.Part("busy_latency", "group", GROUP),
     **{f"topics-fan-{count}": topics.Part("delivered", "fan", count) for count in FANS},
+    "topics-append": topics.Part("appended", "fan", consumers=0),
 }
+BATCHES: Final = {f"topics-batch-{consumers}": consumers for consumers in (1, GROUP)}
 WORKFLOWS: Final = {f"workflows-{at_once}": at_once for at_once in workflows.AT_ONCE}
 
 STAGES: Final = {  # in this order; a stage that takes long and has no published row has one round
@@ -92,6 +95,7 @@ STAGES: Final = {  # in this order; a stage that takes long and has no published
     "failover": Stage(turns=3),
     **{name: stage for name, (_, stage) in TASKS.items()},
     **dict.fromkeys(TOPICS, replace(LONG, seconds=2.0)),  # a thousand publishes are in flight
+    **dict.fromkeys(BATCHES, Stage(turns=2, seconds=3.0)),
     # Among many runs, one takes over a second, and a turn must have several of each caller.
     **{name: Stage() if at_once == 1 else replace(LONG, seconds=4.0) for name, at_once in WORKFLOWS.items()},
     "go-reads": ONCE,
@@ -244,6 +248,7 @@ _MEASURES: Final = [
     simple("check-perf-xl", "outside", partial(external.check_perf, load="xl")),
     *[Measure(name, name, partial(tasks.ours, part), partial(tasks.peer, part)) for name, (part, _) in TASKS.items()],
     *[Measure(name, name, partial(topics.ours, part), partial(topics.peer, part)) for name, part in TOPICS.items()],
+    *[simple(name, name, partial(batches.compare, consumers=consumers)) for name, consumers in BATCHES.items()],
     *[
         Measure(name, name, partial(workflows.ours, at_once), partial(workflows.peer, at_once))
         for name, at_once in WORKFLOWS.items()
@@ -369,6 +374,11 @@ ROWS: Final = [
     Row("topics-group-10", "messages through a consumer group of 10", "topics-group-10", peers=("nats",)),
     *_delivery_rows("topics-group", "a consumer group of 10", "group"),
     *_delivery_rows("topics-busy", "a busy consumer group of 10", "busy"),
+    *[
+        Row(name, f"members' CPU time for a group of {count}: batches of 100 / one by one", name, "cpu_ratio", "", ())
+        for name, count in BATCHES.items()
+    ],
+    Row("topics-append", f"appends with an expected version, {WRITERS} writers", "topics-append", peers=("nats",)),
     *[_workflow_row(at_once) for at_once in workflows.AT_ONCE],
     Row("objects-update", "150,000 pods on one member: updates", "objects"),
     Row("objects-list", "150,000 pods: a full list", "objects", "list_s", "s"),

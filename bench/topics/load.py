@@ -21,6 +21,8 @@ BUSY_RATE = 3000  # about half of what NATS delivers to a consumer group on two 
 UNTIMED = b"-"
 FANS = (1, 100, 1000)
 GROUP = 10
+WRITERS = 40  # each appends to a stream of its own
+EVENT = bytes(100)
 AT_ONCE = 1000  # messages that a consumer group may leave unacknowledged
 Note = Callable[[bytes], None]
 
@@ -33,6 +35,9 @@ class System(Protocol):
     async def connect(self, clients: int) -> None: ...
     async def make(self, topic: str) -> None: ...
     async def publish(self, client: int, topic: str, value: bytes) -> None: ...
+    async def append(self, client: int, stream: str, event: bytes, expected: int) -> int:
+        """Append an event if the stream has the expected version, and return its new version."""
+
     async def listen(self, client: int, topic: str, note: Note) -> None:
         """Start a consumer that gets every message and tracks its own offset."""
 
@@ -67,6 +72,7 @@ class Race:
         self._system = system
         self._tally = Tally()
         self._copies = 1  # deliveries of each message
+        self._versions = [0] * WRITERS
 
     async def run(self) -> None:
         await self._system.connect(CLIENTS)
@@ -101,6 +107,21 @@ class Race:
         deliveries = self._copies * await self._publish(seconds, FAN_DELIVERIES * seconds / self._copies)
         await self._tally.reach(deliveries)
         return {"rate": deliveries / (time.perf_counter() - began)}
+
+    async def appended(self, seconds: float) -> dict[str, float]:
+        """Measure the appends per second, each of which expects the version that the previous one has returned."""
+        count = 0
+        began = time.perf_counter()
+
+        async def repeat(writer: int) -> None:
+            nonlocal count
+            while time.perf_counter() < began + seconds:
+                expected = self._versions[writer]
+                self._versions[writer] = await self._system.append(writer, f"{TOPIC}.{writer}", EVENT, expected)
+                count += 1
+
+        await asyncio.gather(*map(repeat, range(WRITERS)))
+        return {"rate": count / (time.perf_counter() - began)}
 
     async def latency(self, seconds: float, rate: float = PACED_RATE) -> dict[str, float]:
         """Measure the time from when a message is due until a consumer has it."""

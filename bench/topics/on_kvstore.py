@@ -28,6 +28,9 @@ class Members:
     async def publish(self, client: int, topic: str, value: bytes) -> None:
         await self._clients[client].publish(topic, value)
 
+    async def append(self, client: int, stream: str, event: bytes, expected: int) -> int:
+        return await self._clients[client].append(stream, event, expected=expected)
+
     async def listen(self, client: int, topic: str, note: Note) -> None:
         watch = await self._clients[client].watch(topic_key(topic), prefix=True).__aenter__()
         self.readers.append(self._group.create_task(_listen(watch, note)))

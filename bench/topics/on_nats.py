@@ -21,11 +21,15 @@ class JetStream:
         self._clients = [await _connect() for _ in range(clients)]
 
     async def make(self, topic: str) -> None:
-        await self._clients[0].add_stream(StreamConfig(name=topic, subjects=[topic], num_replicas=3))
+        await self._clients[0].add_stream(StreamConfig(name=topic, subjects=[topic, f"{topic}.*"], num_replicas=3))
         await asyncio.sleep(1)  # until the other servers know where to send its messages
 
     async def publish(self, client: int, topic: str, value: bytes) -> None:
         await self._clients[client].publish(topic, value)
+
+    async def append(self, client: int, stream: str, event: bytes, expected: int) -> int:
+        headers = {"Nats-Expected-Last-Subject-Sequence": str(expected)}
+        return int((await self._clients[client].publish(stream, event, headers=headers)).seq)
 
     async def listen(self, client: int, topic: str, note: Note) -> None:
         async def handle(message: Msg) -> None:
