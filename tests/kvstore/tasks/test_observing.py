@@ -182,6 +182,17 @@ async def test_message_without_headers_is_stored_as_published(
         assert (await client.get(f"kvstore/topics/transfers/{key}")).value == b"5"
 
 
+async def test_span_of_a_batch_links_to_its_messages(member: RunningMember, spans: InMemorySpanExporter) -> None:
+    for _ in range(2):
+        with request():
+            await app.client.publish("shipped", "", headers={"type": "text"})
+    async with app.client.consume("mail", topic="shipped") as messages:
+        await messages.done(await anext(messages.batches(2)))
+    sent = [span.context.span_id for span in spans.get_finished_spans() if span.name == "send shipped"]
+    [processed] = [span for span in spans.get_finished_spans() if span.name == "process shipped"]
+    assert [link.context.span_id for link in processed.links] == sent
+
+
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
 async def test_blocking_consumer_has_a_span_for_each_message(
     member: RunningMember, spans: InMemorySpanExporter, kind: str, monkeypatch: pytest.MonkeyPatch
