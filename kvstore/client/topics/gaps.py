@@ -31,6 +31,7 @@ from kvstore.pb.history_pb2 import FollowRequest, Place
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskSkipPrunedRequest, TaskSkipPrunedResponse
 
 RETRY_SECONDS: Final = 0.2
+_FIRST_CHANGE: Final = 2  # revision 1 is the empty store
 
 
 @final
@@ -125,9 +126,14 @@ async def follow_past_gaps(
 
         try:
             known_revision = cursor.request.from_revision - 1  # the cluster has reached at least this revision
+            # A stream from the beginning starts wherever pruning has got to, even if that is since the last query.
+            may_have_skipped = cursor.starts_before(_FIRST_CHANGE)
             stream = follow_lists(calls, cursor.request, calls.timeout, known_revision, _ignore_warning)
             async with aclosing(stream) as batches:
                 async for batch in batches:
+                    if may_have_skipped and (await _query_pruning(calls, name, cursor.offset)).HasField("gap"):
+                        break
+                    may_have_skipped = False
                     cursor.note_read(batch[-1])
                     yield batch
         except RevisionError:  # pruning may have overtaken the stream

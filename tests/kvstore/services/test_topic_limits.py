@@ -1,6 +1,7 @@
 """A topic drops its oldest messages beyond its limits, and pruned data does not count towards the history's size."""
 
 import asyncio
+from contextlib import aclosing
 from datetime import timedelta
 from itertools import cycle
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from kvstore.client import Client, MessagesPruned, TopicLimits, errors, txn
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
+from kvstore.client.history import follow_lists
 from kvstore.kvctl.commands.history.replica import new_replica, row_of
 from kvstore.kvctl.failures import Failure
 from kvstore.mvcc import schema
@@ -51,6 +53,23 @@ async def test_a_limit_drops_unread_messages_and_reports_the_gap(
     await prune(member, client)
     assert member.server.compactor.removed
     assert await kept(client) == [5, 6, 7]
+
+
+async def test_gap_is_reported_if_it_opens_just_before_the_first_read(
+    client: Client, limiter: SpaceJobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def drop_and_follow(*arguments: Any) -> Any:
+        await limiter.drop_messages()
+        async with aclosing(follow_lists(*arguments)) as batches:
+            async for batch in batches:
+                yield batch
+
+    await client.set_topic_limits("orders", max_messages=3)
+    await publish(client, range(5))
+    monkeypatch.setattr("kvstore.client.topics.gaps.follow_lists", drop_and_follow)
+    missed: list[MessagesPruned] = []
+    assert await read(client, "subscribe", 3, on_gap=missed.append) == [2, 3, 4]
+    assert len(missed) == 1
 
 
 @pytest.mark.slow
