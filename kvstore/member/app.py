@@ -69,6 +69,7 @@ def _set_up_process(config: ServerConfig) -> None:
     if sys.stderr is not None:
         faulthandler.enable()  # without this, a crash in native code would leave nothing in the log
     memory.limit_arenas()
+    memory.keep_freed_memory()
     umask.make_private()
     descriptors.raise_limit()
     descriptors.set_store_files(config.store_open_files)

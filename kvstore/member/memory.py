@@ -23,6 +23,18 @@ def limit_arenas() -> None:
             ctypes.CDLL(None).mallopt(_M_ARENA_MAX, ARENAS_MAX)
 
 
+def keep_freed_memory() -> None:
+    """Keep freed memory for reuse, from the start on, since a new member copies the store before it serves.
+
+    By default, large buffers and the memtables go back to the kernel, and faulting their pages in again takes a sixth
+    of the time of a large write.
+    """
+    with contextlib.suppress(AttributeError):  # only glibc has this call
+        libc = ctypes.CDLL(None)
+        libc.mallopt(_M_MMAP_THRESHOLD, 4 << 20)
+        libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
+
+
 def tune_for_serving() -> None:
     """Tune the garbage collector and the allocator for steady operation. Call this once the member has started."""
     # Most objects that exist after startup are permanent, so exclude them from garbage collection, and collect less
@@ -30,10 +42,5 @@ def tune_for_serving() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 20)
-    with contextlib.suppress(AttributeError):  # only glibc has these calls
-        libc = ctypes.CDLL(None)
-        libc.malloc_trim(0)  # returns the memory that was freed during startup to the kernel
-        # Keep freed memory for reuse. By default, the buffers of large entries and the memtables go back to the kernel,
-        # and faulting their pages in again takes a sixth of the time of a large write.
-        libc.mallopt(_M_MMAP_THRESHOLD, 4 << 20)
-        libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
+    with contextlib.suppress(AttributeError):  # only glibc has this call
+        ctypes.CDLL(None).malloc_trim(0)  # returns the memory that was freed during startup to the kernel

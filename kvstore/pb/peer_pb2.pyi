@@ -1581,16 +1581,24 @@ class ReadStateResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PIECE_FIELD_NUMBER: _builtins.int
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
     piece: _builtins.bytes
-    """An encoded raft.v1.SnapshotChunk."""
+    """An encoded raft.v1.SnapshotChunk. Only from and for members up to 0.5."""
+    checksum: _builtins.int
+    """The XXH3 of `data`, seeded with the XXH3 of the encoded request."""
+    data: _builtins.bytes
+    """The piece, if the request has a `file_id`."""
     def __init__(
         self,
         *,
         piece: _builtins.bytes = ...,
+        checksum: _builtins.int = ...,
+        data: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["piece", b"piece"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "data", b"data", "piece", b"piece"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

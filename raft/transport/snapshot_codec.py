@@ -92,9 +92,9 @@ def encode_piece(piece: Piece) -> bytes:
     return pb.SnapshotChunk(piece=body).SerializeToString()
 
 
-def decode_piece(data: bytes, bytes_max: int = CHUNK_BYTES_MAX) -> Piece:
+def decode_piece(data: bytes) -> Piece:
     """Decode a piece. Raises MalformedMessage, also for a wrong checksum."""
-    if len(data) > bytes_max:
+    if len(data) > CHUNK_BYTES_MAX:
         raise MalformedMessage(f"a snapshot's piece of {len(data)} bytes is too large")
     chunk = _parse(pb.SnapshotChunk, data)
     piece = Piece(chunk.piece.file, chunk.piece.offset, chunk.piece.data)  # each access to the field copies its data

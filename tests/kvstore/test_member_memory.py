@@ -15,6 +15,7 @@ import psutil
 from kvstore.member import memory
 
 memory.limit_arenas()
+memory.keep_freed_memory()
 memory.tune_for_serving()
 before = psutil.Process().memory_info().rss
 pools = [ThreadPoolExecutor(1) for _ in range({THREADS})]

@@ -3,10 +3,8 @@
 The snapshot is a *frozen copy*: a folder of hard links to the files of this member's store.
 
     OpenState()                       makes a frozen copy, and returns its number and a header that lists its files
-    ReadState(number, file, offset)   returns a piece of a file of the frozen copy, with its CRC
+    ReadState(number, file, offset)   returns a piece of a file of the frozen copy, with its checksum
     ReadState(number, done)           removes the frozen copy
-
-Headers and pieces use the same encoding and checks as raft's snapshots.
 """
 
 import asyncio
@@ -16,10 +14,12 @@ from typing import Final, final
 
 from kvstore.common import failpoints
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
+from kvstore.mvcc.encoding import field
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
 from kvstore.server.data.snapshot_reader import FolderReader
 from kvstore.server.data.snapshots import Snapshots
+from kvstore.server.data.transfer import piece_checksum
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, LeaderCalls
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.node_settings import UNLIMITED_RATE
@@ -32,6 +32,7 @@ KEEP_SECONDS: Final = 60.0  # a frozen copy is removed when nobody has read it f
 # The maximum number of frozen copies that are open at the same time.
 OPEN_MAX: Final = 4
 LARGE_PIECE_BYTES: Final = 1 << 20
+_DATA_FIELD: Final = b"\x1a"  # ReadStateResponse.data, which protobuf would copy three times
 
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
 BEHIND: Final = KvError(Code.UNAVAILABLE, "etcdserver: this member is too far behind to provide a snapshot")
@@ -119,8 +120,11 @@ class StateSource:
         copy.idle_timer = self._close_later(request.number)
 
         def read() -> bytes:
-            piece = Piece(request.file, request.offset, copy.reader.read(file.name, request.offset, size))
-            return ReadStateResponse(piece=encode_piece(piece)).SerializeToString()
+            data = copy.reader.read(file.name, request.offset, size)
+            if request.file_id:
+                checksum = ReadStateResponse(checksum=piece_checksum(raw, data)).SerializeToString()
+                return field(checksum + _DATA_FIELD, data)
+            return ReadStateResponse(piece=encode_piece(Piece(request.file, request.offset, data))).SerializeToString()
 
         await self._pace.spend(size)
         try:

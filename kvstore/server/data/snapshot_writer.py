@@ -1,6 +1,6 @@
 """Writes a snapshot that this member receives, and checks it before it is installed (snapshots.py).
 
-The caller checks names, sizes and the CRC of each piece. Here the free space is checked before the first byte, and a
+The caller checks names, sizes and each piece's checksum. Here the free space is checked before the first byte, and a
 file that was announced with a hash is hashed as it arrives. Then the database must open, belong to this cluster, and
 have the index, term and configuration that the header announced.
 """

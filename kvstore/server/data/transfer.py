@@ -7,6 +7,7 @@ from typing import Final
 
 import structlog
 from google.protobuf.message import DecodeError
+from xxhash import xxh3_64_intdigest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.pb.peer_pb2 import ReadStateRequest, ReadStateResponse
@@ -19,9 +20,13 @@ log = structlog.get_logger(__name__)
 
 READ_SECONDS: Final = 60.0  # read timeout; long, because the source may throttle its sending rate
 PIECES_AHEAD: Final = 4  # requested at a time, so that the source, the network and this member's disk all have work
-RESPONSE_BYTES_MAX: Final = 2 << 20
 TRIES: Final = 5  # attempts to read a piece
 RETRY_SECONDS: Final = 1.0
+
+
+def piece_checksum(request: bytes, data: bytes) -> int:
+    """The checksum covers the request too, so that no other piece can pass for the requested one."""
+    return xxh3_64_intdigest(data, seed=xxh3_64_intdigest(request))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,8 +80,14 @@ class Transfer:
     async def _read(self, position: int, offset: int) -> bytes:
         file_id = self.files[position].sha256
         request = ReadStateRequest(number=self.copy_number, file=position, offset=offset, file_id=file_id)
-        response = await self.ask(self.source, READ_STATE, request.SerializeToString(), READ_SECONDS)
-        piece = decode_piece(ReadStateResponse.FromString(response).piece, RESPONSE_BYTES_MAX)
+        raw = request.SerializeToString()
+        response = ReadStateResponse.FromString(await self.ask(self.source, READ_STATE, raw, READ_SECONDS))
+        if data := response.data:
+            if response.checksum != piece_checksum(raw, data):
+                raise MalformedMessage("a snapshot piece was corrupted in transit")
+            return data
+
+        piece = decode_piece(response.piece)  # from a member up to 0.5
         if (piece.file, piece.offset) != (position, offset):
             raise MalformedMessage("received a snapshot piece other than the requested one")
         return piece.data

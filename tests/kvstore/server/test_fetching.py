@@ -94,7 +94,7 @@ def flip(response: bytes, at: int = -1) -> bytes:
     return bytes(flipped)
 
 
-@pytest.mark.parametrize("at", [0, 1, 7, -1])
+@pytest.mark.parametrize("at", [0, 1, 9, 10, -1])
 async def test_piece_with_a_flipped_byte_is_requested_again(members: Members, at: int) -> None:
     members.fault = lambda response: flip(response, at) if members.pieces[FIRST] == MIDWAY else response
     await members.copy(FIRST, SECOND)
