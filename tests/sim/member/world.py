@@ -129,6 +129,15 @@ class World(Environment):
         self._observe_autopilot(member, server)
         self._observe_stops(server)
         self._observe_results(member, server)
+        self._observe_snapshots(server)
+        machine.apply = observed_apply  # type: ignore[method-assign]
+        server._sinks.applied = observed_applied  # type: ignore[method-assign]
+        server.node.on_change.append(lambda status: self._changed(member, status))
+        if member.boots > 1 and server.store.applied_index < max(self.log, default=0):
+            self.mark("replayed")
+        member.note("starts", f"boot {member.boots}, applied {server.store.applied_index}")
+
+    def _observe_snapshots(self, server: KvServer) -> None:
         server.store.on_swap.append(lambda: self.mark("snapshot_installed"))
         depute = server.catching_up.depute
 
@@ -140,12 +149,6 @@ class World(Environment):
             return installed
 
         server.node.depute(observed_depute)
-        machine.apply = observed_apply  # type: ignore[method-assign]
-        server._sinks.applied = observed_applied  # type: ignore[method-assign]
-        server.node.on_change.append(lambda status: self._changed(member, status))
-        if member.boots > 1 and server.store.applied_index < max(self.log, default=0):
-            self.mark("replayed")
-        member.note("starts", f"boot {member.boots}, applied {server.store.applied_index}")
 
     def _observe_results(self, member: Member, server: KvServer) -> None:
         """The RPC server would hide a second result."""
