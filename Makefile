@@ -288,7 +288,7 @@ bench-failover: $(DEV_READY) ## bench: how long writes stop when the leader chan
 	ETCD="$(ETCD)" $(BIN)/python -m bench.failover $(ARGS)
 bench-backup: $(DEV_READY) ## bench: backup and restore of 2 GB, beside etcd (ETCD=PROGRAM; ARGS="--gigabytes 0.2 --values text")
 	ETCD="$(ETCD)" $(BIN)/python -m bench.backup $(ARGS)
-bench-catch-up: $(DEV_READY) ## bench: a new member joins four that hold 2 GB (ARGS="--gigabytes 0.2 --rounds 1")
+bench-catch-up: $(DEV_READY) ## bench: a new member copies 1.5 GB, beside etcd (ARGS="--gigabytes 0.3")
 	$(BIN)/python -m bench.catching_up $(ARGS)
 bench-backlog: $(DEV_READY) ## bench: the cost of a million waiting tasks to puts and to task assignment (ARGS=--quick)
 	$(BIN)/python -m bench.backlog $(ARGS)

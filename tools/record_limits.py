@@ -42,7 +42,6 @@ from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.commands import appends, clearing, duplicates, staging, timers
 from kvstore.state.tasks.ledger import assignment
 from kvstore.state.tasks.tables import journals
-from raft.transport.base import SPEED_MAX
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"
 FIELDS_PAGE: Final = Path(__file__).parents[1] / "tests/docs/logged-fields.md"
@@ -72,7 +71,6 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "`--quota-backend-bytes` ({})": [size(space_quota.DEFAULT_BYTES)],
     "`--voters-max` ({})": [DEFAULTS.voters_max],
     "| learners | {}; `--max-learners` ({})": [learner_joins.JOINED_LEARNERS_MAX, DEFAULTS.max_learners],
-    "`--snapshot-bytes-per-second` ({} per second)": [size(SPEED_MAX)],
     "at a time | {} | A backup whose reader stalls for {} minutes": [backups.BACKUPS_MAX, backups.STALL_SECONDS / 60],
     "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
     "backup key file | {}": [codec.KEYS_MAX],

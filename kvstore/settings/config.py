@@ -101,7 +101,7 @@ class ServerConfig:
     # This field and the next limit the log that is kept for lagging members.
     snapshot_catchup_entries: int = 5000
     snapshot_catchup_bytes: int = 64 << 20
-    snapshot_bytes_per_second: int = 0  # 0: the default rate
+    snapshot_bytes_per_second: int = 0  # 0: no limit
     log_segment_bytes: int = 8 << 20  # the size of one file of the Raft log
     sync: str = "inline"  # where the log is synced: "inline" (on the event loop) or "thread"
 

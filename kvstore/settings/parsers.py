@@ -106,7 +106,7 @@ def snapshot_rate(values: Values) -> int:
     rate = values.integer("snapshot-bytes-per-second", low=0)
     if 0 < rate < SNAPSHOT_RATE_MIN:
         raise values.error(
-            "snapshot-bytes-per-second", f"{rate} must be 0 (the default rate) or at least {SNAPSHOT_RATE_MIN}"
+            "snapshot-bytes-per-second", f"{rate} must be 0 (no limit) or at least {SNAPSHOT_RATE_MIN}"
         )
     return rate
 
