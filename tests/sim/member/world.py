@@ -127,7 +127,6 @@ class World(Environment):
         with suppress(AttributeError):  # the methods of a compiled class cannot be replaced
             registry.mark_unsynced = observed_cut  # type: ignore[method-assign]
         self._observe_autopilot(member, server)
-        self._observe_stops(server)
         self._observe_results(member, server)
         self._observe_snapshots(server)
         machine.apply = observed_apply  # type: ignore[method-assign]
@@ -204,6 +203,7 @@ class World(Environment):
 
         server.autopilot._change_voters = observed  # type: ignore[method-assign]
         server.autopilot._poll = observed_look  # type: ignore[method-assign]
+        self._observe_stops(server)
 
     def _observe_stops(self, server: KvServer) -> None:
         move_one_vote = server.membership.stops._move_one_vote
