@@ -73,6 +73,7 @@ def test_leader_replaces_a_killed_source_without_a_quorum() -> None:
     copy(kill_source)
 
 
+@pytest.mark.long
 def test_copy_survives_a_power_cut_of_the_receiver() -> None:
     async def kill_receiver(world: World, leader: Member, source: Member, receiver: Member) -> None:
         receiver.kill(power=True)
@@ -82,6 +83,7 @@ def test_copy_survives_a_power_cut_of_the_receiver() -> None:
     copy(kill_receiver)
 
 
+@pytest.mark.long
 def test_copy_continues_from_its_source_under_a_new_leader() -> None:
     async def move_leader(world: World, leader: Member, source: Member, receiver: Member) -> None:
         await leader.spawn(leader.server.move_leader(source.server.member_id))
