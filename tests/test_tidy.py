@@ -179,6 +179,7 @@ ENTRY_POINTS = {
     "kvstore/cli/etcd.py": "the script `kvstore-etcd`",
     "kvstore/contrib/django/apps.py": "Django finds it by its name",
     "kvstore/contrib/django/management/commands/kvstore_worker.py": "manage.py kvstore_worker",
+    "kvstore/contrib/eventsourcing.py": "the library finds it by the setting PERSISTENCE_MODULE",
     "kvstore/contrib/keyvalue.py": "programs import it",
     "kvstore/kvctl/main.py": "the script `kvctl`",
     "kvstore/rpc/server/relay/__main__.py": "kvstore/rpc/server/relay/pool.py runs it",

@@ -25,7 +25,7 @@ from kvstore.settings.values import (
 )
 
 # These variables configure clients and workers, which often share their environment with a member.
-_CLIENT_VARIABLES: Final = (URL_VARIABLE, TOKEN_FILE_VARIABLE, "KVSTORE_ENDPOINTS")
+_CLIENT_VARIABLES: Final = (URL_VARIABLE, TOKEN_FILE_VARIABLE, "KVSTORE_ENDPOINTS", "KVSTORE_KEY_PREFIX")
 
 
 @dataclass(frozen=True, slots=True)

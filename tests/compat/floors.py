@@ -12,6 +12,7 @@ ROOT = Path(__file__).parents[2]
 TESTS = {
     "celery": "tests/kvstore/contrib/test_celery.py",
     "django": "tests/kvstore/contrib/test_django.py",
+    "eventsourcing": "tests/kvstore/contrib/test_eventsourcing.py",
     "keyvalue": "tests/kvstore/contrib/test_stores.py",
     "langgraph": "tests/kvstore/contrib/test_stores.py",
     "limits": "tests/kvstore/contrib/test_limits.py",
