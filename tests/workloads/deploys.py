@@ -46,7 +46,7 @@ class Deploys(Workload):
         start = self.testbed.start if self._has_lasting_workers else self.testbed.supervise
         for version in OWN_QUEUES:
             start(f"{version} shop", partial(self._work, version))
-            while (await persistently(self._app.handle(OWN_QUEUES[version]).info)).state != "running":
+            while (await persistently(self._app.handle(OWN_QUEUES[version]).info)).state == "waiting":
                 await asyncio.sleep(0.1)
 
     async def _has_stayed(self, version: str) -> bool:
@@ -68,7 +68,8 @@ class Deploys(Workload):
 
         @app.task(name="sentinel", priority=1)
         async def sentinel() -> None:
-            while not self._is_over:
+            # A later attempt may be a suspect, and would keep all other suspects from running.
+            while current().number == 1 and not self._is_over:
                 await asyncio.sleep(1)
 
         @app.task(name="chore", queue=OWN_QUEUES["old"])
