@@ -85,6 +85,8 @@ class Ledger(LedgerState):
         is_held_by_key = key is not None and (key.has_waiting_tasks or not key.may_start(delivery))
         if not (queue.row.waiting or queue.cursors or is_held_by_key):  # no task is ahead, so it may start at once
             worker = queue.next_worker(self.workers)
+            if worker is not None and self.cursor_count and self._is_awaited(worker):
+                worker = None  # its queues must take turns, or a chain of follow-up tasks would keep the slot
             if worker is not None and self._may_start(queue, now):
                 self._assign(delivery, queue, key, worker, now)
                 return
@@ -308,6 +310,9 @@ class Ledger(LedgerState):
             for _, id_ in sorted([(worker.last_token, worker.id) for worker in self._free_awaited_workers(queue)]):
                 awaited[id_] = self.workers[id_]
         self.freed_workers = awaited | self.freed_workers
+
+    def _is_awaited(self, worker: Worker) -> bool:
+        return any(worker.id in self.queues[name].cursors for name in worker.queues)
 
     def _free_awaited_workers(self, queue: Queue) -> list[Worker]:
         return [self.workers[id_] for id_ in queue.cursors if id_ != refusals.SWEEP and self.workers[id_].has_room]

@@ -50,6 +50,16 @@ async def test_worker_passes_the_tasks_that_it_has_refused(runs):
     assert [tasks_of(runs, worker) for worker in (5, 6, 7)] == ["", "c", "a"]
 
 
+async def test_chain_of_tasks_in_another_queue_does_not_keep_the_slot(runs):
+    await runs.work(1, worker=6, queues=("q", "other"))
+    await runs.submit(Task(id="x", queue="other"))
+    await runs.start("a")
+    await refuse(runs, "a")
+    for id_, next_id in ("xy", "yz"):  # the queues take turns
+        await runs.finish(id_, tasks=[Task(id=next_id, queue="other")])
+    assert tasks_of(runs, 6) == "a"
+
+
 async def test_backlog_does_not_keep_a_refused_task_from_the_limit_of_its_queue(runs):
     await runs.ask(set_queue={"name": "q", "concurrency": 1})
     await refused(runs, "a")
