@@ -294,6 +294,8 @@ bench-backlog: $(DEV_READY) ## bench: the cost of a million waiting tasks to put
 	$(BIN)/python -m bench.backlog $(ARGS)
 bench-task-keys: $(DEV_READY) ## bench: CPU time and memory with 100,000 keys, or tasks that wait for their key
 	$(BIN)/python -m bench.task_keys $(ARGS)
+bench-events: $(DEV_READY) ## bench: appends, loads, replay, memory and a restart with a million kept events, beside 100,000
+	$(BIN)/python -m bench.events $(ARGS)
 bench-workflows: $(DEV_READY) ## bench: workflows beside DBOS, Absurd and Temporal; sleeping runs; replay (TEMPORAL=PROGRAM; ARGS=--quick)
 	$(BIN)/python -m bench.workflows $(ARGS)
 bench-celery: $(DEV_READY) ## bench: a Celery worker on Redis and on kvstore (ARGS=memory: beside 100,000 countdowns)
