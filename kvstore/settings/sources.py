@@ -143,7 +143,7 @@ class _Merger:
         """
         if setting.accepts is None:  # the setting is fully supported
             return
-        normalized = lower_bool(value.text) if setting.kind == "bool" else value.text
+        normalized = lower_bool(value.text) if setting.kind == "bool" else value.text.lower()
         if normalized in setting.accepts:
             return
         if setting.ignored:

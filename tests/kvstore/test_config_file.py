@@ -233,3 +233,8 @@ def test_text_stays_as_it_was_written(write: Write, text: str) -> None:
 def test_numbers_and_booleans_have_all_spellings_of_yaml(write: Write) -> None:
     path = Path(write("snapshot-count: 0x10\npre-vote: no\nvote-after: 1:30\nzone: ~")["config-file"])
     assert [value.text for value in read_file(path, []).values()] == ["16", "false", "90", ""]
+
+
+@pytest.mark.parametrize("text", ["off", "Off", "False", "NO"])
+def test_proxy_can_be_turned_off_in_all_spellings_of_yaml(write: Write, text: str) -> None:
+    assert resolve(write(f"name: a\nproxy: {text}"), {}).name == "a"
