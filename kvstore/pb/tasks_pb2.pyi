@@ -1385,8 +1385,7 @@ class TaskFailRequest(_message.Message):
     """
     is_unfit: _builtins.bool
     """The task does not fit the worker's code, so it goes to the queue's workers that have not refused it, and the attempt
-    is not counted. The other fields apply if there is no such worker, or if `delay_ms` is above 0. Ignored below feature
-    level 10, and for messages.
+    is not counted. The other fields apply if there is no such worker. Ignored below feature level 10, and for messages.
     """
     @_builtins.property
     def suspension(self) -> Global___Suspension:
@@ -3472,6 +3471,7 @@ class TaskDelivery(_message.Message):
     FORMER_UNIQUE_KEY_FIELD_NUMBER: _builtins.int
     REFUSED_BY_FIELD_NUMBER: _builtins.int
     UNFIT_FOR_FIELD_NUMBER: _builtins.int
+    IS_SECOND_ROUND_FIELD_NUMBER: _builtins.int
     UNFIT_SIGNALS_FIELD_NUMBER: _builtins.int
     WAS_ASKED_TO_STOP_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
@@ -3501,6 +3501,8 @@ class TaskDelivery(_message.Message):
     """For a task that waits for its unique key: when it would otherwise be due."""
     former_unique_key: _builtins.str
     """The unique key that the task gave up when it was cancelled."""
+    is_second_round: _builtins.bool
+    """All workers have refused the run since then, so they must now raise their errors in it."""
     unfit_signals: _builtins.int
     """As in the run's last Suspension."""
     was_asked_to_stop: _builtins.bool
@@ -3537,12 +3539,13 @@ class TaskDelivery(_message.Message):
         former_unique_key: _builtins.str = ...,
         refused_by: _abc.Iterable[_builtins.int] | None = ...,
         unfit_for: _abc.Iterable[_builtins.int] | None = ...,
+        is_second_round: _builtins.bool = ...,
         unfit_signals: _builtins.int = ...,
         was_asked_to_stop: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unfit_for", b"unfit_for", "unfit_signals", b"unfit_signals", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_second_round", b"is_second_round", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unfit_for", b"unfit_for", "unfit_signals", b"unfit_signals", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

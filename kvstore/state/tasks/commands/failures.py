@@ -63,7 +63,7 @@ def end_incomplete_attempt(
         return _refuse(lifecycle, delivery, error, now)
     if (request.is_unfit or request.is_astray) and _may_be_unfit(lifecycle.level, delivery):
         _note_unfit(delivery)
-        if not delay_ms and has_untried_workers(lifecycle.ledger, delivery):
+        if has_untried_workers(lifecycle.ledger, delivery):
             return _offer_to_others(lifecycle, delivery, error, now)
 
     has_failed = not request.is_released
@@ -91,6 +91,7 @@ def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "
     if delivery.task.unfit_for and not has_untried_workers(ledger, delivery):
         # A worker that has only refused a signal may well replay the run, and must now raise the error in it.
         delivery.task.ClearField("unfit_for")
+        delivery.task.is_second_round = True
 
     untried = untried_workers(ledger, delivery)
     if not untried:
@@ -108,7 +109,8 @@ def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "
 
 def describe_refusals(page: TaskJournalResponse, ledger: Ledger, level: int, delivery: Delivery) -> None:
     """Tell a run's worker what it needs to choose between refusing the run and raising an error in it."""
-    page.has_untried_workers = _may_be_unfit(level, delivery) and has_untried_workers(ledger, delivery)
+    may_refuse = _may_be_unfit(level, delivery) and not delivery.task.is_second_round
+    page.has_untried_workers = may_refuse and has_untried_workers(ledger, delivery)
     page.unfit_signals = delivery.task.unfit_signals
 
 

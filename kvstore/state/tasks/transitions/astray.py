@@ -39,4 +39,5 @@ def forget_refusals(delivery: Delivery) -> None:
     if delivery.task.refused_by or delivery.task.unfit_for:
         delivery.task.ClearField("unfit_for")
         delivery.task.ClearField("refused_by")
+        delivery.task.is_second_round = False
         delivery.task.releases = 0

@@ -1,11 +1,14 @@
 """Tasks that a worker has refused wait for the next slot of another. The worker 5 has room for all tasks."""
 
+from collections import Counter
+
 import pytest
 
 from kvstore.common import levels
 from kvstore.pb.command_pb2 import LeaseRevoke
-from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task
+from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskJournalResponse
 from kvstore.state import queue_commands
+from kvstore.state.tasks.commands.failures import describe_refusals
 
 
 async def refuse(runs, id_="r", **options):
@@ -92,6 +95,31 @@ async def test_worker_that_lacks_the_function_counts_as_tried(runs):
     await runs.wait(1)
     assert runs.held().holder == 5
     assert await refuse(runs, is_final=True) == FAILED
+
+
+async def test_task_that_a_worker_lacks_takes_the_next_slot_of_another(runs):
+    await runs.work(0, worker=6)
+    await runs.start()
+    assert await refuse(runs, is_released=True, delay_ms=500) == WAITING
+    await runs.work(1, worker=6)
+    assert tasks_of(runs, 6) == "r"
+
+
+async def test_each_worker_gets_a_run_at_most_twice_before_it_is_astray(runs):
+    await runs.start()
+    await runs.step("a")
+    for worker in range(6, 10):
+        await runs.work(1, worker)
+    offers = Counter()
+    while runs.state_of() == RUNNING:
+        offers[runs.held().holder] += 1
+        page = TaskJournalResponse()
+        describe_refusals(page, runs.ledger, levels.OTHER_WORKERS, runs.held())
+        if page.has_untried_workers:
+            await refuse(runs, is_released=True)
+        else:
+            await runs.fail(runs.held(), is_astray=True, is_final=True)
+    assert (runs.state_of(), len(offers), max(offers.values())) == (FAILED, 5, 2)
 
 
 async def test_run_is_not_astray_while_a_worker_has_only_refused_its_signal(runs):
