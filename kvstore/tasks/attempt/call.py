@@ -103,8 +103,8 @@ class Call:
             return replace(failure, is_final=True)  # a retry would only repeat the function's effects
         if self.are_arguments_invalid:
             return replace(failure, is_unfit=not isinstance(error, InvalidPayload), is_astray=self.function._is_strict)
-        # Only binding tells this from a TypeError of the function itself. It is too slow to do before each call.
-        if isinstance(error, TypeError) and self.arguments is not None:
+        # Only binding tells this from an error of the function itself. It is too slow to do before each call.
+        if self.arguments is not None:
             return replace(failure, is_unfit=bool(self.function._signature().mismatch(*self.arguments)))
         return failure
 

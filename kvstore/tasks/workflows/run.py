@@ -85,6 +85,7 @@ class Run(ABC):
         self.is_cancelled = False  # a client's cancellation has been delivered
         self.is_root_cancelled = False  # that happened before the function had ended
         self.is_closed = False
+        self.is_handing_over = False  # it has been refused, and another worker must not overtake its interrupted steps
         self.stop_error: BaseException | None = None  # what the scheduler raises after `stop`
         self.closing_note = ""  # a text for the run's timeline, which is stored in the FAILED entry
 
@@ -261,6 +262,7 @@ class Run(ABC):
         if not self.is_closed:
             self.stop_error = RunStopped(reason) if isinstance(reason, Failure) else reason
             self.is_closed = True
+            self.is_handing_over = isinstance(reason, Failure) and (reason.is_unfit or reason.is_astray)
         self.changed.set()
         return asyncio.CancelledError()
 
@@ -299,7 +301,12 @@ class Run(ABC):
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
         self.is_closed = True
         self.attempt._leftovers += tuple(self.actions.steps.running)
-        await shut_down(self.loop, self.actions, self.deliveries.requests)
+        try:
+            if self.is_handing_over:
+                await self.actions.end_steps()
+        finally:
+            self.is_handing_over = False
+            await shut_down(self.loop, self.actions, self.deliveries.requests)
 
     def release(self) -> None:
         """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""

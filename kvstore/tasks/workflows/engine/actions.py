@@ -85,6 +85,13 @@ class Actions:
         else:
             self._queue_write(request)
 
+    async def end_steps(self) -> None:
+        """Cancel the running steps without recording that, and wait until they have ended."""
+        for task in self.steps.running - self.interrupted:
+            task.cancel()
+        if self.steps.running:
+            await asyncio.wait(self.steps.running)
+
     def _queue_write(self, request: EntryRequest) -> None:
         if not request.done():
             self.writes.add(request)

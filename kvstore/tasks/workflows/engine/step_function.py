@@ -33,7 +33,7 @@ async def call_step_function(
         nonlocal interrupted_thread
         interrupted_thread = ended
         attempt.is_cancelled = True
-        if run.is_closed:
+        if run.is_closed and not run.is_handing_over:
             run.attempt._leftovers += (ended,)
             return False
         return grace is not None or not _has_expired(limit)

@@ -1,16 +1,18 @@
 """Arguments and signals that fit the code of only one of two workers, or of neither."""
 
-from contextlib import asynccontextmanager, suppress
+import asyncio
+import threading
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import date
 from enum import Enum
 
 import pytest
 
-from kvstore.tasks import App, TaskFailed
+from kvstore.tasks import App, NonRetryable, TaskFailed, current
 from kvstore.tasks import workflows as wf
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import SECONDS, suspended
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_for
 
 
 @pytest.fixture
@@ -18,13 +20,17 @@ def apps(member):
     return [App(member.address, strict_workflows=True, task_defaults={"retries": 0}) for _ in range(2)]
 
 
+async def both_registered(app):
+    async def has_two_workers():
+        return [queue.workers for queue in await app.client.tasks.queues()] == [2]
+
+    await until(has_two_workers)
+
+
 @asynccontextmanager
 async def both_working(old, new):
-    async def have_both_registered():
-        return [queue.workers for queue in await old.client.tasks.queues()] == [2]
-
     async with old, new, working(old), working(new):
-        await until(have_both_registered)
+        await both_registered(old)
         yield
 
 
@@ -84,3 +90,60 @@ async def test_signal_is_an_error_only_if_no_worker_can_decode_it(apps):
             await run.signal(f"size{number}", value)
         assert await run.result(SECONDS) == "sslss"  # the old code would make the same calls, but lose a signal
     assert len([error for error in refusals if "size0" in error]) == 1
+
+
+async def test_hook_that_replaces_the_exception_does_not_hide_unfit_arguments(apps):
+    old, new = apps
+    old.task(name="deliver")(lambda day: None)
+    deliver = new.task(name="deliver")(lambda day, express: express)
+
+    @old.around_task
+    @contextmanager
+    def never_retry(*_):
+        try:
+            yield
+        except Exception as error:
+            raise NonRetryable from error
+
+    async with both_working(old, new):
+        for _ in range(2):
+            assert await (await new.submit(deliver, 1, True)).result(SECONDS)
+
+
+async def test_refused_run_waits_for_its_interrupted_step(member):
+    old, new = [App(member.address, defaults="0.6") for _ in range(2)]
+    events = []
+    refunded = threading.Event()
+
+    def charge():
+        events.append("charging")
+        wait_for(lambda: current().is_cancelled)
+        refunded.wait(0.3)  # gives the refund the chance to overtake
+        events.append("charged")
+
+    def refund():
+        events.append("refunded")
+        refunded.set()
+
+    def register(app, kind):
+        @app.workflow(name="order")
+        async def order():
+            charging = asyncio.create_task(wf.step(charge))
+            await wf.wait_for("abort", kind)
+            charging.cancel()
+            with suppress(asyncio.CancelledError):
+                await charging
+            await wf.step(refund)
+
+        return order
+
+    order = register(old, date)
+    register(new, str)
+    async with old, new, working(old):
+        run = await old.submit(order)
+        await until(lambda: events)
+        async with working(new):
+            await both_registered(old)
+            await run.signal("abort", "now")
+            await run.result(SECONDS)
+    assert events == ["charging", "charged", "refunded"]
