@@ -177,7 +177,9 @@ def describe_class(path: str, cls: type) -> Iterator[str]:
     items: list[str] = []
     methods: dict[str, Function] = {}
     for base in own:
-        nodes, lines = definitions(base.__module__)
+        # An error that has moved keeps its former `__module__`, which journals record. Its methods do not.
+        origin = vars(base).get("__init__", base) if issubclass(base, BaseException) else base
+        nodes, lines = definitions(origin.__module__)
         items += attributes(nodes[base.__name__], lines)
         functions = [node for node in nodes[base.__name__].body if isinstance(node, Function)]
         methods |= {function.name: function for function in functions if not is_setter(function)}
