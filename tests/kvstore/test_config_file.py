@@ -224,7 +224,7 @@ def test_in_etcd_mode_a_file_without_a_data_dir_uses_etcds_default(write: Write)
 
 @pytest.mark.parametrize("text", ["012345", "0x1F", "1_000", "1.10", "12:30", "no", "On", ".inf", "2026-02-30", "+7"])
 def test_text_stays_as_it_was_written(write: Write, text: str) -> None:
-    path = Path(write(f"join-token: {text}\ndata-dir: {text}\ncors:\n- {text}")["config-file"])
+    path = Path(write(f"join-token: {text}\ncert-file: {text}\ncors:\n- {text}")["config-file"])
     assert [value.text for value in read_file(path, []).values()] == [text] * 3
     path.write_text(f"password: {text}")
     assert _file_layer(path, {})["password"].text == text
@@ -238,3 +238,8 @@ def test_numbers_and_booleans_have_all_spellings_of_yaml(write: Write) -> None:
 @pytest.mark.parametrize("text", ["off", "Off", "False", "NO"])
 def test_proxy_can_be_turned_off_in_all_spellings_of_yaml(write: Write, text: str) -> None:
     assert resolve(write(f"name: a\nproxy: {text}"), {}).name == "a"
+
+
+@pytest.mark.parametrize(("line", "directory"), [("name: 01", "1.kvstore"), ("data-dir: 01", "1")])
+def test_the_data_directory_is_where_earlier_releases_put_it(write: Write, line: str, directory: str) -> None:
+    assert resolve(write(line), {}).data_dir == Path(directory)
