@@ -32,6 +32,9 @@ Hedged = Callable[[Callable[[], Awaitable[str]]], Awaitable[str]]
 class Credentials:
     """A user's name and password, and the token of the last login."""
 
+    # In one attempt. A member that restarts or installs a snapshot forgets even a token that has just been issued.
+    renewals_max = 5
+
     def __init__(self, user: str, password: str) -> None:
         self._user = user
         self._password = password
@@ -83,6 +86,8 @@ class Credentials:
 @final
 class TokenFile(Credentials):
     """A token of an OpenID Connect issuer, in a file that another program replaces before the token expires."""
+
+    renewals_max = 1  # a further read would yield the same token
 
     def __init__(self, path: Path) -> None:
         super().__init__(user="", password="")

@@ -219,8 +219,8 @@ class Connection:
             except rpc_error() as failure:
                 error = error_of(failure)
                 have_roles_changed = error == AUTH_OLD_REVISION
-                if self.discard_token_if_rejected(error):
-                    may_repeat = have_roles_changed or not repeats
+                if self._credentials is not None and self._credentials.refused(error):
+                    may_repeat = have_roles_changed or repeats < self._credentials.renewals_max
                 else:
                     may_repeat = have_roles_changed and repeats < REPEATS_WITHOUT_LOGIN_MAX
                 if not may_repeat:

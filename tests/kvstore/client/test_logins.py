@@ -1,12 +1,12 @@
-"""Tests calls of a user while other users or roles keep changing."""
+"""Tests calls of a user while roles keep changing, or members forget tokens."""
 
 import pytest
 
 from kvstore.client import txn
 from kvstore.client.calls import endpoint
-from kvstore.client.errors import DeadlineExceeded
-from kvstore.errors import AUTH_OLD_REVISION
-from tests.kvstore.client.keyed_member import Member, connect, fail
+from kvstore.client.errors import DeadlineExceeded, Unauthenticated
+from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN
+from tests.kvstore.client.keyed_member import Member, answer, connect, fail
 
 
 async def test_login_is_retried_if_roles_change_during_it() -> None:
@@ -23,3 +23,12 @@ async def test_attempt_times_out_if_roles_change_until_its_deadline(monkeypatch:
         with pytest.raises(DeadlineExceeded) as raised:
             await connection.call_with_login(lambda: connection.kv.Put(txn.put("key")), timeout=30)
         assert not raised.value.outcome_unknown
+
+
+async def test_call_logs_in_again_if_its_new_token_is_forgotten_too_but_not_for_ever() -> None:
+    forgotten = fail(INVALID_AUTH_TOKEN)
+    member = Member(forgotten, forgotten, answer, forgotten)
+    async with member, connect(member, user="ann", password="secret") as client:
+        await client.put("key")
+        with pytest.raises(Unauthenticated):
+            await client.put("key")
