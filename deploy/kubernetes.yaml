@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ c72b63be34b4d2cb
+# Written by `make manifests` from chart/ 942a8f51f56a368c
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

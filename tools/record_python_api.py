@@ -39,7 +39,8 @@ SECTIONS: Final = {
     },
     "Tasks": {
         "kvstore.tasks": "App SyncApp TaskFunction Handle current Attempt Change Worker TaskFailed TaskCancelled "
-        "FailedTask Retry NonRetryable NotCommitted TimeLimitExceeded InvalidOption InlineAttempt AttemptOutcome",
+        "FailedTask Retry NonRetryable NotCommitted LateWrite TimeLimitExceeded InvalidOption InlineAttempt "
+        "AttemptOutcome",
         "kvstore.tasks.function": "TaskOptions",
         "kvstore.tasks.app": "ScheduleOptions Transaction",
     },

@@ -105,9 +105,7 @@ def compaction_retention(values: Values) -> float:
 def snapshot_rate(values: Values) -> int:
     rate = values.integer("snapshot-bytes-per-second", low=0)
     if 0 < rate < SNAPSHOT_RATE_MIN:
-        raise values.error(
-            "snapshot-bytes-per-second", f"{rate} must be 0 (no limit) or at least {SNAPSHOT_RATE_MIN}"
-        )
+        raise values.error("snapshot-bytes-per-second", f"{rate} must be 0 (no limit) or at least {SNAPSHOT_RATE_MIN}")
     return rate
 
 

@@ -54,7 +54,10 @@ from tests.support.websocket import WebSocket
 SECRET = "s3cr3t"
 EVERYTHING = (AuditRule(),)
 # The fields of requests that are names. The test fills every other text with SECRET, including those added later.
-NAMES = "key keys range_end prefix name names id queue queues group topic pattern owner user role version peerURLs"
+NAMES = (
+    "key keys range_end prefix keep stop_keeping stream name names id queue queues group topic pattern owner user role "
+    "version peerURLs"
+)
 
 
 def events(path: Path) -> list[dict[str, Any]]:

@@ -22,7 +22,8 @@ class Members:
     def __init__(self, states: dict[int, State]) -> None:
         self.failures = 0
         self._calls: dict[int, Any] = {member: SimpleNamespace(methods={}, ask=self._ask) for member in states}
-        peers: Any = SimpleNamespace(table=lambda: [SimpleNamespace(id=member) for member in states])
+        voters = [SimpleNamespace(id=member) for member in states]
+        peers: Any = SimpleNamespace(table=lambda: voters, voters=lambda: voters)
         replicas: Any = {member: SimpleNamespace(member_id=member, store=one.store) for member, one in states.items()}
         self.first, *_ = [Comparison(replicas[member], self._calls[member], peers) for member in states]
 
