@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TypeAlias, final
 
+from kvstore.client.pickles import accepts_older_pickles
 from kvstore.pb import history_pb2 as pb
 
 Ages: TypeAlias = dict[bytes, timedelta]
@@ -20,6 +21,7 @@ class KeptHistory:
 
 
 @final
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class HistoryRetention:
     """The history's retention policy and current size."""

@@ -29,7 +29,7 @@ pickle.dump(results, sys.stdout.buffer)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["59e664d", "e29df08", "099fef2", "62fce67", "2dfad5a9", "786f80fd"])
+@pytest.mark.parametrize("release", ["59e664d", "e29df08", "099fef2", "62fce67", "2dfad5a9", "786f80fd", "446ef5fa"])
 def test_pickled_results_of_a_release_get_the_defaults_of_newer_fields(release: str) -> None:
     try:
         build = build_of(commit_of(release))
