@@ -17,10 +17,12 @@ from kvstore.common.failpoints import fail_async
 from kvstore.common.room import DISK_RESERVE_BYTES, free_disk_bytes
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.pb.peer_pb2 import CatchUpRequest, CatchUpResponse
+from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.data.fetching import fetch
 from kvstore.server.members.leader_calls import CATCH_UP, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.alarms import of_type, read_alarms
 from raft.core.progress import ProgressState
 from raft.snapshot import SnapshotArrival, SnapshotFailed, SnapshotHeader
 
@@ -82,9 +84,10 @@ class CatchUp:
         return response.installed
 
     def _sources(self, peer: int) -> list[int]:
-        """Return the connected followers that are replicating. A fixed order lets a restarted peer resume."""
+        """Return the replicating followers that are not corrupt. A fixed order lets a restarted peer resume."""
         connected = {link.member for link in self._peers.links() if link.is_connected}
         connected.discard(peer)
+        connected -= {alarm.memberID for alarm in of_type(read_alarms(self._replica.store), AlarmType.CORRUPT)}
         followers = []
         for member, progress in self._replica.node.status().progress.items():
             if member in connected and progress.state is ProgressState.REPLICATE:
