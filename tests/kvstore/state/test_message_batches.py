@@ -81,3 +81,10 @@ def test_acks_are_bounded():
         prepare_complete(128, TaskCompleteRequest(acks=[{}], checkpoint={}))
     with pytest.raises(KvError, match="Complete to itself"):
         prepare_complete_many(128, TaskCompleteManyRequest(attempts=[{"acks": [{}]}]))
+
+
+async def test_batch_is_no_repeat_while_another_attempt_has_one_of_its_messages(cluster):
+    first, second, _ = running(cluster)
+    await cluster.complete(first)
+    earlier_attempt = {"id": second.item, "token": second.number - 1}
+    assert await cluster.complete(first, acks=[earlier_attempt], txn=put(b"written")) == STALE_ATTEMPT

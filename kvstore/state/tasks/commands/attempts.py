@@ -68,7 +68,7 @@ async def complete(
     """
     attempt = current_attempt(lifecycle, request.id, request.token)
     if attempt is None:
-        has_open_acks = any(current_attempt(lifecycle, ack.id, ack.token) is not None for ack in request.acks)
+        has_open_acks = any(lifecycle.ledger.find(ack.id) is not None for ack in request.acks)
         if has_open_acks or not is_completed(lifecycle.rows, request):
             raise STALE_ATTEMPT.fresh()
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
