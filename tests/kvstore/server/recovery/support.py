@@ -1,6 +1,8 @@
 """Helpers that run members in the test's process and restore them with the real `kvstore restore` command."""
 
 import shutil
+import sys
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
@@ -12,6 +14,7 @@ from urllib.request import urlopen
 from typer.testing import CliRunner
 
 from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.drivers import FolderDriver
 from kvstore.backup.complete.timeline import Timeline, spans, timeline_names
 from kvstore.cli.commands import app
 from kvstore.client import SyncClient
@@ -21,6 +24,7 @@ from kvstore.kvctl.main import build
 from tests.support.waiting import wait_for
 
 ALONE = ("--name=embedded", f"--initial-advertise-peer-urls={PEER_URL}")
+_FOLDER_PUT = FolderDriver.put.__code__
 
 
 @dataclass
@@ -55,6 +59,17 @@ def restore(scratch: Path, source: Path | str, *options: str) -> Outcome:
 def running(data_dir: Path, **settings: str) -> Iterator[SyncClient]:
     with Member(data_dir, bcrypt_cost="4", **settings) as member, SyncClient(member.address) as client:
         yield client
+    wait_for_last_writes()
+
+
+def wait_for_last_writes() -> None:
+    """A stopped member leaves its writes to their threads, and a late one would recreate a folder that a test moves."""
+    wait_for(lambda: not _is_writing_to_a_folder(), "the member's last writes")
+
+
+def _is_writing_to_a_folder() -> bool:
+    stacks = map(traceback.walk_stack, sys._current_frames().values())
+    return any(frame.f_code is _FOLDER_PUT for stack in stacks for frame, _ in stack)
 
 
 def as_after_a_crash(data_dir: Path, copy: Path) -> Path:

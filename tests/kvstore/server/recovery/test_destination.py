@@ -20,7 +20,16 @@ from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.mvcc import engine
 from kvstore.server.recovery import coverage, destinations, writer_loops
-from tests.kvstore.server.recovery.support import flip_byte, kvctl, metric, put_shipped, restore, running, timelines
+from tests.kvstore.server.recovery.support import (
+    flip_byte,
+    kvctl,
+    metric,
+    put_shipped,
+    restore,
+    running,
+    timelines,
+    wait_for_last_writes,
+)
 from tests.support.faulty_s3 import URL, faulty_s3
 from tests.support.waiting import wait_for
 
@@ -92,6 +101,7 @@ def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, t
             put_shipped(client, folder, "b")
             code, said = status(member)
             assert (code, "earlier backups" in said, metric(member, "lag_seconds") > 0) == (1, True, True)
+    wait_for_last_writes()
     folder.rename(tmp_path / "under the mount point")
     share.rename(folder)
     with Member(data_dir, **settings) as member:
