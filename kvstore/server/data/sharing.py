@@ -14,12 +14,11 @@ from typing import Final, final
 
 from kvstore.common import failpoints
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
-from kvstore.mvcc.encoding import field
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
 from kvstore.server.data.snapshot_reader import FolderReader
 from kvstore.server.data.snapshots import Snapshots
-from kvstore.server.data.transfer import piece_checksum
+from kvstore.server.data.transfer import encode_response
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, LeaderCalls
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.node_settings import UNLIMITED_RATE
@@ -31,8 +30,7 @@ from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, encode_header,
 KEEP_SECONDS: Final = 60.0  # a frozen copy is removed when nobody has read it for this long
 # The maximum number of frozen copies that are open at the same time.
 OPEN_MAX: Final = 4
-LARGE_PIECE_BYTES: Final = 1 << 20
-_DATA_FIELD: Final = b"\x1a"  # ReadStateResponse.data, which protobuf would copy three times
+LARGE_PIECE_BYTES: Final = 2 << 20  # a receiver with the lowest rate limit must store one within KEEP_SECONDS
 
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
 BEHIND: Final = KvError(Code.UNAVAILABLE, "etcdserver: this member is too far behind to provide a snapshot")
@@ -122,8 +120,7 @@ class StateSource:
         def read() -> bytes:
             data = copy.reader.read(file.name, request.offset, size)
             if request.file_id:
-                checksum = ReadStateResponse(checksum=piece_checksum(raw, data)).SerializeToString()
-                return field(checksum + _DATA_FIELD, data)
+                return encode_response(raw, data)
             return ReadStateResponse(piece=encode_piece(Piece(request.file, request.offset, data))).SerializeToString()
 
         await self._pace.spend(size)

@@ -9,6 +9,7 @@ import errno
 import hashlib
 import os
 import shutil
+import sys
 import threading
 from contextlib import closing
 from dataclasses import replace
@@ -31,6 +32,13 @@ log = structlog.get_logger(__name__)
 
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free besides the snapshot, since the log grows meanwhile
 _DISK_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+
+
+def _drop_from_page_cache(path: Path) -> None:
+    """Let the next file reuse these pages. In a virtual machine, fresh pages can cost more than the rest of a write."""
+    if sys.platform == "linux":
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 @final
@@ -136,6 +144,7 @@ class FolderWriter(SnapshotWriter):
         if has_hash and self._digest.hexdigest() != file.sha256:
             raise SnapshotFailed(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
         sync_file(part)
+        _drop_from_page_cache(part)
         part.rename(self.folder / file.sha256)
 
     def finish(self) -> None:

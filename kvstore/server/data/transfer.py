@@ -1,20 +1,25 @@
 """Downloads the files of another member's frozen copy, one after the other and piece by piece."""
 
 import asyncio
+import re
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final
+from itertools import islice
+from typing import Final, cast
 
 import structlog
 from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_intdigest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
+from kvstore.mvcc.encoding import field
 from kvstore.pb.peer_pb2 import ReadStateRequest, ReadStateResponse
 from kvstore.server.members.leader_calls import READ_STATE, Ask
 from raft.errors import MalformedMessage
 from raft.snapshot import SnapshotArrival, SnapshotFile
 from raft.transport.snapshot_codec import decode_piece
+from raft.varint import varint
 
 log = structlog.get_logger(__name__)
 
@@ -23,10 +28,29 @@ PIECES_AHEAD: Final = 4  # requested at a time, so that the source, the network 
 TRIES: Final = 5  # attempts to read a piece
 RETRY_SECONDS: Final = 1.0
 
+_CHECKSUM_TAG: Final = b"\x11"  # the fields of ReadStateResponse
+_DATA_TAG: Final = b"\x1a"
+_RESPONSE_HEAD: Final = re.compile(rb"\x11.{8}\x1a[\x80-\xff]*.", re.DOTALL)  # it ends with the data's size as a varint
 
-def piece_checksum(request: bytes, data: bytes) -> int:
+
+def _checksum_field(request: bytes, data: bytes | memoryview) -> bytes:
     """The checksum covers the request too, so that no other piece can pass for the requested one."""
-    return xxh3_64_intdigest(data, seed=xxh3_64_intdigest(request))
+    return _CHECKSUM_TAG + xxh3_64_intdigest(data, seed=xxh3_64_intdigest(request)).to_bytes(8, "little")
+
+
+def encode_response(request: bytes, data: bytes) -> bytes:
+    """Encode a ReadStateResponse. protobuf would copy the data three times here, and twice to decode it."""
+    return field(_checksum_field(request, data) + _DATA_TAG, data)
+
+
+def _decode_response(request: bytes, response: bytes) -> memoryview:
+    """Return the data that was passed to `encode_response`. Raises MalformedMessage."""
+    head = _RESPONSE_HEAD.match(response)
+    if head is not None:
+        data = memoryview(response)[head.end() :]
+        if data and response.startswith(_checksum_field(request, data) + _DATA_TAG + varint(len(data))):
+            return data
+    raise MalformedMessage("a snapshot piece was corrupted in transit")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,29 +64,32 @@ class Transfer:
 
     async def run(self, arrival: SnapshotArrival) -> None:
         """Write the files that `arrival` lacks. Raises KvError, DecodeError, MalformedMessage and its errors."""
-        for position, file in enumerate(self.files):
-            if arrival.offsets[position] < file.size:
-                await self._fetch_file(position, arrival)
-
-    async def _fetch_file(self, position: int, arrival: SnapshotArrival) -> None:
-        size = self.files[position].size
-        data = await self._read_with_retries(position, 0)
-        piece_bytes = len(data)  # the source chooses the size
-        unrequested = deque(range(piece_bytes, size, piece_bytes))
-        reads: deque[asyncio.Task[bytes]] = deque()
+        missing = [position for position, file in enumerate(self.files) if arrival.offsets[position] < file.size]
+        if not missing:
+            return
+        # The source chooses the size of the pieces, which the first piece of the largest file reveals.
+        missing.sort(key=lambda position: -self.files[position].size)
+        reads = deque([asyncio.create_task(self._read_with_retries(missing[0], 0))])
         try:
-            for offset in range(0, size, piece_bytes):
-                if offset:
-                    data = await reads.popleft()
-                while unrequested and len(reads) < PIECES_AHEAD:
-                    reads.append(asyncio.create_task(self._read_with_retries(position, unrequested.popleft())))
-                if len(data) != min(piece_bytes, size - offset):
+            piece_bytes = len(await reads[0])
+            unrequested = islice(self._pieces(missing, piece_bytes), 1, None)
+            for position, offset in self._pieces(missing, piece_bytes):
+                data = await reads.popleft()
+                for piece in islice(unrequested, PIECES_AHEAD - len(reads)):
+                    reads.append(asyncio.create_task(self._read_with_retries(*piece)))
+                if len(data) != min(piece_bytes, self.files[position].size - offset):
                     raise MalformedMessage("received a snapshot piece of the wrong size")
                 await arrival.write(position, offset, data)
         finally:
             for read in reads:
                 read.cancel()
             await asyncio.gather(*reads, return_exceptions=True)
+
+    def _pieces(self, positions: list[int], piece_bytes: int) -> Iterator[tuple[int, int]]:
+        """Yield the file's position and the offset for each piece of these files."""
+        for position in positions:
+            for offset in range(0, self.files[position].size, piece_bytes):
+                yield position, offset
 
     async def _read_with_retries(self, position: int, offset: int) -> bytes:
         """Bear with a faulty network for a while, since another source would have to send everything again."""
@@ -81,13 +108,11 @@ class Transfer:
         file_id = self.files[position].sha256
         request = ReadStateRequest(number=self.copy_number, file=position, offset=offset, file_id=file_id)
         raw = request.SerializeToString()
-        response = ReadStateResponse.FromString(await self.ask(self.source, READ_STATE, raw, READ_SECONDS))
-        if data := response.data:
-            if response.checksum != piece_checksum(raw, data):
-                raise MalformedMessage("a snapshot piece was corrupted in transit")
-            return data
+        response = await self.ask(self.source, READ_STATE, raw, READ_SECONDS)
+        if response.startswith(_CHECKSUM_TAG):
+            return cast(bytes, _decode_response(raw, response))  # FolderWriter accepts any buffer
 
-        piece = decode_piece(response.piece)  # from a member up to 0.5
+        piece = decode_piece(ReadStateResponse.FromString(response).piece)  # from a member up to 0.5
         if (piece.file, piece.offset) != (position, offset):
             raise MalformedMessage("received a snapshot piece other than the requested one")
         return piece.data
