@@ -20,6 +20,7 @@ grpcio accepts connections by itself and can only limit their count. For clients
 For peers, it gets the peers' part of the reserve. In either case, all ceilings drop by its part of the clients' share.
 """
 
+import os
 import resource
 from contextlib import suppress
 from enum import Enum, auto
@@ -41,6 +42,8 @@ _GRPCIO_OF_CLIENTS: Final = 1 / 3
 # Parts of the limit
 _WITHHELD_OF_LIMIT_MAX: Final = 1 / 2  # the most that the reserve and the store together may keep from clients
 _STORE_DEFAULT_OF_LIMIT: Final = 1 / 16
+# Part of the descriptors that are not in use
+_LOG_OF_FREE: Final = 1 / 4
 
 _uses_grpcio = False
 _store_files = 0  # the configured number of open store files, or 0 for the default
@@ -123,6 +126,15 @@ def store_files_max() -> int:
     from_clients_max = int(limit() * _WITHHELD_OF_LIMIT_MAX) - _reserve()
     available = from_reserve + from_clients_max
     return min(requested, available)
+
+
+def log_files_max() -> int:
+    """Return how many files of the log may stay open for a member that catches up. This shrinks as clients connect."""
+    try:
+        used = len(os.listdir("/dev/fd"))
+    except OSError:
+        used = ceiling(Callers.PEERS)
+    return int((limit() - used) * _LOG_OF_FREE)
 
 
 def _default_store_files() -> int:

@@ -1548,15 +1548,18 @@ class ReadStateRequest(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     FILE_ID_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """As in OpenStateResponse."""
     file: _builtins.int
     """The file's position in the header."""
     offset: _builtins.int
     done: _builtins.bool
-    """The transfer is complete, so the checkpoint can be deleted. The response has no piece."""
+    """The transfer has ended, so the checkpoint can be deleted. The response has no piece."""
     file_id: _builtins.str
     """The file's hash or tag in hex, since a restarted member uses `number` again. Not set by members up to 0.5."""
+    failed: _builtins.bool
+    """With `done`: the receiver has not installed the snapshot."""
     def __init__(
         self,
         *,
@@ -1565,10 +1568,11 @@ class ReadStateRequest(_message.Message):
         offset: _builtins.int = ...,
         done: _builtins.bool = ...,
         file_id: _builtins.str = ...,
+        failed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "file", b"file", "file_id", b"file_id", "number", b"number", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "failed", b"failed", "file", b"file", "file_id", b"file_id", "number", b"number", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ import pytest
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server.node_settings import node_config
 from kvstore.state.command import Op
+from raft.receiving import SnapshotInstaller
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
 from tests.sim.scripted_cluster import simulate, start, until
@@ -62,6 +63,21 @@ def test_leader_without_room_says_so_and_starts_a_newer_copy(monkeypatch: pytest
     trace = copy(lambda world, leader, source, receiver: write(leader))
     assert "gave up the log that it kept" in trace
     assert "for lack of disk space" in trace
+
+
+@pytest.mark.parametrize("step", ["write", pytest.param("finish", marks=pytest.mark.long)])
+def test_attempt_fails_if_the_disk_of_the_receiver_hangs(monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    monkeypatch.setattr("kvstore.server.data.stalls.STALL_SECONDS", 2)
+    working = getattr(SnapshotInstaller, step)
+
+    async def hang_once(*arguments: object) -> None:
+        monkeypatch.setattr(SnapshotInstaller, step, working)
+        await asyncio.sleep(3600)
+
+    async def break_disk(*arguments: object) -> None:
+        monkeypatch.setattr(SnapshotInstaller, step, hang_once)
+
+    assert "has not responded for 2 s" in copy(break_disk)
 
 
 def test_leader_replaces_a_killed_source_without_a_quorum() -> None:

@@ -13,12 +13,14 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common.descriptors import log_files_max
 from kvstore.common.failpoints import fail_async
 from kvstore.common.room import DISK_RESERVE_BYTES, free_disk_bytes
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.pb.peer_pb2 import CatchUpRequest, CatchUpResponse
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.data.fetching import fetch
+from kvstore.server.data.stalls import TimedArrival, unless_stalled
 from kvstore.server.members.leader_calls import CATCH_UP, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -31,6 +33,7 @@ log = structlog.get_logger(__name__)
 # Maximum duration of a CatchUp call, so that the leader soon notices a lost member. The fetch may continue afterwards.
 RESPONSE_SECONDS: Final = 2.0
 ASK_SECONDS: Final = 10.0  # the leader's timeout for that call
+KEPT_LOG_BYTES_MIN: Final = 1 << 30  # the reserved descriptors cover this much log, even under a limit of 1,024
 
 SUPERSEDED: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was superseded by a later request")
 
@@ -52,8 +55,11 @@ class CatchUp:
     # The leader
 
     def _room_for_log(self) -> int:
-        """The log for a receiver may grow as large as the free space, so it takes half of the room at most."""
-        return max(free_disk_bytes(self._replica.config.data_dir) - DISK_RESERVE_BYTES, 0)
+        """The log for a receiver may take half of the room on the disk. Each of its files also holds a descriptor."""
+        config = self._replica.config
+        on_disk = max(free_disk_bytes(config.data_dir) - DISK_RESERVE_BYTES, 0)
+        in_open_files = max(log_files_max() * config.log_segment_bytes, KEPT_LOG_BYTES_MIN)
+        return min(on_disk, in_open_files)
 
     async def depute(self, peer: int, term: int) -> bool:
         """Have `peer` fetch a snapshot, and return whether it did. Implements raft.sending.Deputy."""
@@ -66,7 +72,9 @@ class CatchUp:
             while not await self._request_catch_up(peer, request.SerializeToString()):
                 if replica.log.first_index > index + 1:
                     # A new attempt keeps the files that have arrived, whereas they are lost to it once installed.
-                    raise SnapshotFailed("the log after it was deleted, for lack of disk space or for an erasure")
+                    raise SnapshotFailed(
+                        "the log after it was deleted, for lack of disk space or file descriptors, or for an erasure"
+                    )
         except KvError as error:
             # The peer is unreachable, so the leader could not send to it either.
             if error in (TIMEOUT, TIMEOUT_CONNECTION_LOST):
@@ -84,13 +92,17 @@ class CatchUp:
         return response.installed
 
     def _sources(self, peer: int) -> list[int]:
-        """Return the replicating followers that are not corrupt. A fixed order lets a restarted peer resume."""
+        """Return the followers that neither are corrupt nor need a snapshot themselves.
+
+        The peer can resume only from its last source. So the order is fixed, and a new leader includes the followers
+        that it is still probing.
+        """
         connected = {link.member for link in self._peers.links() if link.is_connected}
         connected.discard(peer)
         connected -= {alarm.memberID for alarm in of_type(read_alarms(self._replica.store), AlarmType.CORRUPT)}
         followers = []
         for member, progress in self._replica.node.status().progress.items():
-            if member in connected and progress.state is ProgressState.REPLICATE:
+            if member in connected and progress.state is not ProgressState.SNAPSHOT:
                 followers.append(member)
         return sorted(followers)
 
@@ -128,9 +140,10 @@ class CatchUp:
 
         async def begin(header: SnapshotHeader) -> SnapshotArrival:
             """Receive the snapshot as if it came from the leader, so that the leader gets the acknowledgement."""
-            arrival = await self._replica.node.receiver.begin(replace(header, sender=request.leader, term=request.term))
+            from_leader = replace(header, sender=request.leader, term=request.term)
+            arrival = await unless_stalled(self._replica.node.receiver.begin(from_leader))
             self._last_source = header.sender
-            return arrival
+            return TimedArrival(arrival)
 
         sources = list(request.sources)
         if request.index:
@@ -141,6 +154,7 @@ class CatchUp:
             meter = partial(self._peers.traffic.transfer, "receive")
             await fetch(self._calls.ask, self._replica.member_id, sources, begin, meter, request.index)
         except (SnapshotFailed, OSError) as error:
+            log.warning("could not catch up from a snapshot", reason=str(error))
             return str(error)
         self._last_source = 0
         return ""

@@ -2,6 +2,7 @@
 
 The *source* makes a frozen copy of its store and lists the files, which are then downloaded (transfer.py). If the
 source fails, the next member takes its place. Complete files are kept if the next frozen copy has them too.
+A failure of the receiver ends the fetch, since another source would not help and has none of the complete files.
 """
 
 from collections.abc import Awaitable, Callable
@@ -15,7 +16,8 @@ from google.protobuf.message import DecodeError
 from kvstore.errors import KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest
-from kvstore.server.data.snapshot_writer import FolderWriter
+from kvstore.server.data.snapshot_writer import FolderWriter, InvalidSnapshot
+from kvstore.server.data.stalls import STALL_SECONDS
 from kvstore.server.data.transfer import Transfer
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, Ask
 from raft.errors import MalformedMessage
@@ -30,7 +32,6 @@ BeginArrival: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]
 # Takes the source's id, and returns a context manager that records the transfer in the metrics.
 TransferMeter: TypeAlias = Callable[[int], AbstractContextManager[object]]
 
-OPEN_SECONDS: Final = 600.0  # a source up to 0.5 hashes its whole store first
 RELEASE_SECONDS: Final = 5.0
 
 
@@ -47,33 +48,49 @@ async def fetch(
         try:
             return await _fetch_from(ask, source, request, begin, meter)
         except (KvError, DecodeError, MalformedMessage, SnapshotFailed) as error:
+            if _is_own_failure(error):
+                raise
             reason = str(error)
             log.warning("could not fetch a snapshot from a member", member=f"{source:x}", reason=reason)
     raise SnapshotFailed(f"could not fetch a snapshot: {reason}")
 
 
+def _is_own_failure(error: Exception) -> bool:
+    is_invalid = isinstance(error, InvalidSnapshot) or isinstance(error.__cause__, InvalidSnapshot)  # raft wraps it
+    return isinstance(error, SnapshotFailed) and not is_invalid
+
+
 async def _fetch_from(ask: Ask, source: int, request: bytes, begin: BeginArrival, meter: TransferMeter) -> SnapshotMeta:
-    frozen_copy = OpenStateResponse.FromString(await ask(source, OPEN_STATE, request, OPEN_SECONDS))
+    frozen_copy = OpenStateResponse.FromString(await ask(source, OPEN_STATE, request, STALL_SECONDS))
     header = decode_header(frozen_copy.header, source)
 
-    with meter(source):
-        arrival = await begin(header)
-        missing_bytes = header.size - sum(arrival.offsets)
-        log.info("fetching a snapshot", member=f"{source:x}", bytes=header.size, missing_bytes=missing_bytes)
-        try:
-            await Transfer(ask, source, frozen_copy.number, header.files).run(arrival)
-            log.info("fetched a snapshot", bytes_by_member={f"{source:x}": missing_bytes})
-            await arrival.finish()
-        finally:
-            arrival.abandon()  # has no effect after `finish`
-
-    await _release_copy(ask, source, frozen_copy.number)
+    try:
+        with meter(source):
+            await _receive(Transfer(ask, source, frozen_copy.number, header.files), header, begin)
+    except (SnapshotFailed, OSError, DecodeError, MalformedMessage):
+        # Not after a KvError: the source may be gone, or have restarted and given the number to another frozen copy.
+        await _release_copy(ask, source, frozen_copy.number, failed=True)
+        raise
+    await _release_copy(ask, source, frozen_copy.number, failed=False)
     return header.meta
 
 
-async def _release_copy(ask: Ask, source: int, copy_number: int) -> None:
+async def _receive(transfer: Transfer, header: SnapshotHeader, begin: BeginArrival) -> None:
+    arrival = await begin(header)
+    source = f"{transfer.source:x}"
+    missing_bytes = header.size - sum(arrival.offsets)
+    log.info("fetching a snapshot", member=source, bytes=header.size, missing_bytes=missing_bytes)
+    try:
+        await transfer.run(arrival)
+        log.info("fetched a snapshot", bytes_by_member={source: missing_bytes})
+        await arrival.finish()
+    finally:
+        arrival.abandon()  # has no effect after `finish`
+
+
+async def _release_copy(ask: Ask, source: int, copy_number: int, *, failed: bool) -> None:
     """Let the source remove its frozen copy now. If this call fails, the copy expires by itself."""
-    request = ReadStateRequest(number=copy_number, done=True).SerializeToString()
+    request = ReadStateRequest(number=copy_number, done=True, failed=failed).SerializeToString()
     with suppress(KvError):
         await ask(source, READ_STATE, request, RELEASE_SECONDS)
 

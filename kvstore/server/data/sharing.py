@@ -103,7 +103,7 @@ class StateSource:
     async def _serve_read_state(self, raw: bytes) -> bytes:
         request = ReadStateRequest.FromString(raw)
         if request.done:
-            self._close(request.number, succeeded=True)
+            self._close(request.number, succeeded=not request.failed)
             return ReadStateResponse().SerializeToString()
 
         await failpoints.fail_async("stateBeforeRead")

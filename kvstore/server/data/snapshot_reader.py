@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, final
 
 from raft.snapshot import SnapshotFile, SnapshotReader
+from raft.transport.snapshot_codec import FILES_MAX
 from raft.types import SnapshotMeta
 
 TAG_PREFIX: Final = "0" * 32  # a tag takes the place of a SHA-256 in hex, which never begins like this
@@ -43,13 +44,22 @@ class FolderReader(SnapshotReader):
         self.term = meta.term
         self.files = []
 
-    def list_files(self, tagged_by: int | None = None) -> None:
-        """Fill `files`. Without this member's id in `tagged_by`, all files are hashed. Blocks."""
+    def list_files(self, tagged_by: int | None = None, hashes: dict[str, str] | None = None) -> None:
+        """Fill `files`. Without this member's id in `tagged_by`, all files are hashed. Blocks.
+
+        `hashes` remembers the hashes of immutable files between calls, since a receiver may retry for a long time.
+        """
+        hashes = {} if hashes is None else hashes
+        if len(hashes) > FILES_MAX:
+            hashes.clear()
         for path in sorted(self._folder.iterdir()):
-            if tagged_by is not None and _IMMUTABLE_NAME.fullmatch(path.name):
+            if not _IMMUTABLE_NAME.fullmatch(path.name):
+                file_id = _checksum(path)
+            elif tagged_by is not None:
                 file_id = _tag(path, tagged_by)
             else:
-                file_id = _checksum(path)
+                tag = _tag(path, member_id=0)
+                file_id = hashes[tag] = hashes.get(tag) or _checksum(path)
             self.files.append(SnapshotFile(path.name, path.stat().st_size, file_id))
 
     def read(self, name: str, offset: int, size: int) -> bytes:

@@ -34,6 +34,10 @@ ROOM_BYTES: Final = 64 << 20  # disk space that must stay free besides the snaps
 _DISK_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
+class InvalidSnapshot(SnapshotFailed):
+    """The snapshot has failed a check. That of another source may pass."""
+
+
 def _drop_from_page_cache(path: Path) -> None:
     """Let the next file reuse these pages. In a virtual machine, fresh pages can cost more than the rest of a write."""
     if sys.platform == "linux":
@@ -142,7 +146,7 @@ class FolderWriter(SnapshotWriter):
         if offset + len(data) < file.size:
             return
         if has_hash and self._digest.hexdigest() != file.sha256:
-            raise SnapshotFailed(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
+            raise InvalidSnapshot(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
         sync_file(part)
         _drop_from_page_cache(part)
         part.rename(self.folder / file.sha256)
@@ -174,12 +178,12 @@ class FolderWriter(SnapshotWriter):
         try:
             store = MvccStore.open(self.folder, replace(self._options, engine=self._options.peek))
         except StoreError as error:
-            raise SnapshotFailed(str(error)) from error
+            raise InvalidSnapshot(str(error)) from error
         with closing(store):
             actual = (store.applied_index, store.applied_term, ClusterTable(store).cluster_id, configuration_of(store))
         expected = (meta.index, meta.term, self._cluster_id, (meta.configuration, meta.context))
         if actual != expected:
-            raise SnapshotFailed(f"the snapshot holds {actual}, and was announced as {expected}")
+            raise InvalidSnapshot(f"the snapshot holds {actual}, and was announced as {expected}")
 
     def applied(self, index: Index) -> None:
         """Discard the partial snapshot if this member has applied the log up to the snapshot's index."""

@@ -48,6 +48,7 @@ class Snapshots:
         self._loop = asyncio.get_running_loop()
         self.installing = False
         self._copies_taken = 0  # frozen copies taken by this process; used to number their folders
+        self._hashes: dict[str, str] = {}  # for receivers up to 0.5
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
 
@@ -76,7 +77,7 @@ class Snapshots:
         reader = FolderReader(folder, SnapshotMeta(state.applied_index, state.applied_term, configuration, context))
         try:
             await failpoints.fail_async("snapshotAfterCheckpoint")
-            await in_thread(lambda: reader.list_files(tagged_by))
+            await in_thread(lambda: reader.list_files(tagged_by, self._hashes))
         except BaseException:
             self._start_removal(partial(_remove_folder, folder))
             raise

@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
-from kvstore.server.data import sharing, snapshot_writer
+from kvstore.server.data import sharing, snapshot_reader, snapshot_writer
 from kvstore.server.data.fetching import begin_in_folder, fetch
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE
@@ -153,6 +153,38 @@ async def test_disk_that_fills_up_midway_is_freed_and_named_in_the_error(members
     members.fault = bytes
     await members.copy(FIRST)
     assert members.has_state_of(FIRST)
+
+
+@pytest.mark.parametrize("step", ["begin", "write"])
+async def test_receiver_that_fails_releases_its_source_and_tries_no_other(members: Members, step: str) -> None:
+    setattr(members.new.snapshots.incoming(), step, Mock(side_effect=SnapshotFailed("bad disk")))
+    with pytest.raises(SnapshotFailed, match="bad disk"):
+        await members.copy(FIRST, SECOND)
+    assert not members.traffic[SECOND].snapshots
+    assert members.traffic[FIRST].snapshots["send", NEW].failures == 1
+    await members.sides[FIRST].snapshots.stop()
+    assert members.sides[FIRST].names() == ["CURRENT", "state-0"]
+
+
+@pytest.mark.parametrize("suffix", ["CURRENT", ".sst"])
+async def test_next_source_replaces_one_with_a_corrupt_file(members: Members, monkeypatch, suffix: str) -> None:
+    read = snapshot_reader.FolderReader.read
+
+    def read_zeros(reader: snapshot_reader.FolderReader, name: str, offset: int, size: int) -> bytes:
+        is_corrupt = name.endswith(suffix) and not members.traffic[SECOND].snapshots
+        return bytes(size) if is_corrupt else read(reader, name, offset, size)
+
+    monkeypatch.setattr(snapshot_reader.FolderReader, "read", read_zeros)
+    await members.copy(FIRST, SECOND)
+    assert members.has_state_of(SECOND)
+
+
+async def test_large_files_are_hashed_once_for_a_receiver_that_retries(members: Members, monkeypatch) -> None:
+    await members.ask(FIRST, OPEN_STATE, b"")
+    checksum = Mock(wraps=snapshot_reader._checksum)
+    monkeypatch.setattr(snapshot_reader, "_checksum", checksum)
+    await members.ask(FIRST, OPEN_STATE, b"")
+    assert {call.args[0].suffix for call in checksum.call_args_list}.isdisjoint({".sst", ".blob"})
 
 
 async def test_piece_of_another_frozen_copy_with_the_same_number_is_refused(members: Members) -> None:
