@@ -27,8 +27,12 @@ AMBIGUOUS_MIN: Final = 10**6  # could mean 1 ms or twelve days
 NANOSECONDS_MIN: Final = 10**8  # means 0.1 seconds, because no setting needs three years
 
 _TYPED_KINDS: Final = ("bool", "int", "duration")  # every other kind of setting is text
-# Releases up to 0.5 kept the data of `name: 01` in 1.kvstore. Read as text, it would start the member without its data.
-_LOCATE_THE_DATA: Final = ("name", "data-dir")
+_TYPED_FLAGS: Final = (
+    "auto-compaction-retention",  # a number or a duration, depending on the mode
+    # Releases up to 0.5 kept the data of `name: 01` in 1.kvstore, where the member must still find it.
+    "name",
+    "data-dir",
+)
 
 
 class _Unquoted(str):
@@ -121,7 +125,7 @@ def typed(value: object) -> object:
 
 def as_text(value: object, setting: Setting, origin: str) -> str:
     """Return a YAML value as it would be written on the command line. Raises SettingsError."""
-    if setting.kind in _TYPED_KINDS or setting.flag in _LOCATE_THE_DATA:
+    if setting.kind in _TYPED_KINDS or setting.flag in _TYPED_FLAGS:
         value = typed(value)
     if isinstance(value, bool):
         return "true" if value else "false"

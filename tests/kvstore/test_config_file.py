@@ -243,3 +243,9 @@ def test_proxy_can_be_turned_off_in_all_spellings_of_yaml(write: Write, text: st
 @pytest.mark.parametrize(("line", "directory"), [("name: 01", "1.kvstore"), ("data-dir: 01", "1")])
 def test_the_data_directory_is_where_earlier_releases_put_it(write: Write, line: str, directory: str) -> None:
     assert resolve(write(line), {}).data_dir == Path(directory)
+
+
+@pytest.mark.parametrize(("text", "number"), [("0x10", "16"), ("010", "8"), ("10_000", "10000"), ("30m", "30m")])
+def test_compaction_retention_is_a_number_in_all_spellings_of_yaml(write: Write, text: str, number: str) -> None:
+    path = Path(write(f"auto-compaction-retention: {text}")["config-file"])
+    assert read_file(path, [])["auto-compaction-retention"].text == number
