@@ -80,7 +80,7 @@ class Tasks:
     def begin_entry(self, group: WriteGroup) -> None:
         """Record the time of the next log entry, and enable the rules of that entry's feature level."""
         self._entry_time = group.entry_time
-        self.lifecycle.level = group.feature_level
+        self.lifecycle.level = self.ledger.level = group.feature_level
         if self.lifecycle.level >= LEVEL_ISOLATION:
             self.ledger.set_limits(STARTS_MAX, RUNNING_MAX)
 

@@ -23,6 +23,7 @@ Every member must make the same decisions, even after a restart, so none may dep
 
 from typing import Final, final
 
+from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery
 from kvstore.state.tasks.ledger import refusals
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY, NO_WORKER, is_overdue, set_worker
@@ -44,6 +45,7 @@ class Ledger(LedgerState):
     """The queues, workers and unfinished tasks, with the operations that move a task between the states above."""
 
     def __init__(self, rows: Rows) -> None:
+        self.level = 0  # the feature level of the current log entry
         self.starts_left = _NO_LIMIT  # how many more tasks the current log entry may assign
         self._running_max = _NO_LIMIT
         super().__init__(rows)
@@ -85,12 +87,15 @@ class Ledger(LedgerState):
         is_held_by_key = key is not None and (key.has_waiting_tasks or not key.may_start(delivery))
         if not (queue.row.waiting or queue.cursors or is_held_by_key):  # no task is ahead, so it may start at once
             worker = queue.next_worker(self.workers)
-            if worker is not None and self.cursor_count and self._is_awaited(worker):
+            if worker is not None and worker.id in self.freed_workers and self._has_other_work(worker, now):
                 worker = None  # its queues must take turns, or a chain of follow-up tasks would keep the slot
             if worker is not None and self._may_start(queue, now):
                 self._assign(delivery, queue, key, worker, now)
                 return
         self._add_waiting(delivery, queue, key)
+
+    def _has_other_work(self, worker: Worker, now: int) -> bool:
+        return self.level >= levels.OTHER_WORKERS and self._next_queue(worker, now) is not None
 
     def enqueue_behind(self, delivery: Delivery, waiting: Delivery) -> None:
         """Enqueue a due task right behind a waiting one of the same key and priority. Neither may have started."""
@@ -310,9 +315,6 @@ class Ledger(LedgerState):
             for _, id_ in sorted([(worker.last_token, worker.id) for worker in self._free_awaited_workers(queue)]):
                 awaited[id_] = self.workers[id_]
         self.freed_workers = awaited | self.freed_workers
-
-    def _is_awaited(self, worker: Worker) -> bool:
-        return any(worker.id in self.queues[name].cursors for name in worker.queues)
 
     def _free_awaited_workers(self, queue: Queue) -> list[Worker]:
         return [self.workers[id_] for id_ in queue.cursors if id_ != refusals.SWEEP and self.workers[id_].has_room]

@@ -63,6 +63,17 @@ async def test_chain_of_tasks_in_another_queue_does_not_keep_the_slot(runs):
     assert tasks_of(runs, 6) == "a"
 
 
+@pytest.mark.parametrize(("level", "second"), [(levels.OTHER_WORKERS - 1, "y"), (levels.OTHER_WORKERS, "a")])
+async def test_follow_up_task_waits_for_the_turn_of_its_queue(runs, second):
+    await runs.work(1, worker=6, queues=("chain", "other"))
+    await runs.submit(Task(id="x", queue="chain"))
+    await runs.submit(Task(id="a", queue="other"))
+    await runs.finish("x", tasks=[Task(id="y", queue="chain")])
+    assert tasks_of(runs, 6) == second
+    await runs.finish(second)
+    assert {second, tasks_of(runs, 6)} == {"a", "y"}
+
+
 async def test_backlog_does_not_keep_a_refused_task_from_the_limit_of_its_queue(runs):
     await runs.ask(set_queue={"name": "q", "concurrency": 1})
     await refused(runs, "a")
