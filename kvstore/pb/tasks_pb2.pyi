@@ -530,6 +530,7 @@ class TaskJournalResponse(_message.Message):
     SEEN_FIELD_NUMBER: _builtins.int
     HAS_UNTRIED_WORKERS_FIELD_NUMBER: _builtins.int
     UNFIT_SIGNALS_FIELD_NUMBER: _builtins.int
+    HAS_OTHER_WORKERS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """There may be more entries after this page."""
     serial: _builtins.int
@@ -544,6 +545,8 @@ class TaskJournalResponse(_message.Message):
     """Another worker would get the run if its worker reported `is_unfit`."""
     unfit_signals: _builtins.int
     """As in the run's last Suspension. 0 below feature level 10."""
+    has_other_workers: _builtins.bool
+    """Like `has_untried_workers`, but those that have refused the run count too."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -562,10 +565,11 @@ class TaskJournalResponse(_message.Message):
         seen: _builtins.int = ...,
         has_untried_workers: _builtins.bool = ...,
         unfit_signals: _builtins.int = ...,
+        has_other_workers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "has_untried_workers", b"has_untried_workers", "header", b"header", "more", b"more", "now_ms", b"now_ms", "offset_ms", b"offset_ms", "seen", b"seen", "serial", b"serial", "unfit_signals", b"unfit_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "has_other_workers", b"has_other_workers", "has_untried_workers", b"has_untried_workers", "header", b"header", "more", b"more", "now_ms", b"now_ms", "offset_ms", b"offset_ms", "seen", b"seen", "serial", b"serial", "unfit_signals", b"unfit_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -262,7 +262,7 @@ class Run(ABC):
         if not self.is_closed:
             self.stop_error = RunStopped(reason) if isinstance(reason, Failure) else reason
             self.is_closed = True
-            self.is_handing_over = isinstance(reason, Failure) and (reason.is_unfit or reason.is_astray)
+            self.is_handing_over = isinstance(reason, Failure) and reason.is_astray
         self.changed.set()
         return asyncio.CancelledError()
 

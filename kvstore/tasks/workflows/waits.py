@@ -15,8 +15,9 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_
 from kvstore.client.logs import Logger, log_once, warn
 from kvstore.client.task_ids import check_name
 from kvstore.common import codec
-from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.engine.suspending import suspended_outcome
 from kvstore.tasks.workflows.engine.timers import end_of_wait
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
@@ -99,14 +100,27 @@ def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> 
         return codec.decode_untagged(json.loads(entry.data or b"null"), value_type)
     except Exception as error:  # a constructor or a validator may raise anything
         decode_error = ValueError(f"the signal {name} has an unfit value: {error}")
-        journal = run.journal
-        journal.unfit_signals += 1
-        # The known ones have been offered to all workers, which need not be repeated in each replay.
-        is_new = journal.unfit_signals > journal.known_unfit_signals
-        if is_new and journal.has_untried_workers and run.function._is_strict:
-            raise run.stop(Failure.refusal(str(decode_error))) from None
+        run.journal.unfit_signals += 1
+        if outcome := _offer_to_other_workers(run, str(decode_error)):
+            raise run.stop(outcome) from None
         run.causes.blame(decode_error, entry_numbers=[entry.number])
         raise decode_error from error
+
+
+def _offer_to_other_workers(run: Run, reason: str) -> Failure | None:
+    """Return the outcome that lets the other workers try an unfit signal, or None if the run gets the error."""
+    journal = run.journal
+    # The known ones have been offered to all workers, which need not be repeated in each replay.
+    new_signals = journal.unfit_signals - journal.known_unfit_signals
+    if new_signals <= 0 or not journal.has_other_workers or not run.function._is_strict:
+        return None
+    # Another worker would repeat a running step, and the step's end may depend on what the run does next.
+    if any(request.is_running_step for request in run.deliveries.requests):
+        return None
+    if new_signals > 1:  # the refusals so far concern an earlier signal, and a suspension clears them
+        due_at_once = Suspension(seen=0, unfit_signals=journal.unfit_signals - 1)
+        return suspended_outcome(due_at_once)
+    return Failure.refusal(reason) if journal.has_untried_workers else None
 
 
 def _checked_ms(option: str, value: Duration | datetime) -> int:

@@ -109,8 +109,9 @@ def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "
 
 def describe_refusals(page: TaskJournalResponse, ledger: Ledger, level: int, delivery: Delivery) -> None:
     """Tell a run's worker what it needs to choose between refusing the run and raising an error in it."""
-    may_refuse = _may_be_unfit(level, delivery) and not delivery.task.is_second_round
-    page.has_untried_workers = may_refuse and has_untried_workers(ledger, delivery)
+    if _may_be_unfit(level, delivery):
+        page.has_untried_workers = not delivery.task.is_second_round and has_untried_workers(ledger, delivery)
+        page.has_other_workers = page.has_untried_workers or bool(refusers(delivery))
     page.unfit_signals = delivery.task.unfit_signals
 
 

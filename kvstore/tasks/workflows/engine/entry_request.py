@@ -68,6 +68,10 @@ class EntryRequest(asyncio.Future[JournalEntry]):
         """Whether the action runs a step or starts a child. After an interruption, it only writes an entry."""
         return self.operation.has_effect and not self.is_interrupted
 
+    @property
+    def is_running_step(self) -> bool:
+        return self.operation.kind == "step" and self.task is not None and not self.task.done()
+
     def cancel(self, msg: object = None) -> bool:
         """Cancel the request, or interrupt its step.
 

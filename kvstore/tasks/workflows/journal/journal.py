@@ -56,6 +56,7 @@ class Journal:
         self.serial = 0  # tells this run from an earlier one with the same id
         self.offset_ms = 0  # log time minus Unix time
         self.has_untried_workers = False  # another worker would get the run if this one refused it
+        self.has_other_workers = False  # the same, but those that have refused it count too
         self.clock = _LogClock(store.clock)
         self._refresh_lock = asyncio.Lock()
 
@@ -175,6 +176,7 @@ class Journal:
         self.serial = page.serial
         self.offset_ms = page.offset_ms
         self.has_untried_workers = page.has_untried_workers and not self.store.is_dry
+        self.has_other_workers = page.has_other_workers and not self.store.is_dry
         self.known_unfit_signals = page.unfit_signals
         if page.seen:  # the newest entry that the run had seen when it was suspended
             self.past.note_suspension(page.seen)

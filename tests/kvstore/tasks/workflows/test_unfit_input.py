@@ -92,6 +92,57 @@ async def test_signal_is_an_error_only_if_no_worker_can_decode_it(apps):
     assert len([error for error in refusals if "size0" in error]) == 1
 
 
+@pytest.mark.parametrize("first", [0, 1])
+async def test_signal_behind_one_that_fits_nobody_finds_its_worker(apps, first):
+    def register(app, kind):
+        @app.workflow(name="choose")
+        async def choose():
+            await wf.wait_for("start")
+            for _ in range(3):
+                with suppress(ValueError):
+                    return (await wf.wait_for("size", kind)).value
+            return "lost"
+
+        return choose
+
+    register(apps[first], Enum("Size", {"SMALL": "s"}))
+    choose = register(apps[1 - first], Enum("Size", {"SMALL": "s", "LARGE": "l"}))
+    async with both_working(*apps):
+        run = await apps[0].submit(choose)
+        for name, value in [("size", "?"), ("size", "!"), ("size", "l"), ("start", None)]:
+            await suspended(run, "start")
+            await run.signal(name, value)
+        assert await run.result(SECONDS) == "l"
+
+
+async def test_unfit_signal_neither_interrupts_nor_awaits_a_running_step(apps):
+    charges = []
+    has_complained = asyncio.Event()
+
+    async def charge():
+        charges.append(current().id)
+        await has_complained.wait()
+
+    async def complain():
+        has_complained.set()
+
+    async def order():
+        charging = asyncio.create_task(wf.step(charge))
+        try:
+            await wf.wait_for("day", date)
+        except ValueError:
+            await wf.step(complain)
+        await charging
+
+    workflows = [app.workflow(order) for app in apps]
+    async with both_working(*apps):
+        run = await apps[0].submit(workflows[0])
+        await until(lambda: charges)
+        await run.signal("day", "soon")
+        await run.result(SECONDS)
+    assert len(charges) == 1
+
+
 async def test_hook_that_replaces_the_exception_does_not_hide_unfit_arguments(apps):
     old, new = apps
     old.task(name="deliver")(lambda day: None)
@@ -126,10 +177,14 @@ async def test_refused_run_waits_for_its_interrupted_step(member):
         refunded.set()
 
     def register(app, kind):
+        @app.task(name="estimate", queue="estimates")
+        async def estimate() -> kind:
+            return "never"
+
         @app.workflow(name="order")
         async def order():
             charging = asyncio.create_task(wf.step(charge))
-            await wf.wait_for("abort", kind)
+            await (await wf.child(estimate)).result()
             charging.cancel()
             with suppress(asyncio.CancelledError):
                 await charging
@@ -139,11 +194,9 @@ async def test_refused_run_waits_for_its_interrupted_step(member):
 
     order = register(old, date)
     register(new, str)
-    async with old, new, working(old):
+    async with old, new, working(old, queues=["default"]):
         run = await old.submit(order)
         await until(lambda: events)
-        async with working(new):
-            await both_registered(old)
-            await run.signal("abort", "now")
+        async with working(new, queues=["default", "estimates"]):
             await run.result(SECONDS)
     assert events == ["charging", "charged", "refunded"]
