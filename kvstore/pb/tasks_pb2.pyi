@@ -1035,6 +1035,7 @@ class TaskAttempt(_message.Message):
     IS_SUSPECT_FIELD_NUMBER: _builtins.int
     RELEASES_FIELD_NUMBER: _builtins.int
     JOURNAL_FIELD_NUMBER: _builtins.int
+    HAS_UNTRIED_WORKERS_FIELD_NUMBER: _builtins.int
     token: _builtins.int
     """The fencing token, which identifies this attempt in all requests. The token of an earlier attempt is rejected."""
     number: _builtins.int
@@ -1047,6 +1048,8 @@ class TaskAttempt(_message.Message):
     """
     releases: _builtins.int
     """How often the task has been released with a delay."""
+    has_untried_workers: _builtins.bool
+    """Another worker would get the task if this one reported `is_unfit`."""
     @_builtins.property
     def task(self) -> Global___Task:
         """The task to run."""
@@ -1070,10 +1073,11 @@ class TaskAttempt(_message.Message):
         is_suspect: _builtins.bool = ...,
         releases: _builtins.int = ...,
         journal: Global___TaskJournalResponse | None = ...,
+        has_untried_workers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "journal", b"journal", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_start", b"awaits_start", "change", b"change", "is_suspect", b"is_suspect", "journal", b"journal", "number", b"number", "releases", b"releases", "task", b"task", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_start", b"awaits_start", "change", b"change", "has_untried_workers", b"has_untried_workers", "is_suspect", b"is_suspect", "journal", b"journal", "number", b"number", "releases", b"releases", "task", b"task", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

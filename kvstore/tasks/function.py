@@ -23,6 +23,8 @@ class TaskFunction(Generic[P, R]):
     """A function registered with `App.task`. Calling it runs the function directly; `App.submit` queues it."""
 
     _is_strict = False  # the function is a workflow with `strict=True`
+    # Set by an adapter that takes any arguments. It returns why a payload does not fit the function behind it, or "".
+    _mismatch: Callable[[bytes], str] | None = None
 
     def __init__(
         self,

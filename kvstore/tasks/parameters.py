@@ -42,6 +42,14 @@ class Parameters:
         # The signature by which arguments get their names.
         self.naming_signature = self.wrapper_signature if self._wrapper_omits_parameters() else inner_signature
 
+    def mismatch(self, task_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """Return why the arguments cannot be bound to the function's parameters, or "" if they can."""
+        try:
+            self.wrapper_signature.bind(*args, **kwargs)
+        except TypeError as error:
+            return f"the arguments do not fit the task {task_name}: {error}"
+        return ""
+
     def may_shift_positions(self) -> bool:
         """Return whether a wrapper takes `*args`, and so may insert arguments of its own before the caller's."""
         return self._is_wrapped and bool(_names(self.wrapper_signature, Parameter.VAR_POSITIONAL))

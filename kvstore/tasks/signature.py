@@ -76,16 +76,11 @@ class Signature:
             raise InvalidOption(mismatch)
 
     def mismatch(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """Return why the arguments cannot be bound to the function's parameters, or "" if they can."""
-        try:
-            self._parameters.wrapper_signature.bind(*args, **kwargs)
-        except TypeError as error:
-            return f"the arguments do not fit the task {self._name}: {error}"
-        return ""
+        return self._parameters.mismatch(self._name, args, kwargs)
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments in a payload, as their declared types. Warns of text in place of a number."""
-        args, kwargs = _load_arguments(self._name, payload)
+        args, kwargs = load_arguments(self._name, payload)
         for name, position in self._numeric_parameters:  # a keyword-only parameter has no position
             value = args[position] if position is not None and position < len(args) else kwargs.get(name)
             if type(value) is str:
@@ -155,7 +150,7 @@ def dump_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
     return _dump(f"the arguments of the task {name}", [args, kwargs])
 
 
-def _load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+def load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
     """Parse a payload into its positional and keyword arguments, or raise `InvalidPayload`."""
     try:
         call = json.loads(payload or b"[[], {}]")

@@ -22,6 +22,8 @@ from kvstore.contrib.django.records import Enqueued
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import Attempt, NonRetryable, current
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.parameters import Parameters
+from kvstore.tasks.signature import InvalidPayload, load_arguments
 
 log = Logger(__name__)
 
@@ -33,6 +35,7 @@ class TaskRunner:
     def __init__(self, backend: KvstoreBackend, task: "base.Task[..., Any]") -> None:
         self._backend = backend
         self._task = task
+        self._parameters = Parameters(task.func)
 
     def run(self, /, *args: Any, **payload_kwargs: Any) -> Any:
         """Run the current attempt. The keyword arguments are the task's own, and Django's metadata (`Enqueued`)."""
@@ -54,6 +57,16 @@ class TaskRunner:
             sender=type(self._backend),
         )
         return execution.run()
+
+    def mismatch(self, payload: bytes) -> str:
+        """Return why the arguments do not fit the task, or "". After `run`, Django would have seen a failure."""
+        try:
+            args, kwargs = load_arguments(self._task.module_path, payload)
+        except InvalidPayload:  # no other worker could read it either
+            return ""
+        kwargs.pop(records.ENQUEUED, None)
+        context = [None] if self._task.takes_context else []
+        return self._parameters.mismatch(self._task.module_path, [*context, *args], kwargs)
 
     def _warn_of_missing_options(self, message: Task) -> None:
         """Log a warning if the message lacks options that the backend has."""

@@ -84,5 +84,7 @@ class _ImportingRegistry(dict[str, TaskFunction[..., Any]]):
             except (Exception, SystemExit) as error:
                 log.warning("could not import task", name=name, error=repr(error))
                 return False
-            self[name] = TaskFunction(TaskRunner(self._backend, task).run, name, options={}, app=self._app)
+            runner = TaskRunner(self._backend, task)
+            self[name] = TaskFunction(runner.run, name, options={}, app=self._app)
+            self[name]._mismatch = runner.mismatch
         return super().__contains__(name)

@@ -67,7 +67,7 @@ class Failure:
 
     @staticmethod
     def refusal(reason: str) -> "Failure":
-        """Build the outcome that leaves a run to the other workers. If they have left by now, it is assigned again."""
+        """Build the outcome that leaves a task to the other workers. If they have left, it is assigned again."""
         return Failure(shorten(reason, ERROR_LENGTH_MAX), is_unfit=True, is_released=True, delay=0.0)
 
     @property

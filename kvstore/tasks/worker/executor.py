@@ -94,6 +94,9 @@ class Executor:
         assert task is not None
         job.asyncio_task = task
         try:
+            mismatch = functions[name]._mismatch
+            if mismatch and job.assignment.has_untried_workers and (reason := mismatch(job.task.payload)):
+                return Failure.refusal(reason)
             if job.assignment.is_suspect:  # the task may have killed an earlier worker
                 return await self._runner.run_suspect(job, functions[name], session, stream)
             return await self._runner.run(job, functions[name], session, stream)

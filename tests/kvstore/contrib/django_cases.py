@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from unittest.mock import patch
@@ -29,9 +30,11 @@ from kvstore.cli.worker import worker
 from kvstore.client import SyncClient
 from kvstore.contrib.django import KvstoreBackend, records
 from kvstore.contrib.django.api import InvalidTask, base, exceptions, signals, task_backends
+from kvstore.contrib.django.worker import worker_app
 from kvstore.tasks import LateWrite, NonRetryable, Retry, TaskCancelled, TaskFailed, TimeLimitExceeded, current
 from kvstore.tasks.attempt.signals import restoring_stop_signals
 from kvstore.tasks.function import make_task
+from tests.kvstore.tasks.workers import working
 from tests.support.waiting import growing_timeouts, wait_for
 
 seen = []
@@ -235,6 +238,27 @@ def test_signals_are_sent_and_a_broken_receiver_does_not_fail_the_task(configure
     assert (failed.errors[-1].exception_class, done.status) == (ValueError, "SUCCESSFUL")
     assert [status for status, _ in seen] == ["READY", "RUNNING", "RUNNING", "FAILED", "READY", "RUNNING", "SUCCESSFUL"]
     assert seen[3][1] is ValueError
+
+
+def test_unfit_arguments_go_to_the_other_workers_before_they_fail(store):
+    old, new = [worker_app(task_backends["default"]) for _ in range(2)]
+    with patch.object(records, "find_task", return_value=read_own_result):  # it takes only the context
+        assert note.module_path in old.functions
+
+    async def finished(*args):
+        result = await note.aenqueue(*args)
+        with suppress(TaskFailed):
+            await new.handle(result.id).result()
+        return await note.aget_result(result.id)
+
+    async def deploy():
+        async with old, new, working(old, queues=["default"]), working(new, queues=["default"]):
+            await asyncio.to_thread(wait_for, lambda: [queue.workers for queue in store.tasks.queues()] == [2])
+            return [await finished(1), await finished(2), await finished(3, 4)]
+
+    results = asyncio.run(deploy())
+    assert [(result.status, result.attempts) for result in results] == [("SUCCESSFUL", 1)] * 2 + [("FAILED", 1)]
+    assert [error.exception_class for error in results[-1].errors] == [TypeError]
 
 
 def test_timeout_and_cancellation_are_reported_as_task_errors(configure, store):

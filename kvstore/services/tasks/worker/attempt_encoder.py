@@ -15,7 +15,7 @@ from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt
 from kvstore.state.queue_commands import Tasks
-from kvstore.state.tasks.commands.failures import describe_refusals
+from kvstore.state.tasks.commands.failures import describe_refusals, would_go_to_others
 from kvstore.state.tasks.commands.losses import is_suspect
 from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
@@ -30,6 +30,7 @@ _CHANGE_TAG: Final = b"\x22"
 _JOURNAL_TAG: Final = b"\x42"
 
 _AWAITS_START: Final = TaskAttempt(awaits_start=True).SerializeToString()
+_HAS_UNTRIED_WORKERS: Final = TaskAttempt(has_untried_workers=True).SerializeToString()
 
 
 @final
@@ -52,6 +53,8 @@ class AttemptEncoder:
             change = self._encode_change(task_id)
             if change:
                 parts.append(field(_CHANGE_TAG, change))
+        elif would_go_to_others(self._tasks.ledger, self._store.feature_level, delivery):
+            parts.append(_HAS_UNTRIED_WORKERS)
         is_workflow_run = is_run(delivery.listing)
         if is_workflow_run:  # a new run comes with its empty journal, which saves the worker a request
             journal = self._tasks.empty_journal(task_id)

@@ -110,9 +110,15 @@ def _refuse(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "
 def describe_refusals(page: TaskJournalResponse, ledger: Ledger, level: int, delivery: Delivery) -> None:
     """Tell a run's worker what it needs to choose between refusing the run and raising an error in it."""
     if _may_be_unfit(level, delivery):
-        page.has_untried_workers = not delivery.task.is_second_round and has_untried_workers(ledger, delivery)
+        page.has_untried_workers = would_go_to_others(ledger, level, delivery)
         page.has_other_workers = page.has_untried_workers or bool(refusers(delivery))
     page.unfit_signals = delivery.task.unfit_signals
+
+
+def would_go_to_others(ledger: Ledger, level: int, delivery: Delivery) -> bool:
+    """Whether the task's worker should refuse it if it does not fit its code."""
+    may_refuse = _may_be_unfit(level, delivery) and not delivery.task.is_second_round
+    return may_refuse and has_untried_workers(ledger, delivery)
 
 
 def _may_be_unfit(level: int, delivery: Delivery) -> bool:
