@@ -732,9 +732,12 @@ class EntryRecord(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     ORIGINS_FIELD_NUMBER: _builtins.int
+    FILE_REVISION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     term: _builtins.int
     time: _builtins.int
+    file_revision: _builtins.int
+    """In the record of a snapshot file: its last revision, before any bump. Set from feature level 10 on."""
     @_builtins.property
     def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___Origin]: ...
     def __init__(
@@ -744,10 +747,11 @@ class EntryRecord(_message.Message):
         term: _builtins.int = ...,
         time: _builtins.int = ...,
         origins: _abc.Iterable[Global___Origin] | None = ...,
+        file_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "origins", b"origins", "term", b"term", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_revision", b"file_revision", "index", b"index", "origins", b"origins", "term", b"term", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.etcd.file import OnProgress
 from kvstore.backup.etcd.loading import keys, tables
 from kvstore.backup.etcd.loading.rows import SnapshotSource, StoreWriter
+from kvstore.common import levels
 from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.live import LEASE_BYTES, LiveBytes
 from kvstore.mvcc.meta_rows import StateRow
@@ -61,7 +62,8 @@ def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgre
     writer.write_batch()  # the next step reads the keys back from the store
     live_keys = keys.bind_leases(writer, leases)
 
-    revision = max(changes.newest_revision, compact_revision) + bump
+    file_revision = max(changes.newest_revision, compact_revision)
+    revision = file_revision + bump
     if bump:
         compact_revision = revision
     if revision > store_schema.RESTORED_REVISION_MAX:
@@ -69,7 +71,7 @@ def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgre
 
     expiry_bytes = ttls_bytes + len(leases) * LEASE_BYTES
     sizes = _quota_sizes(changes, live_keys.size, expiry_bytes, is_compacted=bump > 0)
-    _commit(writer, sizes, revision, compact_revision)
+    _commit(writer, sizes, revision, compact_revision, file_revision)
     return Loaded(
         revision, compact_revision, live_keys.key_count, len(leases), lacks_policy=etcd_schema.HISTORY not in meta
     )
@@ -96,13 +98,15 @@ def _quota_sizes(changes: keys.LoadedChanges, keys_bytes: int, expiry_bytes: int
     return LiveBytes(keys=live_bytes, written=changes.written_bytes, base_keys=changes.base_bytes + expiry_bytes)
 
 
-def _commit(writer: StoreWriter, sizes: LiveBytes, revision: int, compact_revision: int) -> None:
+def _commit(writer: StoreWriter, sizes: LiveBytes, revision: int, compact_revision: int, file_revision: int) -> None:
     """Commit the last batch, together with the rows that describe the loaded state."""
     batch = writer.batch
     sizes.put(batch, before=LiveBytes(), revision=revision)
 
     # This row tells readers of the history that the authors and times of the loaded revisions are unknown.
     record = EntryRecord(index=INDEX, term=TERM)
+    if writer.format >= store_schema.LEVEL_FORMATS[levels.EVENTS]:  # earlier releases must restore the same rows
+        record.file_revision = file_revision
     batch.put(store_schema.record_row(revision), record.SerializeToString(deterministic=True))
 
     # The file has no history of TTLs, so note up to which revision it is missing. With an older store format, this row

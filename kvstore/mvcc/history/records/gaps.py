@@ -56,7 +56,9 @@ def _was_skipped_by_restore(reader: EngineReader, revision: int) -> bool:
         return False
     if revision == last_revision:
         return False  # the restored cluster began at this revision
-    # The record may also cover revisions that were restored. The skipped ones come after the last restored event.
+    if record.file_revision:
+        return revision > record.file_revision
+    # An older record may also cover revisions that were restored. The skipped ones come after the last restored event.
     later_events = reader.scan(schema.event_from(revision), schema.event_from(last_revision + 1)).rows(1)
     return not later_events
 

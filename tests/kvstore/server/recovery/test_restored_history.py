@@ -71,15 +71,16 @@ async def test_kept_prefix_outlasts_a_restore_and_pruning_but_can_be_erased(tmp_
             for value in "ab":
                 offset = (await client.put("account", value)).header.revision
             await prune(client)
+            last = (await client.get("account")).header.revision
             (tmp_path / "file").write_bytes(b"".join([part.blob async for part in getattr(client, kind)()]))
     restored = await asyncio.to_thread(restore, tmp_path, tmp_path / "file", "--bump-revision=100", "--mark-compacted")
     with Member(restored.data_dir) as new:
         async with Client(new.address) as client:
             await prune(client)
             assert [change.event.kv.value async for change in client.history("account")] == [b"a", b"b"]
-            for revision in (0, offset + 1):
+            for revision in (0, offset + 1, last + 1):
                 await check_reads(client, "", key="account", from_revision=revision)
-            await check_reads(client, "restore has skipped", key="account", from_revision=50)
+            await check_reads(client, "restore has skipped", key="account", from_revision=last + 2)
             with warns("restore has skipped"):
                 await client.set_subscription("mail", "account", from_revision=50)
 
