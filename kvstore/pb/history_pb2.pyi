@@ -730,18 +730,21 @@ class KeptPrefix(_message.Message):
     MEASURED_REVISION_FIELD_NUMBER: _builtins.int
     MEASURED_TIME_FIELD_NUMBER: _builtins.int
     DAILY_BYTES_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
     prefix: _builtins.bytes
     """1 to 1,024 bytes."""
     from_revision: _builtins.int
     """Every change from this revision on is kept. 1: all changes."""
     bytes: _builtins.int
-    """Size of those changes up to `measured_revision`, as they were written."""
+    """Size of the retained changes up to `measured_revision`, as they were written."""
     measured_revision: _builtins.int
     """Follows the compaction revision. Later changes count towards the storage quota."""
     measured_time: _builtins.int
     """When `measured_revision` was committed. 0: unknown."""
     daily_bytes: _builtins.int
     """The growth of `bytes` per day, averaged over about a day before `measured_time`."""
+    is_complete: _builtins.bool
+    """No key is older than the kept history. It may be unset until the first measurement."""
     def __init__(
         self,
         *,
@@ -751,10 +754,11 @@ class KeptPrefix(_message.Message):
         measured_revision: _builtins.int = ...,
         measured_time: _builtins.int = ...,
         daily_bytes: _builtins.int = ...,
+        is_complete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "daily_bytes", b"daily_bytes", "from_revision", b"from_revision", "measured_revision", b"measured_revision", "measured_time", b"measured_time", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "daily_bytes", b"daily_bytes", "from_revision", b"from_revision", "is_complete", b"is_complete", "measured_revision", b"measured_revision", "measured_time", b"measured_time", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -117,8 +117,9 @@ class HistoryServicer:
         """Returns a hash of the changes between two revisions, as the responding member has stored them. Healthy members
         return the same hash. Request only as many revisions as can be read within the call's deadline.
         Permission: read on all keys.
-        Errors: OUT_OF_RANGE if a revision is in the future or has been pruned. RESOURCE_EXHAUSTED if the member is already
-        computing 16 digests for this client, or 32 in all.
+        Before HistoryBudgetResponse.whole_revision, it covers only the keys that still have their history.
+        Errors: OUT_OF_RANGE if a revision is in the future or has been pruned for all keys. RESOURCE_EXHAUSTED if the
+        member is already computing 16 digests for this client, or 32 in all.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -73,8 +73,9 @@ class HistoryStub:
     """Returns a hash of the changes between two revisions, as the responding member has stored them. Healthy members
     return the same hash. Request only as many revisions as can be read within the call's deadline.
     Permission: read on all keys.
-    Errors: OUT_OF_RANGE if a revision is in the future or has been pruned. RESOURCE_EXHAUSTED if the member is already
-    computing 16 digests for this client, or 32 in all.
+    Before HistoryBudgetResponse.whole_revision, it covers only the keys that still have their history.
+    Errors: OUT_OF_RANGE if a revision is in the future or has been pruned for all keys. RESOURCE_EXHAUSTED if the
+    member is already computing 16 digests for this client, or 32 in all.
     """
     Erase: _grpc.UnaryUnaryMultiCallable[_history_pb2.EraseRequest, _history_pb2.EraseResponse]
     """Erases the past values of a range of keys. It returns once the erasure is committed, and each member then removes
@@ -124,8 +125,9 @@ class HistoryAsyncStub(HistoryStub):
     """Returns a hash of the changes between two revisions, as the responding member has stored them. Healthy members
     return the same hash. Request only as many revisions as can be read within the call's deadline.
     Permission: read on all keys.
-    Errors: OUT_OF_RANGE if a revision is in the future or has been pruned. RESOURCE_EXHAUSTED if the member is already
-    computing 16 digests for this client, or 32 in all.
+    Before HistoryBudgetResponse.whole_revision, it covers only the keys that still have their history.
+    Errors: OUT_OF_RANGE if a revision is in the future or has been pruned for all keys. RESOURCE_EXHAUSTED if the
+    member is already computing 16 digests for this client, or 32 in all.
     """
     Erase: _aio.UnaryUnaryMultiCallable[_history_pb2.EraseRequest, _history_pb2.EraseResponse]  # type: ignore[assignment]
     """Erases the past values of a range of keys. It returns once the erasure is committed, and each member then removes
@@ -208,8 +210,9 @@ class HistoryServicer(metaclass=_abc_1.ABCMeta):
         """Returns a hash of the changes between two revisions, as the responding member has stored them. Healthy members
         return the same hash. Request only as many revisions as can be read within the call's deadline.
         Permission: read on all keys.
-        Errors: OUT_OF_RANGE if a revision is in the future or has been pruned. RESOURCE_EXHAUSTED if the member is already
-        computing 16 digests for this client, or 32 in all.
+        Before HistoryBudgetResponse.whole_revision, it covers only the keys that still have their history.
+        Errors: OUT_OF_RANGE if a revision is in the future or has been pruned for all keys. RESOURCE_EXHAUSTED if the
+        member is already computing 16 digests for this client, or 32 in all.
         """
 
     @_abc_1.abstractmethod

@@ -6,7 +6,7 @@ from kvstore.common.topics import topic_key
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.kept import KEPT_MAX, KEPT_PREFIX_BYTES_MAX, bounds_of, overlap
-from kvstore.mvcc.meta_rows import REVISION_EMPTY
+from kvstore.mvcc.meta_rows import REVISION_EMPTY, REVISION_FIRST_CHANGE
 from kvstore.pb.command_pb2 import HistoryCommand, HistoryState
 from kvstore.pb.history_pb2 import KeptPrefix
 
@@ -58,7 +58,8 @@ def _newly_kept(state: HistoryState, requested: KeptPrefix) -> KeptPrefix:
     horizon = Horizon.decode(state.horizon, min_revision=state.first_revision)
     starts = [REVISION_EMPTY, requested.from_revision, horizon.highest(*bounds_of(requested))]
     starts += [start for topic, start in horizon.topics.items() if overlap(prefix, topic)]  # from former limits
-    return KeptPrefix(prefix=prefix, from_revision=max(starts))
+    start = max(starts)
+    return KeptPrefix(prefix=prefix, from_revision=start, is_complete=start <= REVISION_FIRST_CHANGE)
 
 
 def _store_size(kept: KeptPrefix, measured: KeptPrefix) -> None:

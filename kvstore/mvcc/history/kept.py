@@ -29,12 +29,19 @@ def overlap(prefix: bytes, other: bytes) -> bool:
     return prefix.startswith(other) or other.startswith(prefix)
 
 
+def _contains(kept: KeptPrefix, low: bytes, high: bytes | None) -> bool:
+    _, end = bounds_of(kept)
+    ends_within = end is None or (high is not None and high <= end)
+    return low.startswith(kept.prefix) and ends_within
+
+
 @final
 class KeptPrefixes:
     def __init__(self, prefixes: Iterable[KeptPrefix]) -> None:
         """prefixes: in key order, and none of them empty."""
+        self._prefixes = list(prefixes)
         self.outermost: list[KeptPrefix] = []  # those that lie within no other
-        for kept in prefixes:
+        for kept in self._prefixes:
             if not self.outermost or not kept.prefix.startswith(self.outermost[-1].prefix):
                 self.outermost.append(kept)
         # How far each key may be pruned.
@@ -53,12 +60,11 @@ class KeptPrefixes:
 
     def keeps(self, low: bytes, high: bytes | None, revision: int) -> bool:
         """Whether one prefix keeps all changes of the keys [low, high) from `revision` on."""
-        for kept in self.outermost:
-            _, end = bounds_of(kept)
-            ends_within = end is None or (high is not None and high <= end)
-            if low.startswith(kept.prefix) and ends_within:
-                return kept.from_revision <= revision
-        return False
+        return any(kept.from_revision <= revision and _contains(kept, low, high) for kept in self._prefixes)
+
+    def is_complete(self, low: bytes, high: bytes | None) -> bool:
+        """Whether the keys [low, high) are kept, and none of them is older than their history."""
+        return any(kept.is_complete and _contains(kept, low, high) for kept in self._prefixes)
 
     def spared(self, horizon: Horizon) -> Horizon:
         """Return `horizon`, lowered so that it prunes no kept key."""

@@ -31,20 +31,28 @@ def is_future(store: MvccStore, start: int) -> bool:
     return start > store.current_revision + 1
 
 
-async def start_warning(
-    store: MvccStore, start: int, key_ranges: Sequence[Bounds], wants: Callable[[bytes], bool] = bool
-) -> str:
-    """Return what a reader from the revision `start` on will miss, or "". `wants` selects among the ranges' keys."""
+def future_warning(store: MvccStore, start: int) -> str:
     if is_future(store, start):
         return (
             f"revision {start} lies in the future, as after a restore: the cluster is at revision "
             f"{store.current_revision}, and the changes in between will be left out"
         )
+    return ""
+
+
+async def start_warning(
+    store: MvccStore, start: int, key_ranges: Sequence[Bounds], wants: Callable[[bytes], bool] = bool
+) -> str:
+    """Return what a reader from the revision `start` on will miss, or "". `wants` selects among the ranges' keys."""
     if start > REVISION_EMPTY:
-        return skipped_warning(store, start - 1) or pruned_warning(store, start, key_ranges)
+        return (
+            future_warning(store, start)
+            or skipped_warning(store, start - 1)
+            or pruned_warning(store, start, key_ranges)
+        )
 
     for low, high in key_ranges:
-        if store.kept.keeps(low, high, REVISION_FIRST_CHANGE):
+        if store.kept.is_complete(low, high):
             continue
         pruned_to = replace(store.horizon, topics={}).highest(low, high)
         complete_from = max(pruned_to, first_known(store))  # a snapshot file lacks the changes that were compacted

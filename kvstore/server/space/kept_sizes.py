@@ -13,6 +13,7 @@ from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.records import time_of
 from kvstore.mvcc.history.retention import SECOND_NS
 from kvstore.mvcc.history.size import CHANGE_BYTES
+from kvstore.mvcc.history.start import start_warning
 from kvstore.mvcc.meta_rows import REVISION_FIRST_CHANGE
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import HistoryCommand
@@ -36,20 +37,44 @@ async def report_kept_sizes(replica: Replica) -> None:
 async def _measured(store: MvccStore, kept: KeptPrefix, first: int, last: int) -> KeptPrefix:
     """Return `kept` with the changes of the revisions from `first` to `last` added."""
     low, high = bounds_of(kept)
-    added = 0
-    async with aclosing(events_of(store, low, high, schema.event_from(first), schema.event_from(last + 1))) as pages:
-        async for events in pages:
-            added += sum([len(event) + len(event_key(event)) + CHANGE_BYTES for _, event in events])
+    size = kept.bytes
+    is_complete = kept.is_complete
+    if not kept.measured_revision:  # what precedes `from_revision` never changes, so it is examined only once
+        size = await _earlier_bytes(store, kept)
+        is_complete = not await start_warning(store, 0, [(low, high)])
 
+    added = await _bytes_of(store, low, high, first, last + 1)
     time = time_of(store, last)
     return KeptPrefix(
         prefix=kept.prefix,
         from_revision=kept.from_revision,
-        bytes=kept.bytes + added,
+        is_complete=is_complete,
+        bytes=size + added,
         measured_revision=last,
         measured_time=time,
         daily_bytes=_daily_bytes(store, kept, added, time),
     )
+
+
+async def _earlier_bytes(store: MvccStore, kept: KeptPrefix) -> int:
+    """Return the size of the history that some keys have before `from_revision`, as when they were kept earlier."""
+    kept_low, kept_high = bounds_of(kept)
+    size = 0
+    for step_low, step_high, _ in store.horizon.ranges():
+        low = max(step_low, kept_low)
+        high = min(filter(None, [step_high, kept_high]), default=None)
+        if high is None or low < high:
+            size += await _bytes_of(store, low, high, 0, kept.from_revision)
+    return size
+
+
+async def _bytes_of(store: MvccStore, low: bytes, high: bytes | None, first: int, end: int) -> int:
+    """Return the size of the changes in the revisions [first, end). A `first` of 0 means the oldest retained one."""
+    size = 0
+    async with aclosing(events_of(store, low, high, schema.event_from(first), schema.event_from(end))) as pages:
+        async for events in pages:
+            size += sum([len(event) + len(event_key(event)) + CHANGE_BYTES for _, event in events])
+    return size
 
 
 def _daily_bytes(store: MvccStore, kept: KeptPrefix, added: int, time: int) -> int:

@@ -10,12 +10,14 @@ from functools import partial
 
 from kvstore.mvcc.history.changes import Bounds, read_history
 from kvstore.mvcc.history.records import (
+    check_known,
     pruned_warning,
     revision_at,
     revision_since,
     skipped_warning,
     snapshot_warning,
 )
+from kvstore.mvcc.history.start import future_warning
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import history_pb2 as pb
@@ -31,7 +33,7 @@ async def read_changes(
     """Stream the changes between two revisions or times. If a bound is given in both forms, the tighter counts."""
     store = server.store
     header = server.header_message(store.current_revision)
-    _resolve_end(store, request)
+    _resolve_end(store, request, readable_ranges)
     # `after` is the last change that the client received before it had to reconnect. In a backward read, it limits the
     # newest changes, so it has no bearing on the warnings, which are about the oldest.
     resumed_after = 0 if request.backwards else request.after.revision
@@ -82,6 +84,8 @@ def _restore_warning(store: MvccStore, request: pb.ReadHistoryRequest, resumed_a
     # The client may have seen changes that were lost, because they came after the backup.
     last_seen = max(request.from_revision - 1, resumed_after)
     warning = skipped_warning(store, last_seen)
+    if not warning and not request.serializable:  # without a read barrier, this member may merely lag
+        warning = future_warning(store, last_seen + 1)
     if warning:
         return warning
 
@@ -96,11 +100,15 @@ def _resolve_start(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowR
         request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
 
 
-def _resolve_end(store: MvccStore, request: pb.ReadHistoryRequest) -> None:
+def _resolve_end(store: MvccStore, request: pb.ReadHistoryRequest, key_ranges: list[Bounds]) -> None:
     """Set the request's `to_revision` to the last revision to read."""
     last_revision = store.current_revision
     if request.to_revision > 0:
         last_revision = min(last_revision, request.to_revision)
     if request.to_time:
-        last_revision = min(last_revision, revision_at(store, request.to_time))
+        revision = revision_at(store, request.to_time)
+        if revision < store.first_prunable_revision:  # only kept keys still have their history at that time
+            for key_range in key_ranges:
+                check_known(store, revision, key_range)
+        last_revision = min(last_revision, revision)
     request.to_revision = last_revision

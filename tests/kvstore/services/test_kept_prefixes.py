@@ -65,6 +65,9 @@ async def test_pruned_time_of_another_key_is_still_refused(member, client) -> No
     await prune(member, client)
     with pytest.raises(RevisionError):
         await client.state_at("a", time=time)
+    with pytest.raises(RevisionError):
+        await anext(client.history("a", to_time=time), None)
+    assert await anext(client.history("kept/", prefix=True, to_time=time), None) is None
 
 
 @both_kinds
@@ -117,6 +120,19 @@ async def test_size_is_shown_once_and_counts_in_the_disk_warning(member, client,
     with capture_logs() as logs:
         member.server.history.warn_if_filling()
     assert logs[0]["kept_bytes"] == retention.kept_bytes
+
+
+async def test_size_of_a_wider_prefix_has_what_was_kept_within_it(member, client) -> None:
+    for prefix in ("kept/1", "kept/"):
+        await client.keep_history(prefix)
+        await write(client, bytes(10_000))
+        await prune(member, client)
+    await client.stop_keeping_history("kept/1")
+    await prune(member, client)
+    values = [
+        change for change in await changes(client, "kept/1") + await changes(client, "kept/2") if change.event.kv.value
+    ]
+    assert (await client.history_retention()).kept_bytes // 10_000 == len(values) == 5
 
 
 async def test_pruning_reads_no_old_kept_change_even_after_a_restart(member, client, monkeypatch) -> None:

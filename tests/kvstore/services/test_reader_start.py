@@ -68,3 +68,28 @@ async def test_follow_from_the_future_warns(member, client) -> None:
     await follow(client, next_revision)
     with pytest.warns(KvstoreWarning, match="future"):
         await follow(client, next_revision + 1)
+
+
+async def test_history_from_the_future_warns(client) -> None:
+    revision = (await client.put("a", "x")).header.revision
+    for start in ({"after": (revision, 0)}, {"from_revision": revision + 1}):
+        await anext(client.history(**start), None)
+    for start in ({"after": (revision + 1, 0)}, {"from_revision": revision + 2}):
+        with pytest.warns(KvstoreWarning, match="future"):
+            await anext(client.history(**start), None)
+
+
+async def test_topic_that_was_kept_before_its_first_message_is_not_searched(member, client, monkeypatch) -> None:
+    await client.publish("clicks", "1")
+    await prune(member, client)
+    await client.keep_history(topic="orders")
+    await publish(client, range(2))
+    await prune(member, client)
+    await client.keep_history("kvstore/topics/")
+    await prune(member, client)
+    with pytest.warns(KvstoreWarning, match="older than the history"):
+        await client.set_subscription("late", topic="clicks")
+
+    monkeypatch.delattr("kvstore.mvcc.history.start._oldest_changes")
+    for reader in (follow, seek, consume):
+        await reader(client, 0)
