@@ -231,7 +231,7 @@ class TopicCalls:
         timeout: the seconds to wait for each page.
 
         It reads keys, so it does not depend on the history. It yields all events that were appended before the call,
-        and possibly later ones. Deleted events are left out.
+        and possibly later ones. Deleted events are left out, so get the version to expect from `append(stream)` first.
         """
         txn.append(stream)  # checks its type
         for name, number, lowest in (("after", after, 0), ("limit", limit, 0), ("page_size", page_size, 1)):
