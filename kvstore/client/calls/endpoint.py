@@ -182,10 +182,25 @@ class Connection:
                     return not_connected(self.url, failure.details() or "")
         return NotConnected(f"cannot connect to {self.url}")
 
+    async def query_cluster_id(self, timeout: float) -> int:
+        """Return the id of the server's cluster, or 0 if it reports none. The query carries no token."""
+        channel: Any = self.channel
+        if isinstance(channel, TokenChannel):
+            channel = channel.channel
+        stub: Any = peer_pb2_grpc.PeersStub(channel)
+        try:
+            features: FeaturesResponse = await stub.Features(FeaturesRequest(), timeout=timeout)
+        except rpc_error():
+            return 0
+        return features.header.cluster_id
+
     async def log_in(self, timeout: float = LOGIN_SECONDS) -> None:
         """Log in if that is needed. Raises NotConnected if the member is unavailable, or the error of a refusal."""
-        if self._credentials is None:
+        if self._credentials is None or self._credentials.is_done:
             return
+        expected = self._credentials.expected_clusters.get(self.url)
+        if expected and await self.query_cluster_id(timeout) != expected:
+            raise NotConnected(f"cannot log in at {self.url}: it does not respond as a member of cluster {expected:x}")
         try:
             await self._credentials.log_in(self.channel, timeout, self.balancer.send_query)
         except TimeoutError:

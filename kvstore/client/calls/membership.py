@@ -1,17 +1,20 @@
 """Lets a long-running client follow the cluster when the members that it was configured with are replaced.
 
 The client periodically reads the list of members from any member that it knows. Once a configured member has *left*,
-the client uses all current voters as its endpoints. A member has left if it was removed, or if it is a learner that the
-client has lost, since a replaced machine stays listed as a learner.
+the client uses all current voters as its endpoints. A member has left if it was removed, or if it is a learner that
+does not respond, since a replaced machine stays listed as a learner. A client that was given only learners, such as
+read replicas, returns to them when they all respond again.
 
 A configured endpoint that no member advertises at the first poll may be a proxy, and stays in use. If all are such, the
-members may not be reachable directly, and the client stops polling. A client that was given only read replicas stays
-with them until one is removed.
+members may not be reachable directly, and the client stops polling.
+
+Any server may take over a dead member's address. So a poll sends no credentials before the server has reported the
+cluster's id, and neither does a login at a learned address. Calls do log in at the configured addresses that are still
+in use, because a cluster that is restored there has a new id.
 """
 
 import asyncio
 import weakref
-from contextlib import suppress
 from typing import Final, final
 
 from kvstore.client.calls.endpoint import Endpoint
@@ -37,10 +40,11 @@ class Membership:
         self._member_urls = list(pool.configured_urls)  # the first poll takes out those that may be proxies
         self._is_secure = any(_uses_tls(str(url), has_tls) for url in pool.configured_urls)
         self._cluster_id = 0  # 0 until the first poll has succeeded
+        self._public_id = 0  # the same id, once a member has reported it without a login, which etcd does not
         self._voters: list[str] = []  # the URLs of the voters at the last poll
         self._learners: list[str] = []
         self._left_urls: set[str] = set()  # the URLs of the members that have left
-        self._was_given_voter = False  # whether any poll has listed a configured member as a voter
+        self._lost_learners: set[str] = set()  # the configured learners that did not respond at the last poll
         self._follows_voters = False
         self._timer: asyncio.TimerHandle | None = None  # starts the next poll
         self._running_poll: asyncio.Task[None] | None = None
@@ -49,11 +53,12 @@ class Membership:
     def copy_from(self, other: "Membership") -> None:
         """Adopt what another client has learned about the members."""
         self._cluster_id = other._cluster_id
+        self._public_id = other._public_id
         self._voters = other._voters
         self._learners = other._learners
         self._member_urls = other._member_urls
         self._left_urls = other._left_urls
-        self._was_given_voter = other._was_given_voter
+        self._lost_learners = other._lost_learners
         self._follows_voters = other._follows_voters
         pool = self._pool_ref()
         if pool is not None:
@@ -93,8 +98,8 @@ class Membership:
     async def _poll(self, pool: EndpointPool) -> None:
         """Refresh the list of members. While the client is connected, schedule the next poll."""
         try:
-            await self._stop_redialling_former_members(pool)
             await self._query_first_responder(pool)
+            await self._stop_redialling_former_members(pool)
         except (Unimplemented, ValueError):  # the server lacks the call, or an address is malformed
             self._is_stopped = True
             return
@@ -116,33 +121,52 @@ class Membership:
         """Apply the list of the first member that responds."""
         connected = _connected(pool)
         for endpoint in connected:
-            if await self._query(pool, endpoint):
+            if await self._reach(endpoint) and await self._query(pool, endpoint):
                 return
 
         # Dial all others at once, because each deleted machine would take the whole timeout. A learner may have been
         # promoted since the last poll, or be the only member that this client can reach.
         known = [*pool.endpoints, *map(pool.endpoint_at, self._voters + self._learners)]
         others = [endpoint for endpoint in dict.fromkeys(known) if endpoint not in connected]
-        dials = [asyncio.create_task(_try_to_dial(endpoint)) for endpoint in others]
+        dials = [asyncio.create_task(self._reach(endpoint)) for endpoint in others]
         try:
             for dial in asyncio.as_completed(dials):
-                endpoint = await dial
-                if endpoint.has_live_channel and await self._query(pool, endpoint):
+                reached = await dial
+                if reached and await self._query(pool, reached):
                     return
         finally:
             for task in dials:
                 task.cancel()
 
+    async def _reach(self, endpoint: Endpoint) -> Endpoint | None:
+        """Return the endpoint if a member of this cluster responds there, as far as that shows without a login."""
+        try:
+            await endpoint.dial(TIMEOUT_SECONDS)
+        except Unavailable:
+            return None
+        if self._public_id and await endpoint.query_cluster_id(TIMEOUT_SECONDS) != self._public_id:
+            return None
+        return endpoint
+
     async def _query(self, pool: EndpointPool, endpoint: Endpoint) -> bool:
-        """Apply one member's list, and return whether it has sent one. Another cluster may have taken its address."""
+        """Apply one member's list, and return whether it has sent one."""
         try:
             response = await _fetch_members(endpoint)
         except (Unavailable, Overloaded, QuotaExceeded, PreconditionFailed):  # the last is a learner's refusal
             return False
         if not self._is_first_poll and response.header.cluster_id != self._cluster_id:
             return False
+        if not self._public_id:
+            self._public_id = await endpoint.query_cluster_id(TIMEOUT_SECONDS)
+        self._apply(pool, response)  # at once, because a deleted machine delays the next step
+        self._lost_learners = await self._find_lost_learners(pool)
         self._apply(pool, response)
         return True
+
+    async def _find_lost_learners(self, pool: EndpointPool) -> set[str]:
+        urls = [url for url in self._member_urls if url in self._learners]
+        reached = await asyncio.gather(*[self._reach(pool.endpoint_at(url)) for url in urls])
+        return {url for url, endpoint in zip(urls, reached, strict=True) if endpoint is None}
 
     @property
     def _is_first_poll(self) -> bool:
@@ -161,28 +185,20 @@ class Membership:
         # A configured URL may be spelled differently from the advertised one, and must keep its one connection.
         configured = {host_port(url): url for url in self._member_urls}
         members = {configured.get(host_port(url), url): member for url, member in members.items()}
-        voters = [url for url, member in members.items() if not member.isLearner]
-        self._was_given_voter |= any(url in voters for url in self._member_urls)
         known_urls = {*configured.values(), *self._voters, *self._learners, *self._left_urls}
-        self._left_urls = {url for url in known_urls if self._has_left(pool, url, members.get(url))}
+        self._left_urls = {url for url in known_urls if self._has_left(url, members.get(url))}
         self._cluster_id = response.header.cluster_id
-        self._voters = voters
+        self._voters = [url for url, member in members.items() if not member.isLearner]
         self._learners = [url for url, member in members.items() if member.isLearner]
         self._switch_to_voters(pool)
 
-    def _has_left(self, pool: EndpointPool, url: str, member: Member | None) -> bool:
+    def _has_left(self, url: str, member: Member | None) -> bool:
         """Whether to stop using a URL, given the member that now advertises it."""
         if member is None:
             return True
         if not member.isLearner:
             return False
-        if url not in self._member_urls:
-            return True
-        endpoint = pool.endpoint_at(url)
-        if endpoint.has_live_channel or not self._was_given_voter:
-            return False
-        # A read replica that the client has not needed yet stays among its endpoints.
-        return endpoint.failures > 0 or url in self._voters or url in self._left_urls
+        return url not in self._member_urls or url in self._lost_learners
 
     def _members_by_url(self, response: MemberListResponse) -> dict[str, Member]:
         members = {}
@@ -199,8 +215,15 @@ class Membership:
         urls_in_use = [endpoint.url for endpoint in pool.endpoints]
         if self._left_urls.intersection(self._member_urls + urls_in_use):
             self._follows_voters = True
-        if self._follows_voters:
-            pool.learn(self._voters, self._left_urls)
+        if not self._follows_voters:
+            return
+
+        responding_learners = set(self._learners) - self._left_urls
+        voters = [] if responding_learners.issuperset(self._member_urls) else self._voters
+        pool.learn(voters, self._left_urls)
+        if pool.credentials is not None:
+            learned = set(voters).difference(pool.configured_urls)
+            pool.credentials.expected_clusters.update(dict.fromkeys(learned, self._public_id))
 
 
 def _uses_tls(url: str, has_tls: bool) -> bool:
@@ -211,14 +234,7 @@ def _connected(pool: EndpointPool) -> list[Endpoint]:
     return [endpoint for endpoint in pool.endpoints if endpoint.has_live_channel]
 
 
-async def _try_to_dial(endpoint: Endpoint) -> Endpoint:
-    with suppress(Unavailable):
-        await endpoint.dial(TIMEOUT_SECONDS)
-    return endpoint
-
-
 async def _fetch_members(endpoint: Endpoint) -> MemberListResponse:
-    await endpoint.dial(TIMEOUT_SECONDS)
     await endpoint.log_in()
     try:
         response: MemberListResponse = await endpoint.call_with_login(

@@ -1,34 +1,148 @@
-"""Tests which endpoints a client uses after it has read lists of members."""
+"""Tests which endpoints a client uses after it has read lists of members, and where it sends its credentials."""
+
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
+from grpc import StatusCode
+from grpc.aio import AioRpcError, Metadata
 
 from kvstore.client import Client
-from kvstore.pb.rpc_pb2 import MemberListResponse
+from kvstore.client.errors import NotConnected
+from kvstore.errors import INVALID_AUTH_TOKEN
+from kvstore.pb.peer_pb2 import FeaturesResponse
+from kvstore.pb.rpc_pb2 import AuthenticateResponse, MemberListResponse
+
+LOGIN = {"user": "ann", "password": "secret"}
 
 
+def failure(code: StatusCode, message: str = "") -> AioRpcError:
+    return AioRpcError(code, Metadata(), Metadata(), message)
+
+
+def other_cluster(method: str) -> object:
+    if method == "Features":
+        return FeaturesResponse(header={"cluster_id": 2})
+    raise failure(StatusCode.UNAUTHENTICATED, INVALID_AUTH_TOKEN.message)
+
+
+def other_service(method: str) -> object:
+    raise failure(StatusCode.UNIMPLEMENTED)
+
+
+class Hosts:
+    """Stands in for the network. Each letter is a host."""
+
+    def __init__(self) -> None:
+        self.members = ""
+        self.down = ""
+        self.foreign: dict[str, Callable[[str], object]] = {}
+        self.has_features = True
+        self.got_credentials: set[str] = set()
+
+    async def poll(self, client: Client, states: str) -> None:
+        """Poll once in each state. In "aBC-a", B and C are voters, and a is a learner that is down."""
+        for state in states.split():
+            self.members, _, self.down = state.partition("-")
+            await client._membership._poll(client._pool)
+
+    async def call(self, host: str, method: str, request: object, metadata: object = None, **_: object) -> object:
+        if host in self.down:
+            raise failure(StatusCode.UNAVAILABLE)
+        if metadata or method == "Authenticate":
+            self.got_credentials.add(host)
+        return self.foreign.get(host, self._respond)(method)
+
+    def _respond(self, method: str) -> object:
+        if method == "Authenticate":
+            return AuthenticateResponse(token="token")
+        if method == "Features":
+            return FeaturesResponse(header={"cluster_id": 1}) if self.has_features else other_service(method)
+        members = [{"clientURLs": [f"http://{host.lower()}:1"], "isLearner": host.islower()} for host in self.members]
+        return MemberListResponse(header={"cluster_id": 1}, members=members)
+
+
+class Channel:
+    def __init__(self, hosts: Hosts, url: str) -> None:
+        self._hosts = hosts
+        self._host = host_of(url)
+
+    def get_state(self, try_to_connect: bool = False) -> Any:
+        return SimpleNamespace(name="TRANSIENT_FAILURE" if self._host in self._hosts.down else "READY")
+
+    def unary_unary(self, path: str, **_: object) -> Any:
+        return partial(self._hosts.call, self._host, path.rpartition("/")[2])
+
+    unary_stream = unary_unary
+
+    async def close(self, grace: None) -> None:
+        pass
+
+
+@pytest.fixture
+def hosts(monkeypatch: pytest.MonkeyPatch) -> Hosts:
+    hosts = Hosts()
+    monkeypatch.setattr("kvstore.client.client._default_channel_factory", lambda tls: partial(Channel, hosts))
+    return hosts
+
+
+def host_of(url: str) -> str:
+    return url.removeprefix("http://")[0]
+
+
+def used_by(client: Client) -> str:
+    return "".join(host_of(endpoint.url) for endpoint in client._pool.endpoints)
+
+
+@pytest.mark.parametrize("has_features", [True, False], ids=["kvstore", "etcd"])
 @pytest.mark.parametrize(
-    ("given", "failing", "lists", "used"),
+    ("given", "states", "used"),
     [
-        pytest.param("a", "a", "ABC ABCD", "a", id="a voter that is down"),
-        pytest.param("abc", "", "ABC aBCD", "bcd", id="a replaced voter"),
-        pytest.param("abc", "", "ABC aBCD abcDEF abcdefGHI", "ghi", id="two generations"),
-        pytest.param("ab", "", "ABC aBCD ABCd", "abc", id="a voter that returns"),
-        pytest.param("ab", "a", "aBCD", "bcd", id="a voter that was replaced before the start"),
-        pytest.param("pa", "p", "ABC aBCD", "pbcd", id="a proxy beside a member"),
-        pytest.param("p", "p", "ABC", "p", id="only a proxy"),
-        pytest.param("ar", "", "ABCr aBCDr", "rbcd", id="a read replica beside a voter"),
-        pytest.param("r", "r", "ABCr aBCDr", "r", id="only a read replica"),
+        pytest.param("a", "ABC ABCD-a", "a", id="a voter that is down"),
+        pytest.param("abc", "ABC aBCD-a", "bcd", id="a replaced voter"),
+        pytest.param("abc", "ABC aBCD-a abcDEFg-abc abcdefGHI-abcdef", "ghi", id="two generations"),
+        pytest.param("ab", "ABC aBCD-a ABCd", "abc", id="a voter that returns"),
+        pytest.param("ab", "aBCD-a", "bcd", id="a voter that was replaced before the start"),
+        pytest.param("pa", "ABC-p aBCD-pa", "pbcd", id="a proxy beside a member"),
+        pytest.param("p", "ABC", "p", id="only a proxy"),
+        pytest.param("ar", "ABCr aBCDr-a", "rbcd", id="a learner beside a voter"),
+        pytest.param("r", "ABCr aBCDr-a", "r", id="only a learner"),
+        pytest.param("r", "ABCr ABCr-r", "abc", id="only a learner, which is lost"),
+        pytest.param("r", "ABCr ABCr-r ABCr", "r", id="only a learner, which returns"),
     ],
 )
-async def test_endpoints_follow_the_voters(given: str, failing: str, lists: str, used: str) -> None:
-    """Each letter is a host. In a list of members, the capitals are the voters."""
-    async with Client([f"{host}:1" for host in given]) as client:
-        pool = client._pool
-        for host in failing:
-            pool.failed(pool.endpoint_at(f"{host}:1"))
-        for hosts in lists.split():
-            members = [{"clientURLs": [f"http://{host.lower()}:1"], "isLearner": host.islower()} for host in hosts]
-            client._membership._apply(pool, MemberListResponse(header={"cluster_id": 1}, members=members))
+async def test_endpoints_follow_the_voters(
+    hosts: Hosts, given: str, states: str, used: str, has_features: bool
+) -> None:
+    hosts.has_features = has_features
+    async with Client([f"{host}:1" for host in given], **LOGIN) as client:
+        await hosts.poll(client, states)
         async with client._connect_again() as forked:
-            for endpoints in (pool.endpoints, forked._pool.endpoints):
-                assert "".join(endpoint.url.removeprefix("http://")[0] for endpoint in endpoints) == used
+            assert (used_by(client), used_by(forked)) == (used, used)
+
+
+@pytest.mark.parametrize("server", [other_cluster, other_service])
+@pytest.mark.parametrize("taken", ["a", "b"], ids=["given", "learned"])
+async def test_search_passes_over_a_foreign_server(hosts: Hosts, server: Any, taken: str) -> None:
+    async with Client("a:1", **LOGIN) as client:
+        await hosts.poll(client, "ABC")
+        hosts.foreign[taken] = server
+        hosts.got_credentials.clear()
+        await hosts.poll(client, "abCDE-" + "ab".replace(taken, ""))
+        assert (used_by(client), hosts.got_credentials) == ("cde", {"c"})
+
+
+@pytest.mark.parametrize("server", [other_cluster, other_service])
+async def test_call_does_not_log_in_at_a_foreign_server_with_a_voters_address(hosts: Hosts, server: Any) -> None:
+    async with Client("a:1", **LOGIN) as client:
+        await hosts.poll(client, "ABC aBCD-a")
+        hosts.foreign["b"] = server
+        hosts.got_credentials.clear()
+        async with client._connect_again() as forked:
+            taken, member, _ = forked._pool.endpoints
+            with pytest.raises(NotConnected, match="does not respond as a member"):
+                await taken.for_workers.log_in()
+            await member.log_in()
+        assert hosts.got_credentials == {"c"}
