@@ -3,11 +3,10 @@
 The keys are compared in parts of a few ranges each. This member chooses the ranges of a part, and all members hash
 them. If the hashes of a range differ, all members then hash each key of that range.
 
-The data of a majority is considered correct. Without a majority, the corrupt member is unknown. All voters count, but
-only those learners that have sent a hash, because replaced machines stay listed as learners.
+The data of a majority of the voters is considered correct. Without one, the corrupt member is unknown. Learners do not
+count: several may have copied one corrupt member, and replaced machines stay listed as learners.
 """
 
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -133,21 +132,18 @@ class Comparison:
         return damaged | dissenting_members(others, self._peers.voters())
 
 
-def majority_size(compared: Iterable[int], voters: list[Member]) -> int:
-    """Return how many of the compared members must agree for their data to count as correct."""
-    counted = {voter.id for voter in voters}.union(compared)
-    return len(counted) // 2 + 1
-
-
 def dissenting_members(hashes: dict[int, int], voters: list[Member]) -> set[int]:
-    """Return the members whose hash differs from the majority's, or {NOBODY} if no hash has a majority."""
-    counts = Counter(hashes.values())
-    if len(counts) <= 1:
+    """Return the members whose hash differs from that of a majority of the voters, or {NOBODY} if there is none."""
+    values = set(hashes.values())
+    if len(values) <= 1:
         return set()
-    [(commonest, count)] = counts.most_common(1)
-    if count < majority_size(hashes, voters):
-        return {NOBODY}
-    return {member for member, value in hashes.items() if value != commonest}
+    for value in values:
+        agreeing = {member for member in hashes if hashes[member] == value}
+        is_majority = sum(voter.id in agreeing for voter in voters) > len(voters) // 2
+        # A sole voter needs a witness, or a repair might overwrite the only good copies with its data.
+        if is_majority and len(agreeing) > 1:
+            return set(hashes) - agreeing
+    return {NOBODY}
 
 
 def _request(report: Report, start: bytes, ends: list[bytes], *, by_key: bool = False) -> HashRangesRequest:

@@ -18,7 +18,7 @@ from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.store import StoreCorrupt
 from kvstore.pb.peer_pb2 import MemberHash
 from kvstore.pb.rpc_pb2 import HashKVRequest
-from kvstore.server.maintenance.comparison import dissenting_members, majority_size
+from kvstore.server.maintenance.comparison import NOBODY, dissenting_members
 from kvstore.server.members.leader_calls import HASH_KV, LeaderCalls, parse_request, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -71,10 +71,11 @@ class StoreHashes:
 
         responses = await self._query_others(own.hash_revision, START_SECONDS)
         hashes = _comparable_hashes(own, responses)
-        dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
-        agreeing = 1 + len(hashes) - len(dissenters)  # including this member
         log.info("compared the store with other members", revision=own.hash_revision, members=len(hashes))
-        if dissenters and agreeing < majority_size([self._replica.member_id, *hashes], self._peers.voters()):
+        own_id = self._replica.member_id
+        corrupt = dissenting_members(hashes | {own_id: own.hash}, self._peers.voters())
+        if own_id in corrupt or NOBODY in corrupt:
+            dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
             names = ", ".join(sorted(dissenters))
             raise self._corruption_error(f"at revision {own.hash_revision} it differs from that of {names}")
 

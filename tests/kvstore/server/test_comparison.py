@@ -1,4 +1,4 @@
-"""Tests the comparison of the members' keys while the channel to one member is disconnected."""
+"""Tests the comparison of the members' keys: whose data counts, and a channel that is disconnected."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
 from kvstore.server.maintenance import range_hashes
-from kvstore.server.maintenance.comparison import Comparison
+from kvstore.server.maintenance.comparison import NOBODY, Comparison, dissenting_members
 from kvstore.server.members.leader_calls import HASH_RANGES
 from tests.kvstore.state.support import State
 
@@ -57,3 +57,15 @@ async def test_unreachable_member_is_reported_and_retried_only_for_the_first_key
     members.failures = 1000
     assert (await members.first.part(b"k", 0)).errors == {DAMAGED: TIMEOUT_CONNECTION_LOST}
     assert members.failures == 999
+
+
+@pytest.mark.parametrize(
+    ("data", "blamed"),
+    [("XYYx", {1, 4}), ("XYYxx", {1, 4, 5}), ("XY-xx", {NOBODY}), ("Xy", {NOBODY}), ("Xyy", {NOBODY}), ("Xxy", {3})],
+)
+def test_learners_do_not_outvote_voters(data: str, blamed: set[int]) -> None:
+    """Each letter is one member's data. Capitals are voters, and a dash is a voter that is down."""
+    members = dict(enumerate(data, start=1))
+    voters: Any = [SimpleNamespace(id=member) for member, letter in members.items() if not letter.islower()]
+    hashes = {member: ord(letter.lower()) for member, letter in members.items() if letter != "-"}
+    assert dissenting_members(hashes, voters) == blamed
