@@ -7,7 +7,10 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.server.members.changes import checks, clean_stops
 from kvstore.server.members.leader_calls import PREPARE_STOP
+from raft.messages import AppendEntries
 from raft.testing.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.tcp import Tcp
@@ -100,6 +103,55 @@ def test_stop_moves_no_vote_and_does_not_wait(why: str) -> None:
 
     settings = {"no autopilot": {"autopilot": False}, "no replacement": {"replace_after": 0}}
     simulate(script, members=1, settings=settings.get(why, {}))
+
+
+def test_stop_gives_the_vote_to_the_learner_that_has_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(world: World) -> None:
+        [voter] = await start(world.members)
+        lagging, current = sorted([await join(world), await join(world)], key=lambda member: member.id)
+        world.network.hold(lagging.id, (AppendEntries,))
+        for _ in range(5):
+            await voter.link.call("/etcdserverpb.KV/Put", PutRequest(key=b"key").SerializeToString(), 3.0)
+        await stop(world, voter)
+        assert voters(world) == {current}
+
+    monkeypatch.setattr(checks, "READY_PERCENT", 0)  # as in a long log, of which even a large lag is a small share
+    monkeypatch.setattr(clean_stops, "USUAL_LAG_ENTRIES", 2)
+    simulate(script, members=1)
+
+
+@pytest.mark.long
+def test_client_of_a_learner_uses_the_voters_while_it_is_down() -> None:
+    async def script(world: World) -> None:
+        [voter] = await start(world.members)
+        learner = await join(world, vote_after=0)
+        async with Client(voter.address) as client:
+            await add_users(client)
+        async with Client(learner.address, **LOGIN) as client:
+            header = (await client.put("load/key")).header
+            await until(lambda: client._membership._public_id == header.cluster_id, seconds=20)
+            await stop(world, learner)
+            assert (await client.get("load/key")).header.member_id == voter.id
+            await restart(world, learner)
+            await asyncio.sleep(20)
+            assert (await client.get("load/key")).header.member_id == learner.id
+
+    simulate(script, members=1)
+
+
+@pytest.mark.long
+def test_cluster_survives_a_crash_after_every_machine_was_replaced() -> None:
+    async def script(world: World) -> None:
+        for old in await start(world.members):
+            await join(world, vote_after=1)
+            await asyncio.sleep(4)
+            await stop(world, old)
+        assert len(voters(world)) == 4
+        await until(lambda: voters(world) == set(world.members), seconds=60)
+        world.members.pop().kill(power=False)
+        await put(world)
+
+    simulate(script, settings={"replace_after": 30})
 
 
 def test_stopping_learner_is_not_promoted() -> None:

@@ -31,6 +31,7 @@ WAIT_SECONDS: Final = 10.0  # the longest delay of a stop; the deployments kill 
 CALL_SECONDS: Final = 5.0  # leaves time to call the successor of a leader that hangs
 RETRY_SECONDS: Final = 0.1
 REDIAL_SECONDS: Final = 1.25  # the longest backoff of a channel between members, with its jitter
+USUAL_LAG_ENTRIES: Final = 100  # under load even a current learner lags, which must not outweigh its zone
 
 
 @final
@@ -102,7 +103,7 @@ class CleanStops:
             return False
 
         zones = [views[voter].zone for voter in voters & staying]
-        learner = min(learners, key=lambda member: (self._checks.is_behind(member), zones.count(views[member].zone)))
+        learner = min(learners, key=lambda member: (self._lag(member), zones.count(views[member].zone)))
         # The leader comes last, since it must step down when it loses its vote.
         voter = min(sorted(voters - staying), key=lambda member: (member in views, member == self._replica.member_id))
         self._checks.check_promote(learner)  # if the learner is still behind, the stopping member calls again
@@ -111,6 +112,14 @@ class CleanStops:
         name_of = self._peers.name_of
         log.info("moved a vote, so that a stop keeps the quorum", learner=name_of(learner), voter=name_of(voter))
         return True
+
+    def _lag(self, learner: int) -> float:
+        """Return how many entries the learner lacks beyond the usual. Once it votes, writes wait until it has them."""
+        status = self._replica.node.status()
+        progress = status.progress.get(learner)
+        if progress is None or progress.snapshot_index or self._checks.is_behind(learner):
+            return float("inf")
+        return max(0, status.last_index - progress.match_index - USUAL_LAG_ENTRIES)
 
     async def _query_connected(self) -> dict[int, MemberView]:
         """Return the views of the members that respond, including this one."""
