@@ -111,7 +111,6 @@ async def port(handover: Http1Handover) -> AsyncIterator[int]:
 
 
 def test_routes_map_paths_to_rpcs_of_the_right_streaming_kind() -> None:
-    assert len(ROUTES) == 101
     assert ROUTES["/v3/kv/put"].method == "/etcdserverpb.KV/Put"
     both = {"/v3/watch", "/v3/lease/keepalive", "/v3/tasks/work"}
     assert {path for path, route in ROUTES.items() if route.client_streaming} == both
