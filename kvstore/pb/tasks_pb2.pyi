@@ -3256,11 +3256,16 @@ class SubscriptionCheck(_message.Message):
     CHECKED_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
     PRUNED_FIELD_NUMBER: _builtins.int
+    MISSED_REVISION_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     id: _builtins.int
     """Must equal Subscription.id."""
     gaps: _builtins.int
     """Must equal Subscription.gaps."""
+    missed_revision: _builtins.int
+    """An ordered subscriber is being told of a gap before this revision. Only `queue` is set with it. From feature level
+    10 on.
+    """
     @_builtins.property
     def checked(self) -> Global___CheckedSpan: ...
     @_builtins.property
@@ -3280,10 +3285,11 @@ class SubscriptionCheck(_message.Message):
         checked: Global___CheckedSpan | None = ...,
         gap: Global___Gap | None = ...,
         pruned: _abc.Iterable[_builtins.str] | None = ...,
+        missed_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "gap", b"gap", "gaps", b"gaps", "id", b"id", "pruned", b"pruned", "queue", b"queue"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "gap", b"gap", "gaps", b"gaps", "id", b"id", "missed_revision", b"missed_revision", "pruned", b"pruned", "queue", b"queue"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -80,6 +80,11 @@ async def record_checks(
         await _propose(replica, checks)
 
 
+async def confirm_gap(replica: Replica, queue: str, gap: Gap) -> None:
+    """Record that an ordered subscriber has missed changes, which its later offsets will not show. Raises KvError."""
+    await _propose(replica, [SubscriptionCheck(queue=queue, missed_revision=gap.last_revision + 1)])
+
+
 def _should_skip_ahead(progress: Progress, target: Horizon) -> bool:
     """Whether the subscription holds back pruning with revisions that have nothing for it.
 

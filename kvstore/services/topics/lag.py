@@ -26,6 +26,7 @@ from kvstore.services.tasks.service import queue_info
 from kvstore.services.topics import dispatch
 from kvstore.services.topics.read_position import ReadPosition
 from kvstore.services.topics.window import queue_length
+from kvstore.state.topics.gaps import has_open_gap
 from kvstore.state.topics.offsets import offset_of, subscribers, unregistered
 
 MEASURE_SECONDS: Final = 1.0
@@ -102,6 +103,8 @@ class LagMeter:
         queue = SUBSCRIPTION_QUEUE + stored.name
         subscription.CopyFrom(stored)
         subscription.place.CopyFrom(offset_of(self._server.store, stored))
+        if stored.is_ordered and has_open_gap(stored, subscription.place):
+            subscription.missed_revision = stored.gap.last_revision + 1
         if queue in ledger.queues:
             subscription.queue.CopyFrom(queue_info(ledger, queue))
         return subscription

@@ -24,6 +24,7 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.members.features import CONSUMER_GROUPS
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
+from kvstore.server.space.subscription_checks import confirm_gap
 from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import bad_request, check_name, check_size
 from kvstore.services.tasks.service import TaskService
@@ -135,6 +136,8 @@ class SubscriptionService:
         response = pb.TaskSkipPrunedResponse(from_revision=resume_revision(subscription, offset), gap=gap)
         if gap is not None:  # leave out what the subscriber held during the pruning, and has completed since
             response.gap.first_revision = max(gap.first_revision, next_revision(stored_offset))
+            if subscription.missed_revision <= gap.last_revision:
+                await confirm_gap(self._server, queue, gap)
         self._tasks.reply(call, response)
 
     def _ordered_subscription_for(self, call: Call, queue: str) -> Subscription:

@@ -16,6 +16,8 @@ A check has these fields:
     gap        the unread revisions that will be pruned, if any
     pruned     the ids of the enqueued messages to cancel, since their changes will be pruned
 
+A check with `missed_revision` only records that an ordered subscriber is told of its gap, which proves the loss.
+
 For example, a consumer group has read up to revision 100, and the leader must prune everything before 500. If no change
 in between is for that group, its offset just moves to the end of 499. Otherwise the group also gets a gap.
 """
@@ -94,7 +96,12 @@ def apply_checks(lifecycle: Lifecycle, group: WriteGroup, command: TasksChecked,
     kept = KeptPrefixes(history_state(group.get_cluster_row(schema.HISTORY)).kept)
     for check in command.checks:
         subscription = lifecycle.ledger.subscriptions.get(check.queue)
-        if subscription is None or _is_outdated(check, subscription):
+        if subscription is None:
+            continue
+        if check.missed_revision and lifecycle.level >= levels.EVENTS:
+            _confirm_gap(lifecycle, subscription, check)
+            continue
+        if _is_outdated(check, subscription):
             continue
         low, high = range_bounds(subscription.key, subscription.range_end)
         if check.HasField("gap") and kept.keeps(low, high, check.gap.last_revision):
@@ -108,6 +115,12 @@ def apply_checks(lifecycle: Lifecycle, group: WriteGroup, command: TasksChecked,
             else:
                 _update_consumer_group(lifecycle, subscription, check, now)
         _cancel_pruned_messages(lifecycle, check, now)
+
+
+def _confirm_gap(lifecycle: Lifecycle, subscription: Subscription, check: SubscriptionCheck) -> None:
+    if subscription.HasField("gap"):  # otherwise a seek has discarded the gap
+        lifecycle.ledger.edit_queue(check.queue)
+        subscription.missed_revision = max(subscription.missed_revision, check.missed_revision)
 
 
 def _is_outdated(check: SubscriptionCheck, subscription: Subscription) -> bool:
@@ -175,7 +188,8 @@ def _new_gap(subscription: Subscription, check: SubscriptionCheck, *, absorbs_pr
 def _store_gap(subscription: Subscription, gap: Gap) -> None:
     subscription.gap.CopyFrom(gap)
     subscription.gaps += 1
-    subscription.missed_revision = gap.last_revision + 1  # an exclusive bound: the changes before it were missed
+    if not gap.last_change_revision:  # otherwise the subscriber may hold all these changes, and miss none
+        subscription.missed_revision = gap.last_revision + 1  # an exclusive bound
 
 
 def _advance(offset: Place, check: SubscriptionCheck) -> None:

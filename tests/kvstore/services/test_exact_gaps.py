@@ -12,8 +12,23 @@ member = small_windows.member  # a fixture
 client = small_windows.client  # a fixture
 
 
-async def test_message_that_was_held_during_the_pruning_is_no_gap(member, client) -> None:
+async def listed_gap(client) -> int:
+    (subscription,) = await client.tasks.subscriptions()
+    return subscription.missed_revision
+
+
+@pytest.mark.parametrize("has_earlier_gap", [False, True])
+async def test_message_that_was_held_during_the_pruning_is_no_gap(member, client, has_earlier_gap) -> None:
     await client.set_unread_retention(0)
+    missed_before = 0
+    if has_earlier_gap:
+        await read(client, "subscribe", 0)
+        await publish(client, range(1))
+        missed_before = await prune(member, client)
+        assert await listed_gap(client) == missed_before
+        with pytest.raises(MessagesPruned):
+            await read(client, "subscribe", 1)
+
     await publish(client, range(1))
     async with client.subscribe("mail", topic="orders") as changes:
         held = await anext(aiter(changes))
@@ -21,6 +36,7 @@ async def test_message_that_was_held_during_the_pruning_is_no_gap(member, client
         assert await changes.done(held)
     await publish(client, range(1, 2))
     assert await read(client, "subscribe", 1) == [1]
+    assert await listed_gap(client) == missed_before
 
 
 async def test_rest_of_a_held_transaction_is_a_gap(member, client) -> None:
