@@ -51,7 +51,7 @@ class Feed:
                 queue.put_nowait(change)
 
     async def changes(self, offset: tuple[int, int] | None) -> AsyncIterator[Change]:
-        """Yield each change after the offset once, or all changes if there is no offset."""
+        """Yield each change after the offset once, or all retained changes if there is no offset."""
         queue: asyncio.Queue[Change] = asyncio.Queue(BACKLOG)
         self.queues.add(queue)  # before the history is read, so that no change falls between the two
         try:

@@ -10,6 +10,7 @@ from kvstore.client import Client
 from kvstore.client.errors import ClientError, InvalidRequest, RevisionError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history import size
+from kvstore.mvcc.history.digest import digest
 from kvstore.server.space import history_pruning, kept_sizes
 from kvstore.server.space.policy_horizon import HorizonFinder
 from kvstore.state import kept_prefixes
@@ -38,6 +39,8 @@ async def test_kept_changes_keep_their_times_until_the_prefix_is_released(member
     written = await changes(client)
     await prune(member, client, unchecked=unchecked)
     assert await changes(client) == written
+    first = (await client.history_retention()).first_revision  # where `verify --cluster` begins
+    assert len({await digest(member.server.store, first, change.revision) for change in written}) == len(written)
     assert await changes(client, "a") == await changes(client, "z") == []
 
     assert (await client.stop_keeping_history("kept/")).kept == ()

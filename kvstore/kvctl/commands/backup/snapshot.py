@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 OMISSIONS_NOTE: Final = (
     "Note: a snapshot leaves out the time and the user of each change, and the history before the last compaction "
-    "except for messages. It has no idempotency keys. In etcd, keys with a TTL never expire, and "
+    "except for messages and kept prefixes. It has no idempotency keys. In etcd, keys with a TTL never expire, and "
     "tasks, schedules and quotas are ignored. `kvctl backup create` saves everything in a kvstore cluster."
 )
 
