@@ -11,6 +11,7 @@ import contextlib
 import os
 import shutil
 import time
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -96,15 +97,14 @@ async def fill(system: str, values: int, folder: Path) -> None:
         await members.close()
 
 
-async def p99_during(work: "asyncio.Task[float]", members: Growing, value_bytes: int) -> float:
-    """Put until `work` is done, and return the p99 latency in milliseconds."""
+async def p99_during(work: "asyncio.Task[float]", members: Growing, value_bytes: int, failed: Counter[str]) -> float:
+    """Put until `work` is done, add the errors to `failed`, and return the p99 latency in milliseconds."""
     put = Keys(b"clients/%d/" % len(members.pids)).put(value_bytes)
     latencies = Histogram()
     connections = await connect(members.urls[:VOTERS], 2 * VOTERS, large=True)
     while not work.done():
         measured = await Load(connections, lambda: put, []).paced(RATE, 1.0)
-        if measured.failed:
-            raise RefusedError(f"calls failed: {measured.failed}")
+        failed.update(measured.failed)
         latencies.merge(measured.histogram)
     await disconnect(connections)
     return latencies.percentile(99) * 1000
@@ -125,8 +125,9 @@ async def seconds_to_catch_up(members: Growing, leader: int) -> float:
 async def measure(members: Growing, value_bytes: int, figures: large.Figures) -> None:
     leader = await members.start()
     await asyncio.to_thread(os.sync)  # or the writing of the working copy would be measured too
+    failed: Counter[str] = Counter()
     waiting = asyncio.create_task(asyncio.sleep(BEFORE_SECONDS, BEFORE_SECONDS))
-    figures["p99 of puts before, ms"] = await p99_during(waiting, members, value_bytes)
+    figures["p99 of puts before, ms"] = await p99_during(waiting, members, value_bytes, failed)
 
     add = pb.MemberAddRequest(peerURLs=[members.peer_urls[LEARNER]], isLearner=True)
     await members.ask(leader, "/etcdserverpb.Cluster/MemberAdd", add.SerializeToString())
@@ -134,13 +135,15 @@ async def measure(members: Growing, value_bytes: int, figures: large.Figures) ->
     cpu_before = cpu_seconds(voters)
     members.start_member(LEARNER)
     joining = asyncio.create_task(seconds_to_catch_up(members, leader))
-    figures["p99 of puts meanwhile, ms"] = await p99_during(joining, members, value_bytes)
+    figures["p99 of puts meanwhile, ms"] = await p99_during(joining, members, value_bytes, failed)
     figures["time to catch up, s"] = await joining
     figures["copies begun"] = members.copies()
     figures["CPU time of the learner, s"] = cpu_seconds([members.pids[LEARNER]])
     figures["CPU time of the voters, with the puts, s"] = cpu_seconds(voters) - cpu_before
     figures["peak memory of the learner, MiB"] = resident_bytes(members.pids[LEARNER], "VmHWM") / MIB
     figures["peak memory of any member, MiB"] = large.peak_memory(members)
+    if failed:  # only now, so that a long run still shows its figures
+        raise RefusedError(f"calls failed: {dict(failed)}")
 
 
 def copy_plainly(members: Growing, figures: large.Figures) -> None:
