@@ -12,6 +12,7 @@ from kvstore.server.members.changes import checks, clean_stops
 from kvstore.server.members.leader_calls import PREPARE_STOP
 from raft.messages import AppendEntries
 from raft.testing.loop import SECOND
+from raft.types import ConfigurationChange
 from tests.sim.member.member import Member
 from tests.sim.member.tcp import Tcp
 from tests.sim.member.world import World
@@ -103,6 +104,60 @@ def test_stop_moves_no_vote_and_does_not_wait(why: str) -> None:
 
     settings = {"no autopilot": {"autopilot": False}, "no replacement": {"replace_after": 0}}
     simulate(script, members=1, settings=settings.get(why, {}))
+
+
+@pytest.mark.parametrize(
+    ("size", "leader_stops"), [(2, True), (2, False), pytest.param(6, True, marks=pytest.mark.long)]
+)
+def test_half_of_the_voters_stop_and_return(size: int, leader_stops: bool) -> None:
+    async def script(world: World) -> None:
+        members = await start(world.members)
+        stopped = members[: size // 2] if leader_stops else members[size // 2 :]
+        for member in stopped:
+            assert voters(world) == set(members)
+            await stop(world, member)
+        await put(world)
+        await restart(world, *stopped)
+        await until(lambda: voters(world) == set(members))
+
+    simulate(script, members=size, settings={"vote_after": 1})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("leader_stops", [True, False])
+def test_two_voters_start_again_after_a_crash_during_a_demotion(leader_stops: bool) -> None:
+    async def script(world: World) -> None:
+        leader, follower = await start(world.members)
+        node = leader.server.node
+        change_configuration = node.change_configuration
+        link = [(leader.id, follower.id)]
+
+        async def change_unheard(change: ConfigurationChange) -> None:
+            world.network.cut(link)
+            await change_configuration(change)
+
+        node.change_configuration = change_unheard
+        stopping = leader if leader_stops else follower
+        stopping.spawn(stopping.server.hand_over())
+        await until(lambda: len(node.status().configuration.voters) == 1)
+        await asyncio.sleep(0.2)
+        for member in world.members:
+            member.kill(power=False)
+        world.network.mend(link)
+        await start(world.members)
+        await put(world)
+
+    simulate(script, members=2, settings={"vote_after": 1})
+
+
+def test_stopping_voter_keeps_a_vote_that_it_would_not_get_back() -> None:
+    async def script(world: World) -> None:
+        leader, follower = await start(world.members)
+        await join(world, vote_after=0)
+        await stop(world, follower)
+        assert voters(world) == {leader, follower}
+
+    simulate(script, members=2, settings={"vote_after": 0})
 
 
 def test_stop_gives_the_vote_to_the_learner_that_has_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,7 +257,7 @@ def test_cluster_that_was_stopped_in_any_order_starts_again(seed: int) -> None:
     async def script(world: World) -> None:
         rng = world.rng
         await start(world.members)
-        for _ in range(rng.between(1, 3)):
+        for _ in range(rng.choice([0, 0, 1, 2, 3])):
             await join(world)
         members = list(world.members)
         for longest_gap in (0, 0.005, 0.03, 0.2, 3):
