@@ -20,7 +20,7 @@ from typing import Final, final
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool, with_jitter
 from kvstore.client.calls.statuses import rpc_error, to_client_error
-from kvstore.client.errors import ClientError, Overloaded, PreconditionFailed, QuotaExceeded, Unavailable, Unimplemented
+from kvstore.client.errors import AuthenticationFailed, ClientError, Unavailable, Unimplemented
 from kvstore.common.urls import is_secure
 from kvstore.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
 from kvstore.rpc.address import host_port
@@ -92,24 +92,24 @@ class Membership:
     def _start_poll(self) -> None:
         self._timer = None
         pool = self._pool_ref()
-        if pool is not None:
+        if pool is not None and not self._is_stopped:
             self._running_poll = asyncio.create_task(self._poll(pool))
 
     async def _poll(self, pool: EndpointPool) -> None:
-        """Refresh the list of members. While the client is connected, schedule the next poll."""
+        """Refresh the list of members, and schedule the next poll."""
         try:
             await self._query_first_responder(pool)
             await self._stop_redialling_former_members(pool)
         except (Unimplemented, ValueError):  # the server lacks the call, or an address is malformed
             self._is_stopped = True
             return
-        except ClientError:  # such as a refused login; the program's next connection tries again
+        except AuthenticationFailed:  # the program's next connection tries again
             return
         finally:
             self._running_poll = None
 
-        if _connected(pool):
-            self.schedule_poll()
+        # Even if nothing is connected: a call that is dialling now will not ask for a poll again.
+        self._timer = asyncio.get_running_loop().call_later(with_jitter(POLL_SECONDS), self._start_poll)
 
     async def _stop_redialling_former_members(self, pool: EndpointPool) -> None:
         for url in sorted(self._left_urls):
@@ -152,7 +152,9 @@ class Membership:
         """Apply one member's list, and return whether it has sent one."""
         try:
             response = await _fetch_members(endpoint)
-        except (Unavailable, Overloaded, QuotaExceeded, PreconditionFailed):  # the last is a learner's refusal
+        except (AuthenticationFailed, Unimplemented):  # the other members would say the same
+            raise
+        except ClientError:
             return False
         if not self._is_first_poll and response.header.cluster_id != self._cluster_id:
             return False

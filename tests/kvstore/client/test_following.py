@@ -146,3 +146,21 @@ async def test_call_does_not_log_in_at_a_foreign_server_with_a_voters_address(ho
                 await taken.for_workers.log_in()
             await member.log_in()
         assert hosts.got_credentials == {"c"}
+
+
+@pytest.mark.parametrize("state", ["ABC-a", "ABC-abc", "ABC"], ids=["not connected", "no response", "an error"])
+async def test_each_poll_schedules_the_next(hosts: Hosts, state: str) -> None:
+    """A call may be dialling while a poll ends, and then stay connected while all other members are replaced."""
+
+    def failing(method: str) -> object:
+        if method == "MemberList":
+            raise failure(StatusCode.UNKNOWN, "etcdserver: something went wrong")
+        return hosts._respond(method)
+
+    async with Client("a:1", **LOGIN) as client:
+        await hosts.poll(client, "ABC")
+        client._membership._timer.cancel()
+        client._membership._timer = None
+        hosts.foreign["a"] = failing
+        await hosts.poll(client, state)
+        assert client._membership._timer is not None
