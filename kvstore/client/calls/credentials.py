@@ -42,8 +42,6 @@ class Credentials:
         self._locks: defaultdict[Any, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._token = ""
         self.is_done = False  # True after a login, or if authentication is off
-        # For each URL that the client has learned by itself: the cluster that must respond there before a login.
-        self.expected_clusters: dict[str, int] = {}
 
     def __repr__(self) -> str:
         return f"Credentials({self._user!r})"

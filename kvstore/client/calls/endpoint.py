@@ -196,11 +196,8 @@ class Connection:
 
     async def log_in(self, timeout: float = LOGIN_SECONDS) -> None:
         """Log in if that is needed. Raises NotConnected if the member is unavailable, or the error of a refusal."""
-        if self._credentials is None or self._credentials.is_done:
+        if self._credentials is None:
             return
-        expected = self._credentials.expected_clusters.get(self.url)
-        if expected and await self.query_cluster_id(timeout) != expected:
-            raise NotConnected(f"cannot log in at {self.url}: it does not respond as a member of cluster {expected:x}")
         try:
             await self._credentials.log_in(self.channel, timeout, self.balancer.send_query)
         except TimeoutError:

@@ -9,8 +9,7 @@ A configured endpoint that no member advertises at the first poll may be a proxy
 members may not be reachable directly, and the client stops polling.
 
 Any server may take over a dead member's address. So a poll sends no credentials before the server has reported the
-cluster's id, and neither does a login at a learned address. Calls do log in at the configured addresses that are still
-in use, because a cluster that is restored there has a new id.
+cluster's id. Calls make no such check, because a restored cluster has a new id.
 """
 
 import asyncio
@@ -138,6 +137,10 @@ class Membership:
             for task in dials:
                 task.cancel()
 
+        # No member responds. The cluster may be restored at a lost learner's address, where no poll would accept it.
+        if self._lost_learners:
+            pool.learn(self._voters, self._left_urls - self._lost_learners)
+
     async def _reach(self, endpoint: Endpoint) -> Endpoint | None:
         """Return the endpoint if a member of this cluster responds there, as far as that shows without a login."""
         try:
@@ -223,9 +226,6 @@ class Membership:
         responding_learners = set(self._learners) - self._left_urls
         voters = [] if responding_learners.issuperset(self._member_urls) else self._voters
         pool.learn(voters, self._left_urls)
-        if pool.credentials is not None:
-            learned = set(voters).difference(pool.configured_urls)
-            pool.credentials.expected_clusters.update(dict.fromkeys(learned, self._public_id))
 
 
 def _uses_tls(url: str, has_tls: bool) -> bool:

@@ -10,7 +10,6 @@ from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata
 
 from kvstore.client import Client
-from kvstore.client.errors import NotConnected
 from kvstore.errors import INVALID_AUTH_TOKEN
 from kvstore.pb.peer_pb2 import FeaturesResponse
 from kvstore.pb.rpc_pb2 import AuthenticateResponse, MemberListResponse
@@ -103,6 +102,7 @@ def used_by(client: Client) -> str:
         pytest.param("a", "ABC ABCD-a", "a", id="a voter that is down"),
         pytest.param("abc", "ABC aBCD-a", "bcd", id="a replaced voter"),
         pytest.param("abc", "ABC aBCD-a abcDEFg-abc abcdefGHI-abcdef", "ghi", id="two generations"),
+        pytest.param("abc", "ABC aBCD-a aBCD-abcd aBCD-a", "bcd", id="a replaced voter, after an outage"),
         pytest.param("ab", "ABC aBCD-a ABCd", "abc", id="a voter that returns"),
         pytest.param("ab", "aBCD-a", "bcd", id="a voter that was replaced before the start"),
         pytest.param("pa", "ABC-p aBCD-pa", "pbcd", id="a proxy beside a member"),
@@ -134,18 +134,22 @@ async def test_search_passes_over_a_foreign_server(hosts: Hosts, server: Any, ta
         assert (used_by(client), hosts.got_credentials) == ("cde", {"c"})
 
 
-@pytest.mark.parametrize("server", [other_cluster, other_service])
-async def test_call_does_not_log_in_at_a_foreign_server_with_a_voters_address(hosts: Hosts, server: Any) -> None:
+@pytest.mark.parametrize(
+    ("state", "host"), [("BCD-a", "b"), ("aBCD-a", "a")], ids=["a learned address", "a given learner's address"]
+)
+async def test_calls_log_in_at_a_restored_cluster(hosts: Hosts, state: str, host: str) -> None:
+    def restored(method: str) -> object:
+        return other_cluster(method) if method == "Features" else hosts._respond(method)
+
     async with Client("a:1", **LOGIN) as client:
-        await hosts.poll(client, "ABC aBCD-a")
-        hosts.foreign["b"] = server
+        await hosts.poll(client, f"ABC {state}")
+        hosts.foreign[host] = restored
+        await hosts.poll(client, "-" + "abcd".replace(host, ""))
         hosts.got_credentials.clear()
-        async with client._connect_again() as forked:
-            taken, member, _ = forked._pool.endpoints
-            with pytest.raises(NotConnected, match="does not respond as a member"):
-                await taken.for_workers.log_in()
-            await member.log_in()
-        assert hosts.got_credentials == {"c"}
+        client._pool.credentials.refused(INVALID_AUTH_TOKEN)
+        assert host in used_by(client)
+        await client._pool.endpoints[used_by(client).index(host)].log_in()
+        assert hosts.got_credentials == {host}
 
 
 @pytest.mark.parametrize("state", ["ABC-a", "ABC-abc", "ABC"], ids=["not connected", "no response", "an error"])
