@@ -12,7 +12,6 @@ from kvstore.server.members.changes import checks, clean_stops
 from kvstore.server.members.leader_calls import PREPARE_STOP
 from raft.messages import AppendEntries
 from raft.testing.loop import SECOND
-from raft.types import ConfigurationChange
 from tests.sim.member.member import Member
 from tests.sim.member.tcp import Tcp
 from tests.sim.member.world import World
@@ -106,58 +105,42 @@ def test_stop_moves_no_vote_and_does_not_wait(why: str) -> None:
     simulate(script, members=1, settings=settings.get(why, {}))
 
 
-@pytest.mark.parametrize(
-    ("size", "leader_stops"), [(2, True), (2, False), pytest.param(6, True, marks=pytest.mark.long)]
-)
-def test_half_of_the_voters_stop_and_return(size: int, leader_stops: bool) -> None:
+def test_rolling_restart_keeps_both_voters() -> None:
     async def script(world: World) -> None:
-        members = await start(world.members)
-        stopped = members[: size // 2] if leader_stops else members[size // 2 :]
-        for member in stopped:
-            assert voters(world) == set(members)
+        [founder] = await start(world.members)
+        joined = await join(world, vote_after=3)
+        await until(lambda: voters(world) == {founder, joined})
+        for member in (joined, founder):
             await stop(world, member)
-        await put(world)
-        await restart(world, *stopped)
-        await until(lambda: voters(world) == set(members))
+            await restart(world, member)
+            await put(world)
+        await until(lambda: voters(world) == {founder, joined})
 
-    simulate(script, members=size, settings={"vote_after": 1})
+    simulate(script, members=1, settings={"vote_after": 0})
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("leader_stops", [True, False])
-def test_two_voters_start_again_after_a_crash_during_a_demotion(leader_stops: bool) -> None:
+def test_four_voters_that_were_stopped_in_turn_all_vote_again() -> None:
     async def script(world: World) -> None:
-        leader, follower = await start(world.members)
-        node = leader.server.node
-        change_configuration = node.change_configuration
-        link = [(leader.id, follower.id)]
-
-        async def change_unheard(change: ConfigurationChange) -> None:
-            world.network.cut(link)
-            await change_configuration(change)
-
-        node.change_configuration = change_unheard
-        stopping = leader if leader_stops else follower
-        stopping.spawn(stopping.server.hand_over())
-        await until(lambda: len(node.status().configuration.voters) == 1)
-        await asyncio.sleep(0.2)
-        for member in world.members:
-            member.kill(power=False)
-        world.network.mend(link)
-        await start(world.members)
+        members = await start(world.members)
+        for member in members:
+            await stop(world, member)
+        await restart(world, *members)
         await put(world)
+        await until(lambda: voters(world) == set(members))
 
-    simulate(script, members=2, settings={"vote_after": 1})
+    simulate(script, members=4, settings={"vote_after": 1, "voters_max": 3})
 
 
-def test_stopping_voter_keeps_a_vote_that_it_would_not_get_back() -> None:
+def test_fourth_voter_votes_again_after_a_long_absence() -> None:
     async def script(world: World) -> None:
-        leader, follower = await start(world.members)
-        await join(world, vote_after=0)
-        await stop(world, follower)
-        assert voters(world) == {leader, follower}
+        members = await start(world.members)
+        await stop(world, members[-1])
+        await asyncio.sleep(12)
+        await restart(world, members[-1])
+        await until(lambda: voters(world) == set(members))
 
-    simulate(script, members=2, settings={"vote_after": 0})
+    simulate(script, members=4, settings={"vote_after": 0, "replace_after": 1})
 
 
 def test_stop_gives_the_vote_to_the_learner_that_has_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -201,12 +184,11 @@ def test_cluster_survives_a_crash_after_every_machine_was_replaced() -> None:
             await join(world, vote_after=1)
             await asyncio.sleep(4)
             await stop(world, old)
-        assert len(voters(world)) == 4
         await until(lambda: voters(world) == set(world.members), seconds=60)
         world.members.pop().kill(power=False)
         await put(world)
 
-    simulate(script, settings={"replace_after": 30})
+    simulate(script, settings={"replace_after": 30, "voters_max": 3})
 
 
 def test_stopping_learner_is_not_promoted() -> None:
@@ -269,6 +251,7 @@ def test_cluster_that_was_stopped_in_any_order_starts_again(seed: int) -> None:
             assert max(await asyncio.gather(*stops)) < 7
             await restart(world, *rng.sample(members, len(members)))
             assert await put(world) == revision + 1
+            await until(lambda: len(voters(world)) == size)
 
     size = [1, 2, 3, 3, 4, 5][seed % 6]
     simulate(script, seed=seed, members=size, settings={"voters_max": size, "vote_after": 10})

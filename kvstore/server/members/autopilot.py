@@ -21,9 +21,6 @@ If there are too many voters, those that have long been unreachable are demoted 
 while all others keep up, since writes might otherwise wait for a lagging voter. It is chosen from the zone with the
 most voters. The leader is never demoted, nor is a member that would refuse its clients as a learner.
 
-If no target is set, an even number of voters is one too many once a voter has long been unreachable. Three voters
-tolerate as many failures as four, so a lost fourth voter only raises the quorum. Replacing every machine leaves one.
-
 Replacements can move all votes out of a zone. When the zone returns, one of its learners is promoted, so that there is
 briefly one voter too many, and then a voter of the zone with the most voters is demoted.
 """
@@ -153,7 +150,7 @@ class Autopilot:
 
         seconds = now - self._unreachable_since[voter.id]
         seconds_left = self._replace_after - seconds
-        has_surplus = _has_surplus(voters, target) if target else _has_needless_vote(voters)
+        has_surplus = _has_surplus(voters, target)
         surplus_text = _describe_surplus(voters, target)
         if self._replace_after and has_surplus and seconds_left <= 0:
             text = f"becomes a learner: it has been unreachable for {seconds:.0f} s, and {surplus_text}"
@@ -285,14 +282,7 @@ def _has_surplus(voters: list[ObservedMember], target: int) -> bool:
     return target != 0 and len(voters) > target
 
 
-def _has_needless_vote(voters: list[ObservedMember]) -> bool:
-    """Whether the quorum is smaller without one voter. Of two voters, one is no quorum that could decide this."""
-    return len(voters) % 2 == 0 and len(voters) > 2
-
-
 def _describe_surplus(voters: list[ObservedMember], target: int) -> str:
-    if not target:
-        return f"{len(voters) - 1} voters need a smaller quorum than {len(voters)}"
     return f"there are {len(voters)} voters, and {target} are wanted"
 
 

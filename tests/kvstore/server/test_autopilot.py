@@ -161,17 +161,6 @@ def test_surplus_voters_are_demoted_one_at_a_time() -> None:
     assert steady(Autopilot(7), 3, serving(5), wanted=0) == []
 
 
-@pytest.mark.parametrize("count", range(2, 8))
-def test_lost_voter_is_demoted_if_that_lowers_the_quorum_and_no_number_is_set(count: int) -> None:
-    def demotes(seconds: int, wanted: int = 0, replace_after: int = 20) -> bool:
-        return steady(Autopilot(7, replace_after), seconds, serving(count, silent=1), wanted)[0].demote
-
-    assert demotes(20) is (count in (4, 6))
-    assert not demotes(19)
-    assert not demotes(20, wanted=count)
-    assert not demotes(20, replace_after=0)
-
-
 def test_demoted_voter_is_chosen_from_the_zone_with_the_most_voters() -> None:
     zones = ["a", "b", "c", "b", "c"]
     members = [replace(one, zone=zone) for one, zone in zip(serving(5), zones, strict=True)]
@@ -333,10 +322,7 @@ class World:
     def _check_demotion(self, voter: ObservedMember) -> None:
         voters = [one for one in self.members.values() if not one.is_learner]
         assert not voter.leads, "it leads"
-        if self.wanted or voter.is_connected:
-            assert len(voters) > self.wanted > 0, "nobody is too many"
-        else:
-            assert len(voters) == 4, "the quorum stays the same"
+        assert len(voters) > self.wanted > 0, "nobody is too many"
         if voter.is_connected:
             assert all(one.is_connected for one in voters), "it answers, and another one does not"
         else:

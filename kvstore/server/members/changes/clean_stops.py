@@ -1,14 +1,10 @@
-"""Keeps a clean stop from costing the quorum, if the running members can prevent that.
+"""Keeps a clean stop from costing the quorum, if learners can prevent that.
 
 A stopping member calls the leader, and keeps voting until it has the response. The leader counts the voters that
 *stay*: they respond, and are not stopping. Only if these are no quorum do learners take over votes, and no more of them
 than the quorum needs. For example, with the voters A (down), B (stopping) and C, the learner D takes the vote of A.
 
 Voters that are down lose their votes before stopping ones, because a stop may be just a restart.
-
-The new machines may all be voters already, so that exactly half of the voters stay and no learner is left. A stopping
-voter then gives up its vote, which makes that half a quorum. It does so only if it has --vote-after, and so gets the
-vote back by itself after a restart.
 
 Each step is an ordinary change of Raft's configuration. So it may be interrupted at any point, as when the whole
 cluster is stopped: the next leader completes or discards it.
@@ -57,8 +53,7 @@ class CleanStops:
 
         A learner waits too, since the leader may be promoting it.
         """
-        may_give_up_vote = self._replica.config.vote_after > 0 and len(self._peers.voters()) % 2 == 0
-        if self._peers.own is None or not (self._peers.learners() or may_give_up_vote):
+        if self._peers.own is None or not self._peers.learners():
             return
         deadline = self._replica.now() + WAIT_SECONDS
         self._peers.tick(self._replica.now())
@@ -96,19 +91,13 @@ class CleanStops:
         return b""
 
     async def _move_one_vote(self) -> bool:
-        """Move a vote if that helps to keep the quorum, and return whether another may be needed. Raises KvError."""
+        """Move a vote if that helps to keep the quorum, and return whether it did. Raises KvError."""
         views = await self._query_connected()
         if not self._replica.leads:
             raise NOT_LEADER.fresh()
         staying = {member for member, view in views.items() if not view.is_stopping}
         voters = {voter.id for voter in self._peers.voters()}
         learners = [member for member in sorted(staying - voters) if views[member].vote_after_ms]
-        if not learners and 2 * len(voters & staying) == len(voters):
-            returning = [member for member in voters - staying if member in views and views[member].vote_after_ms]
-            if returning:
-                await self._demote(min(returning), staying_voter=min(voters & staying))
-            return False
-
         missing = len(voters) // 2 + 1 - len(voters & staying)
         if missing <= 0 or missing > len(learners):
             return False
@@ -123,11 +112,6 @@ class CleanStops:
         name_of = self._peers.name_of
         log.info("moved a vote, so that a stop keeps the quorum", learner=name_of(learner), voter=name_of(voter))
         return True
-
-    async def _demote(self, voter: int, staying_voter: int) -> None:
-        with recording("AutopilotDemote", request={"ID": f"{voter:x}"}):
-            await self._reconfigurer.commit_demotion(voter, staying_voter)
-        log.info("demoted a stopping voter, so that its stop keeps the quorum", voter=self._peers.name_of(voter))
 
     def _lag(self, learner: int) -> float:
         """Return how many entries the learner lacks beyond the usual. Once it votes, writes wait until it has them."""

@@ -99,11 +99,6 @@ class Reconfigurer:
         change = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner), replaces=voter)
         await self.commit(change, voters=(learner,), learners=(voter,))
 
-    async def commit_demotion(self, voter: int, staying_voter: int) -> None:
-        """Demote the voter. The log encodes that as its replacement by a member that votes already."""
-        change = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=staying_voter), replaces=voter)
-        await self.commit(change, learners=(voter,))
-
     async def commit_removal(self, member: int) -> None:
         change = MemberChange(op=MemberChange.REMOVE, member=rpc_pb2.Member(ID=member))
         await self.commit(change, removed=(member,))

@@ -89,5 +89,8 @@ class RoleChanges:
         async with self._reconfigurer.exclusive():
             if reachability != {member.id: self._peers.is_connected(member.id) for member in self._peers.voters()}:
                 raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
-            await self._reconfigurer.commit_demotion(voter_id, staying_voter=self._replica.member_id)
+            # The log encodes a demotion as "promote the leader, which is a voter already, in place of `voter_id`".
+            own = rpc_pb2.Member(ID=self._replica.member_id)
+            demotion = MemberChange(op=MemberChange.PROMOTE, member=own, replaces=voter_id)
+            await self._reconfigurer.commit(demotion, learners=(voter_id,))
             log.info("demoted a voter to learner", member=f"{voter_id:x}")
