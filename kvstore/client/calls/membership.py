@@ -3,7 +3,7 @@
 The client periodically reads the list of members from any member that it knows. Once a configured member has *left*,
 the client uses all current voters as its endpoints. A member has left if it was removed, or if it is a learner that
 does not respond, since a replaced machine stays listed as a learner. A client that was given only learners, such as
-read replicas, returns to them when they all respond again.
+read replicas, stays with them while one responds, and returns to them when they all respond again.
 
 A configured endpoint that no member advertises at the first poll may be a proxy, and stays in use. If all are such, the
 members may not be reachable directly, and the client stops polling.
@@ -218,12 +218,16 @@ class Membership:
     def _switch_to_voters(self, pool: EndpointPool) -> None:
         """Switch the pool to the current voters if a configured or learned endpoint has ever left."""
         urls_in_use = [endpoint.url for endpoint in pool.endpoints]
+        responding_learners = set(self._learners) - self._left_urls
+        uses_only_learners = set(self._member_urls) <= set(self._learners) and set(self._voters).isdisjoint(urls_in_use)
+        if uses_only_learners and responding_learners.intersection(urls_in_use):
+            return
+
         if self._left_urls.intersection(self._member_urls + urls_in_use):
             self._follows_voters = True
         if not self._follows_voters:
             return
 
-        responding_learners = set(self._learners) - self._left_urls
         voters = [] if responding_learners.issuperset(self._member_urls) else self._voters
         pool.learn(voters, self._left_urls)
 
