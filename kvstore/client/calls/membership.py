@@ -3,7 +3,7 @@
 The client periodically reads the list of members from any member that it knows. Once a configured member has *left*,
 the client uses all current voters as its endpoints. A member has left if it was removed, or if it is a learner that
 does not respond, since a replaced machine stays listed as a learner. A client that was given only learners, such as
-read replicas, stays with them while one responds, and returns to them when they all respond again.
+read replicas, uses the voters only while none of those responds.
 
 A configured endpoint that no member advertises at the first poll may be a proxy, and stays in use. If all are such, the
 members may not be reachable directly, and the client stops polling.
@@ -45,6 +45,7 @@ class Membership:
         self._left_urls: set[str] = set()  # the URLs of the members that have left
         self._lost_learners: set[str] = set()  # the configured learners that did not respond at the last poll
         self._follows_voters = False
+        self._was_given_voter = False
         self._timer: asyncio.TimerHandle | None = None  # starts the next poll
         self._running_poll: asyncio.Task[None] | None = None
         self._is_stopped = False
@@ -59,6 +60,7 @@ class Membership:
         self._left_urls = other._left_urls
         self._lost_learners = other._lost_learners
         self._follows_voters = other._follows_voters
+        self._was_given_voter = other._was_given_voter
         pool = self._pool_ref()
         if pool is not None:
             self._switch_to_voters(pool)
@@ -195,6 +197,7 @@ class Membership:
         self._cluster_id = response.header.cluster_id
         self._voters = [url for url, member in members.items() if not member.isLearner]
         self._learners = [url for url, member in members.items() if member.isLearner]
+        self._was_given_voter |= any(url in self._voters for url in self._member_urls)
         self._switch_to_voters(pool)
 
     def _has_left(self, url: str, member: Member | None) -> bool:
@@ -218,18 +221,16 @@ class Membership:
     def _switch_to_voters(self, pool: EndpointPool) -> None:
         """Switch the pool to the current voters if a configured or learned endpoint has ever left."""
         urls_in_use = [endpoint.url for endpoint in pool.endpoints]
-        responding_learners = set(self._learners) - self._left_urls
-        uses_only_learners = set(self._member_urls) <= set(self._learners) and set(self._voters).isdisjoint(urls_in_use)
-        if uses_only_learners and responding_learners.intersection(urls_in_use):
-            return
-
         if self._left_urls.intersection(self._member_urls + urls_in_use):
             self._follows_voters = True
-        if not self._follows_voters:
-            return
+        if self._follows_voters:
+            pool.learn([] if self._stays_with_learners else self._voters, self._left_urls)
 
-        voters = [] if responding_learners.issuperset(self._member_urls) else self._voters
-        pool.learn(voters, self._left_urls)
+    @property
+    def _stays_with_learners(self) -> bool:
+        """Whether the client was given only learners, of which none was removed and at least one responds."""
+        given = set(self._member_urls)
+        return not self._was_given_voter and given <= set(self._learners) and not given <= self._left_urls
 
 
 def _uses_tls(url: str, has_tls: bool) -> bool:

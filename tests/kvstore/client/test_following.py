@@ -111,7 +111,8 @@ def used_by(client: Client) -> str:
         pytest.param("r", "ABCr aBCDr-a", "r", id="only a learner"),
         pytest.param("r", "ABCr ABCr-r", "abc", id="only a learner, which is lost"),
         pytest.param("r", "ABCr ABCr-r ABCr", "r", id="only a learner, which returns"),
-        pytest.param("rs", "ABCrs ABCrs-r", "rs", id="only learners, of which one is lost"),
+        pytest.param("rs", "ABCrs ABCrs-r", "s", id="only learners, of which one is lost"),
+        pytest.param("rs", "ABCrs ABCrs-r ABCrs", "rs", id="only learners, of which one returns"),
         pytest.param("rs", "ABCrs ABCrs-r ABCrs-rs", "abc", id="only learners, which are all lost"),
     ],
 )
