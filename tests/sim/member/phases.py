@@ -137,7 +137,7 @@ class Phases:
         """Return whether all members have applied their whole logs, and have pruned equally far."""
         servers = [member.server for member in self._world.members]
         indexes = {index for server in servers for index in (server.store.applied_index, server.status().last_index)}
-        return len(indexes) == len({server.store.first_revision for server in servers}) == 1
+        return len(indexes) == len({server.store.first_prunable_revision for server in servers}) == 1
 
 
 async def _raise_feature_level(client: Client) -> None:
@@ -150,7 +150,7 @@ async def _raise_feature_level(client: Client) -> None:
 
 
 def _has_pruned(member: Member) -> bool:
-    return max(member.server.store.first_revision, 1) >= member.server.store.compact_revision
+    return max(member.server.store.first_prunable_revision, 1) >= member.server.store.compact_revision
 
 
 def _waiting(member: Member) -> int:

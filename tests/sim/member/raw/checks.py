@@ -341,7 +341,7 @@ async def _check_history(world: World, member: Member, model: Model) -> None:
         if member.server.is_learner:
             return
         await asyncio.sleep(0.1)
-    kept = range(member.server.store.first_revision, model.revision + 1)
+    kept = range(member.server.store.first_prunable_revision, model.revision + 1)
     events = [kv_pb2.Event(type=one.event.type, kv=one.event.kv) for page in pages for one in page.changes]
     expected = [event for revision in kept for event in model.events.get(revision, [])]
     if [event for event in events if event.kv.mod_revision in kept] != expected:
