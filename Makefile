@@ -91,10 +91,6 @@ test: $(DEV_READY) ## the tests that need only Python; 4 to 6 minutes on two cor
 test-slow: $(DEV_READY) ## the tests with real members and other programs; 20 to 25 min
 	$(PARALLEL) -m "slow and not long" --durations=10 $(ARGS)
 
-# An earlier name.
-.PHONY: test-fast
-test-fast: test
-
 test-all: $(DEV_READY) ## both, with many more random cases and new seeds; hours
 	JEPSEN_SECONDS=$${JEPSEN_SECONDS:-140} $(PYTEST) --durations=20 --timeout=1800 --hypothesis-profile=thorough $(ARGS)
 
@@ -146,12 +142,12 @@ properties: $(DEV_READY) ## test apply and user isolation with new seeds, for MI
 	$(BIN)/python -m tests.properties.isolation --minutes $(MINUTES) & \
 		$(BIN)/python -m tests.properties.apply --minutes $(MINUTES); result=$$?; wait $$! && exit $$result
 
-promises: $(DEV_READY) ## run the programs of RELEASE=commit on today's code; resumes
+promises: $(DEV_READY) ## run the programs of RELEASE=commit on today's code
 	$(SCRATCH) $(BIN)/python -m tests.promises $(RELEASE) --workers $(WORKERS) $(if $(PACKAGE),--package $(PACKAGE)) $(ARGS)
 
 fuzz: MINUTES = 20
-fuzz: $(DEV_READY) build/atheris ## fuzz each parser for MINUTES; resumes (TARGET="hpack http2")
-	PYTHONPATH=build/atheris $(BIN)/python -m tests.fuzz.guided $(TARGET) --minutes $(MINUTES)
+fuzz: $(DEV_READY) build/atheris ## fuzz each parser for MINUTES (TARGET="hpack http2")
+	PYTHONPATH=build/atheris $(BIN)/python -m tests.fuzz.guided $(TARGET) --minutes $(MINUTES) $(ARGS)
 
 suite: $(call chosen,suite,$(WHAT)) ## run an outside suite or client, such as WHAT=h2spec
 
@@ -159,8 +155,14 @@ bench: $(call chosen,bench,$(or $(WHAT),rows)) ## compare with etcd (ROW=put-50)
 
 ##@ Ship
 
-test-release: test-slow test-newest-python ## what CI leaves out, and the promises of four releases
-	for release in 446ef5fa 786f80fd 2dfad5a9 62fce67; do $(MAKE) promises RELEASE=$$release || exit; done
+evidence: $(DEV_READY) ## run and record a release's jobs (JOBS=sim; ARGS=--list)
+	@SCRATCH="$(SCRATCH)" CASES="$(abspath $(CASES))" exec $(BIN)/python -m tests.evidence $(JOBS) $(ARGS)
+
+# Earlier names, which scripts may still use.
+.PHONY: test-fast test-release
+test-fast: test
+test-release: JOBS = clone-ci tests extra-python promises
+test-release: evidence
 
 build: $(DEV_READY) ## a wheel with a compiled hot path (C compiler, Python headers)
 	$(BIN)/python -m tools.build_compiled
@@ -180,7 +182,7 @@ more: list-more ## list the targets that are rarely needed
 
 sim-seeds: $(DEV_READY) ## sim: (default) seeds FIRST..FIRST+N-1, or SEED=n (LEVEL=member or gossip; ARGS=--shrink)
 	$(BIN)/python -m tests.sim$(SIM_LEVEL) $(SEEDS) $(ARGS)
-sim-long: $(DEV_READY) ## sim: the whole product with new seeds, on all cores for MINUTES in all; resumes
+sim-long: $(DEV_READY) ## sim: the whole product with new seeds, on all cores for MINUTES in all
 	$(BIN)/python -m tests.sim.member.long_run $(MINUTES) $(ARGS)
 sim-backups: N = 50
 sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)
@@ -215,7 +217,7 @@ spec-mutants: $(DEV_READY) ## spec: count the mutants of raft/core that trace va
 jepsen-run: $(DEV_READY) ## jepsen: (default) one run in containers or namespaces (TIME, SEED, WORKLOAD, NEMESIS, BACKEND, SERVER)
 	$(BIN)/python -m tests.jepsen --backend $(BACKEND) --workload $(WORKLOAD) --nemesis $(NEMESIS) --time $(TIME) \
 		--seed $(or $(SEED),$(FIRST)) --server $(SERVER) $(ARGS)
-jepsen-matrix: $(DEV_READY) ## jepsen: every nemesis and workload, on three members and five, in an hour; resumes (ARGS=--long)
+jepsen-matrix: $(DEV_READY) ## jepsen: every nemesis and workload, on three members and five, in an hour (ARGS=--long)
 	COMPILE_KVSTORE=$(COMPILE_KVSTORE) $(BIN)/python -m tests.jepsen.matrix --backend $(BACKEND) $(ARGS)
 jepsen-availability: $(DEV_READY) ## jepsen: how long writes stop when the leader is lost, for kvstore and etcd (ARGS="--rounds 5")
 	$(BIN)/python -m tests.jepsen.availability --backend $(BACKEND) $(ARGS)
@@ -223,7 +225,7 @@ jepsen-sick: $(DEV_READY) build/proxies/.ready ## jepsen: every client's longest
 	$(BIN)/python -m tests.jepsen.sick --server $(SERVER) $(ARGS)
 jepsen-harm: $(DEV_READY) build/proxies/.ready ## jepsen: leader changes and failed calls while all members have trouble (ARGS=overload)
 	$(BIN)/python -m tests.jepsen.sick.harm $(ARGS)
-jepsen-mutants: $(DEV_READY) ## jepsen: known bugs in real members, each of which must be detected; resumes (ARGS=--table)
+jepsen-mutants: $(DEV_READY) ## jepsen: known bugs in real members, each of which must be detected
 	$(BIN)/python -m tests.jepsen.mutants $(ARGS)
 
 # -- make suite WHAT=name (docs/internals/compatibility-suites.md)
@@ -232,13 +234,13 @@ clients: $(DEV_READY) ## suite: etcdctl and Go, grpcio and Node clients on kvsto
 	$(BIN)/python -m tests.compat.clients $(ARGS)
 etcd-tests: $(DEV_READY) ## suite: etcd's end-to-end tests on kvstore, 90 minutes (Go; ARGS="--only TestAuth")
 	$(BIN)/python -m tests.compat.suites.etcd_tests $(ARGS)
-robustness: $(DEV_READY) ## suite: etcd's robustness test on etcd, kvstore and known bugs; resumes (Go; ARGS="--first 46")
+robustness: $(DEV_READY) ## suite: etcd's robustness test on etcd, kvstore and known bugs (Go; ARGS="--first 46")
 	$(BIN)/python -m tests.compat.suites.robustness $(ARGS)
 h2spec: $(DEV_READY) ## suite: HTTP/2 conformance of kvstore and etcd (Go)
 	$(BIN)/python -m tests.compat.suites.h2spec $(ARGS)
 kubernetes: $(DEV_READY) ## suite: a Kubernetes API server on kvstore and on etcd, 15 minutes (Go)
 	$(BIN)/python -m tests.compat.suites.kubernetes $(ARGS)
-kubernetes-storage: $(DEV_READY) ## suite: Kubernetes' storage tests on kvstore and etcd; resumes (Go; ARGS="--only etcd3/TestWatch")
+kubernetes-storage: $(DEV_READY) ## suite: Kubernetes' storage tests on kvstore and etcd (Go; ARGS="--only etcd3/TestWatch")
 	$(BIN)/python -m tests.compat.suites.kubernetes_storage $(ARGS)
 backend-tests: $(DEV_READY) ## suite: other frameworks' tests on our backends and on theirs (micromamba; ARGS="--suite django")
 	$(BIN)/python -m tests.compat.backends $(ARGS)
@@ -260,9 +262,10 @@ alerts: $(DEV_READY) build/prometheus/bin/prometheus ## suite: a real Prometheus
 	$(BIN)/python -m tests.live_alerts build/prometheus/bin/prometheus $(MINUTES)
 proxies: $(DEV_READY) build/proxies/.ready ## suite: a worker, a lock, a watch and a consumer behind nginx, HAProxy and Traefik (micromamba, apt)
 	$(BIN)/python -m tests.live_proxies build/proxies $(ARGS)
+windows: TESTS = tests/compat/platforms
 windows: build/windows/.ready ## suite: the client on a Windows build of Python from conda-forge (Wine, micromamba)
 	WINDOWS_PYTHON="env WINEDEBUG=-all WINEPREFIX=$(CURDIR)/build/windows/wine WINEPATH=$(CURDIR)/build/windows/Library/bin \
-		PYTHONPATH=$(CURDIR) wine $(CURDIR)/build/windows/python.exe" $(PYTEST) -rA tests/compat/platforms -m long $(ARGS)
+		PYTHONPATH=$(CURDIR) wine $(CURDIR)/build/windows/python.exe" $(PYTEST) -rA $(TESTS) -m long $(ARGS)
 
 # -- make bench WHAT=name (bench/README.md)
 
@@ -272,8 +275,9 @@ bench-compiled: $(DEV_READY) ## bench: the same rows for the compiled build, whi
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row "$(ROW)" $(ARGS)
 bench-both: $(DEV_READY) ## bench: the same rows for both builds, in turns
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build both --row "$(ROW)" $(ARGS)
-bench-publish: $(DEV_READY) ## bench: measure both builds at this commit, and write the manual's tables; up to an hour; resumes
-	ETCD="$(ETCD)" $(BIN)/python -m bench --publish --row "$(ROW)" $(ARGS)
+bench-publish: JOBS = bench
+bench-publish: evidence ## bench: `make evidence JOBS=bench`, and then the manual's tables
+	$(BIN)/python -m tests.evidence --tables
 bench-objects: $(DEV_READY) ## bench: 150,000 pods on one compiled member, beside etcd; 45 minutes (ARGS=--no-history)
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row objects- $(ARGS)
 bench-growth: $(DEV_READY) ## bench: puts/s and p99 by the number of keys, members and connections, beside etcd (ARGS=--quick)
@@ -436,6 +440,11 @@ build/proxies/.ready:
 		for one in *.deb; do dpkg -x $$one debian; done && \
 		ln -s ../debian/usr/sbin/haproxy bin && ln -s debian/usr/lib/*-linux-gnu haproxy-libraries
 	@touch $@
+
+build/release-%:
+	rm -rf $@.part && mkdir -p $@.part
+	git archive $* | tar -x -C $@.part
+	mv $@.part $@
 
 build/prometheus/bin/prometheus:
 	micromamba create -q -y -p $(CURDIR)/build/prometheus --override-channels -c conda-forge prometheus

@@ -1,6 +1,6 @@
 """`make bench`: measures the rows of docs/reference/benchmarks.md, for our members and for the other system's.
 
-Results and plots go to build/bench. Only --publish changes files in the tree.
+Results and plots go to build/bench.
 """
 
 import argparse
@@ -20,11 +20,10 @@ from bench.builds import BUILDS, OWN_BUILD, update_compiled
 from bench.clusters import etcd_release
 from bench.measure import QUICK
 from bench.progress import Progress
-from bench.publish import FULL, UnpublishableError, check_commits, publish
+from bench.publish import FULL, note_results, read_run
 from bench.report import Result
-from bench.rows import PUBLISHED, ROWS, STAGES, Row, Stage, chosen
-from bench.runner import Runner, finished, wanted
-from tests.support.releases import build_name
+from bench.rows import ROWS, STAGES, Row, Stage, chosen
+from bench.runner import Runner, wanted
 
 PEERS = sorted({peer for row in ROWS for peer in row.peers})
 MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
@@ -40,12 +39,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help=f"the length of a turn; {Stage.seconds:g} for most rows")
     parser.add_argument("--no-history", action="store_true", help="in the objects rows, keep no history, like etcd")
     parser.add_argument("--only", choices=["kvstore", *PEERS], help="measure this system only")
-    parser.add_argument(
-        "--publish",
-        action="store_true",
-        help="measure what this commit lacks for both builds; then, unless --row is given, write the results to "
-        "bench/results, docs/reference/benchmarks.md and README.md",
-    )
+    parser.add_argument("--first-round", type=int, default=1, help="its number decides the order of the systems")
     parser.add_argument("--show", type=Path, metavar="FILE", help="report on a results file without measuring")
     parser.add_argument(
         "--compare",
@@ -55,14 +49,10 @@ def arguments() -> argparse.Namespace:
     )
     parser.add_argument("--list", action="store_true", help="list the rows")
     options = parser.parse_args()
-    if options.publish and options.show:
-        parser.error("--publish cannot be combined with --show")
-    if options.publish and (options.quick or options.only or options.turns or options.seconds or options.no_history):
-        parser.error("--publish cannot be combined with --quick, --only, --turns, --seconds or --no-history")
     for path in (options.show, options.compare):
         if path and not path.is_file():
             parser.error(f"{path} is not a file")
-    options.builds = list(BUILDS) if options.publish or options.build == "both" else [options.build]
+    options.builds = list(BUILDS) if options.build == "both" else [options.build]
     return options
 
 
@@ -76,19 +66,14 @@ def main() -> int:
     if options.list:
         print("\n".join(f"{row.name:26} {row.what}" for row in rows))
         return 0
-    try:
-        results, is_complete = (report.read(options.show), True) if options.show else _run(options, rows)
-        rows = [row for row in rows if any(one["measure"] == row.measure for one in results)]
-        conclude(results, rows)
-        if options.publish and is_complete and not options.row:
-            publish(results)
-    except UnpublishableError as error:
-        print(f"cannot publish: {error}", file=sys.stderr)
-        return 2
+    results, is_complete = (read_run(options.show), True) if options.show else _run(options, rows)
+    rows = [row for row in rows if any(one["measure"] == row.measure for one in results)]
+    note_results(results)
+    conclude(results, rows)
     if not is_complete:
         return 130
     if options.compare:
-        table, all_overlap = report.overlaps(report.read(options.compare), results, rows)
+        table, all_overlap = report.overlaps(read_run(options.compare), results, rows)
         print(f"\n{table}")
         if not all_overlap:
             return 1
@@ -105,29 +90,19 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
     """Run the measurements. Returns the results, and False if the run was interrupted."""
     commit = report.commit()
     release = "" if options.only == "kvstore" else etcd_release()
-    path = report.RESULTS / f"{commit}-{'publish' if options.publish else time.strftime('%Y%m%d-%H%M%S')}.jsonl"
+    path = report.RESULTS / f"{commit}-{time.strftime('%Y%m%d-%H%M%S')}.jsonl"
     only = options.builds if options.only == "kvstore" else [options.only]
     needed = {(system, name) for system, name in wanted(rows, options.builds) if not options.only or system in only}
     results: list[Result] = []
-    if options.publish:
-        check_commits({commit})
-        earlier = report.read(path) if path.exists() else []
-        if others := {one["release"] for one in earlier} - {release}:
-            raise UnpublishableError(f"{path} was begun with etcd {min(others)}, not {release}; set ETCD or delete it")
-        earlier = [one for one in earlier if one["commit"] == commit]
-        results = finished(earlier, needed | wanted(PUBLISHED, options.builds))
-        report.write(path, results)
     if "compiled" in options.builds:
         update_compiled()
     print(f"{commit} on {MACHINE}{release and ', etcd '}{release}; results go to {path}", flush=True)
     effort = replace(QUICK if options.quick else FULL, history=not options.no_history)
-    build = build_name(commit.replace("-dirty", "+"))
-    done = {(one["measure"], one["round"]) for one in results}
     progress = Progress()
 
     def keep(turns: list[Result]) -> None:
         # The commit is read again, since each new member runs the code that is in the checkout at that moment.
-        about = {"commit": report.commit(), "build": build, "machine": MACHINE, "release": release}
+        about = {"commit": report.commit(), "machine": MACHINE, "release": release}
         results.extend(about | turn for turn in turns)
         report.append(results[-len(turns) :], path.stem)
 
@@ -135,7 +110,7 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
         task = asyncio.current_task()
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-        await Runner(effort, keep, progress).run(needed, _stages(options), done)
+        await Runner(effort, keep, progress).run(needed, _stages(options), options.first_round - 1)
 
     try:
         event_loop()(measure())

@@ -46,7 +46,7 @@ def ratios(lines: list[Line]) -> list[Path]:
     made, [axes] = figure(9, 1.2 + 0.28 * len(drawn))
     for place, line in enumerate(drawn):
         assert line.ratio is not None
-        bar = line.ratio.median
+        bar = line.ratio.value
         axes.barh(place, bar - 1, left=1, color=COLORS[line.build if bar >= 1 else "etcd"], height=0.7)
         axes.annotate(f"{bar:.2f}", (1.01, place), xycoords=("axes fraction", "data"), va="center", fontsize=8)
     axes.axvline(1.0, color="k", lw=0.8)

@@ -1,57 +1,67 @@
-"""Publishes a run: it replaces the last run in bench/results, and in the tables of the manual and the README."""
+"""Turns the results of the benchmark into figures for `make evidence`, and those into the manual's tables."""
 
+from collections import defaultdict
+from pathlib import Path
 from typing import Final
 
 from bench import report
 from bench.builds import BUILDS, CHECKOUT
 from bench.measure import Effort
 from bench.report import Line, Result
-from bench.rows import HEADLINES, MEASURES, PUBLISHED, STAGES, Row
-from tools.pages import filled
+from bench.rows import HEADLINES, PUBLISHED, Row
+from tests.support.figures import note, note_missing
 
 FOLDER: Final = CHECKOUT / "bench/results"
-RUN: Final = FOLDER / "published.jsonl"
-README: Final = CHECKOUT / "README.md"
-PAGE: Final = CHECKOUT / "docs/reference/benchmarks.md"
 FULL: Final = Effort(seed=5000)  # each stage has its own length of a turn
 HEAD: Final = ["", "compared with", *[f"{build} build" for build in BUILDS]]
+METRICS: Final = {"p99_ms", "cpu_us", *[row.metric for row in PUBLISHED]}
 
 
-class UnpublishableError(Exception):
-    """The results are not those of one complete run. The message says why."""
+def packed(results: list[Result]) -> list[Result]:
+    """Return a figure for each measurement and system of one round, with a list of the turns for each metric."""
+    series: dict[tuple[str, str], Result] = defaultdict(lambda: defaultdict(list))
+    for result in results:
+        for metric in sorted(METRICS & result.keys()):
+            series[result["measure"], result["system"]][metric].append(float(f"{result[metric]:.6g}"))
+    return [{"measure": measure, "system": system, "turns": turns} for (measure, system), turns in series.items()]
 
 
-def check_commits(commits: set[str]) -> None:
-    if len(commits) > 1:
-        raise UnpublishableError(f"the results are from several commits: {', '.join(sorted(commits))}")
-    if any("-dirty" in one for one in commits):
-        raise UnpublishableError("the code differs from its commit; commit the changes first")
+def unpacked(rounds: list[list[Result]]) -> list[Result]:
+    return [
+        {"measure": figure["measure"], "system": figure["system"], "round": number, "turn": turn, metric: value}
+        for number, figures in enumerate(rounds)
+        for figure in figures
+        for metric, values in figure["turns"].items()
+        for turn, value in enumerate(values)
+    ]
 
 
-def publish(results: list[Result]) -> None:
-    check_commits({one["commit"] for one in results})
-    if lacking := [row.name for row in PUBLISHED if not _is_complete(results, row)]:
-        raise UnpublishableError(f"valid turns are missing in {', '.join(lacking)}; the same command resumes")
-    report.write(RUN, [{name: one[name] for name in one if name not in ("effort", "histogram")} for one in results])
-    PAGE.write_text(filled(PAGE, "bench", table(results)))
-    README.write_text(filled(README, "bench", headline(results)))
+def note_results(results: list[Result]) -> None:
+    """A round in which a system has failed gives no figures."""
+    failures = [result for result in results if report.FAILURES.keys() & result]
+    for result in failures:
+        note_missing(f"{result['measure']} on {result['system']}")
+    if not failures:
+        for figure in packed(results):
+            note(**figure)
 
 
-def table(results: list[Result]) -> str:
-    """Return the table of the manual's page, with its caption."""
-    cells = [[*_cells(results, row), f"`{row.name}`"] for row in PUBLISHED]
-    return f"{report.markdown([*HEAD, 'row'], cells)}\n\n{_caption(results)}"
+def read_run(path: Path) -> list[Result]:
+    """Read a file of build/bench, or the benchmark's records of `make evidence`."""
+    lines = report.read(path)
+    if lines and "figures" in lines[0]:
+        return unpacked([attempt["figures"] for attempt in lines if attempt["result"] == "passed"])
+    return lines
+
+
+def table(results: list[Result], rows: list[Row] = PUBLISHED) -> str:
+    """Return the table of the manual's page."""
+    return report.markdown([*HEAD, "row"], [[*_cells(results, row), f"`{row.name}`"] for row in rows])
 
 
 def headline(results: list[Result]) -> str:
-    """Return the table of the README, with its caption."""
-    return f"{report.markdown(HEAD, [_cells(results, row) for row in HEADLINES])}\n\n{_caption(results)}"
-
-
-def _is_complete(results: list[Result], row: Row) -> bool:
-    stage = STAGES[MEASURES[row.measure].stage]
-    sides = [report.side(results, system, row) for system in (*row.peers, *BUILDS)]
-    return all(len(side.turns) >= stage.rounds * stage.turns for side in sides)
+    """Return the table of the README."""
+    return report.markdown(HEAD, [_cells(results, row) for row in HEADLINES])
 
 
 def _cells(results: list[Result], row: Row) -> list[str]:
@@ -60,15 +70,11 @@ def _cells(results: list[Result], row: Row) -> list[str]:
 
 
 def _cell(line: Line) -> str:
+    if not line.row.peers:
+        turns = line.ours.turns.values()
+        return f"{min(turns):.2f} to {max(turns):.2f}, lower is better"
     ratio = line.ratio
     assert ratio is not None
-    median = f"{ratio.median:.2f}\N{MULTIPLICATION SIGN}"
-    verdict = f"**level**, {median}" if ratio.is_level else f"**{median}**"
+    factor = f"{ratio.value:.2f}\N{MULTIPLICATION SIGN}"
+    verdict = f"**level**, {factor}" if ratio.is_level else f"**{factor}**"
     return f"{verdict} ({ratio.bounds}), {report.value(line.ours, line.row.unit)}"
-
-
-def _caption(results: list[Result]) -> str:
-    return (
-        "Measured on {build} beside etcd {release}, by `make bench WHAT=publish` on {machine}.\n"
-        "A ratio is the median over alternating turns, with its 95 % interval. It is level if that interval includes 1."
-    ).format_map(results[0])

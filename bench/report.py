@@ -4,6 +4,7 @@ import json
 import math
 import statistics
 import subprocess
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,7 +27,7 @@ def commit() -> str:
     def git(*arguments: str) -> str:
         return subprocess.run(["git", *arguments], capture_output=True, text=True, check=False, cwd=CHECKOUT).stdout
 
-    changed = git("diff", "--name-only", "HEAD", "--", ":!*.md", ":!bench/results")  # publishing writes these
+    changed = git("diff", "--name-only", "HEAD", "--", ":!*.md", ":!tests/evidence/records")  # jobs write these
     name = git("describe", "--always").strip() or "unknown"
     return name + ("-dirty" if changed else "") + ("-compiled" if OWN_BUILD == "compiled" else "")
 
@@ -38,11 +39,6 @@ def append(rows: Iterable[Result], name: str) -> Path:
     with path.open("a") as file:
         file.writelines(json.dumps(row) + "\n" for row in rows)
     return path
-
-
-def write(path: Path, rows: Iterable[Result]) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def read(path: Path) -> list[Result]:
@@ -76,8 +72,10 @@ class Line:
     def ratio(self) -> Ratio | None:
         """How many times better kvstore is: above 1, it has the higher rate, or the lower cost."""
         above, below = (self.ours.turns, self.other.turns) if self.row.is_rate else (self.other.turns, self.ours.turns)
-        ratios = [above[turn] / below[turn] if below[turn] else math.inf for turn in above.keys() & below.keys()]
-        return Ratio.of(ratios) if ratios else None
+        rounds = defaultdict(list)
+        for turn in above.keys() & below.keys():
+            rounds[turn[0]].append(above[turn] / below[turn] if below[turn] else math.inf)
+        return Ratio.of_rounds([statistics.median(ratios) for ratios in rounds.values()]) if rounds else None
 
 
 def side(results: list[Result], system: str, row: Row) -> Side:

@@ -84,7 +84,7 @@ BATCHES: Final = {f"topics-batch-{consumers}": consumers for consumers in (1, GR
 WORKFLOWS: Final = {f"workflows-{at_once}": at_once for at_once in workflows.AT_ONCE}
 
 STAGES: Final = {  # in this order; a stage that takes long and has no published row has one round
-    "memory": replace(ONCE, rounds=6),  # the fewest that give an interval
+    "memory": ONCE,
     "small": Stage(seeded=True),
     "go-kubernetes": LONG,
     "user": Stage(tls=True, has_user=True, seeded=True),
@@ -406,6 +406,7 @@ PUBLISHED: Final = named(  # the table of the manual; the other rows run only if
     *("failover", "restart-200k", "rss-idle", "rss-200k"),
     *("tasks-celery-submit-1", "tasks-celery-complete-1", "tasks-celery-complete-20"),
     *("topics-publish", "topics-group-10", "topics-group-wait", "topics-busy-wait"),
+    *(*BATCHES, "topics-append"),
     *("workflows-1", "workflows-50"),
 )
 HEADLINES: Final = named(  # the table of the README

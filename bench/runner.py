@@ -19,7 +19,7 @@ from bench.clusters import NotServedError, cluster
 from bench.external import NotInstalledError
 from bench.measure import Effort, Numbers, RefusedError, Scene, seed
 from bench.progress import Progress
-from bench.report import FAILURES, Result
+from bench.report import Result
 from bench.rows import MEASURES, Prepared, Row, Stage
 from bench.turns import Turn, alternate
 from tests.compat.clients.programs import Missing
@@ -39,17 +39,6 @@ def schedule(stages: Mapping[str, Stage]) -> list[tuple[str, int]]:
     """Return each stage with each of its rounds. All first rounds come first, so a row's rounds are minutes apart."""
     rounds = [(name, number) for name, stage in stages.items() for number in range(stage.rounds)]
     return sorted(rounds, key=lambda pair: pair[1])
-
-
-def finished(results: list[Result], needed: Wanted) -> list[Result]:
-    """Return the results that a resumed run keeps: those of the rounds in which every system has its figures."""
-    valid = [one for one in results if not FAILURES.keys() & one]
-    good = {(one["system"], one["measure"], one["round"]) for one in valid}
-    return [
-        one
-        for one in results
-        if all((system, name, one["round"]) in good for system, name in needed if name == one["measure"])
-    ]
 
 
 @asynccontextmanager
@@ -77,13 +66,13 @@ class Runner:
         self._keep = keep
         self._progress = progress
 
-    async def run(self, needed: Wanted, stages: Mapping[str, Stage], done: Collection[tuple[str, int]] = ()) -> None:
-        """Skip the measurements and rounds in `done`."""
+    async def run(self, needed: Wanted, stages: Mapping[str, Stage], first_round: int = 0) -> None:
+        """The number of a round decides the order of its systems."""
         for stage, number in schedule(stages):
-            todo = {pair for pair in needed if MEASURES[pair[1]].stage == stage and (pair[1], number) not in done}
+            todo = {pair for pair in needed if MEASURES[pair[1]].stage == stage}
             if todo:
-                self._progress.stage(stage, number + 1)
-                await self._round(stages[stage], number, todo)
+                self._progress.stage(stage, first_round + number + 1)
+                await self._round(stages[stage], first_round + number, todo)
 
     async def _round(self, stage: Stage, number: int, todo: Wanted) -> None:
         effort = replace(self._effort, seconds=stage.seconds, warm_up=stage.seconds / 5)

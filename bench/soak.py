@@ -42,6 +42,7 @@ from bench.soak_programs import Programs, administer, count_backups
 from bench.soak_verdict import RESOURCES, Sample, has_passed, table
 from bench.streams import GRANT, TTL_SECONDS, Keeper, Watcher
 from kvstore.pb import rpc_pb2 as pb
+from tests.support.figures import note
 
 PREFIX: Final = b"soak/"
 KEYS: Final = 50_000
@@ -254,6 +255,7 @@ def main() -> int:
     except (RefusedError, RuntimeError) as error:
         print(f"stopped: {error}", file=sys.stderr)
     print(f"\n{table(samples)}\n")
+    note(text=table(samples))
     for path in draw(samples):
         print(f"plot: {path}")
     return 0 if is_complete and has_passed(samples) else 1

@@ -24,6 +24,7 @@ from bench.delays import go_program
 from tests.jepsen.guard import Guarded
 from tests.jepsen.sick.faults import cpu_quota
 from tests.jepsen.sick.probes import experiences
+from tests.support.figures import note_row
 
 STORMS: Final = ("mutex", "transactions", "values", "lists", "watchers", "reconnects", "expiry", "logins")
 GOODPUTS: Final = ("goodput-transactions", "goodput-puts")
@@ -192,6 +193,8 @@ async def print_tables(options: argparse.Namespace, cgroup: str) -> bool:
             missed = [name for name, is_met in outcome.conditions.items() if not is_met]
             verdict = f"misses: {', '.join(missed)}" if missed else "ok"
             print("|", " | ".join(map(str, [workload, system, *outcome.cells, verdict])), "|", flush=True)
+            if outcome.cells:
+                note_row(measure.__name__, [workload, system], [*outcome.cells, verdict])
             if missed and system == "kvstore":
                 has_passed = False
     return has_passed

@@ -4,30 +4,47 @@ import statistics
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from math import comb
+from math import comb, exp, inf, log, sqrt
 from typing import Final, Self
+
+from tests.support.figures import note
 
 Numbers = dict[str, float]
 Turn = Callable[[], Awaitable[Numbers]]
 TURNS: Final = 200
 TURN: Final = {"seconds": 0.2, "warm_up": 0.05}  # fields of an Effort
+# Student's t for 95 %, with 2, 3, 4 and more rounds. Beyond the table, its last value errs on the wide side.
+STUDENT: Final = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
 
 
 @dataclass(frozen=True)
 class Ratio:
-    """The median of the ratios of paired turns, and its 95 % interval. Fewer than six pairs give no interval."""
+    """A ratio of two systems, with its 95 % interval if there are enough samples."""
 
-    median: float
+    value: float
     interval: tuple[float, float] | None
 
     @classmethod
     def of(cls, ratios: Sequence[float]) -> Self:
-        """Take the interval from the sign test, which assumes no particular distribution of the noise."""
+        """Return the median of the turns of one round, with the interval of the sign test, which needs six turns."""
         ordered = sorted(ratios)
         count = len(ordered)
         tails = accumulate(comb(count, below) / 2**count for below in range(count))
         rank = sum(tail <= 0.025 for tail in tails)
         return cls(statistics.median(ordered), (ordered[rank - 1], ordered[-rank]) if rank else None)
+
+    @classmethod
+    def of_rounds(cls, ratios: Sequence[float]) -> Self:
+        """Return the geometric mean of the rounds' ratios, with Student's interval.
+
+        The turns of a round share their servers and their minute, so only whole rounds are independent samples.
+        """
+        if len(ratios) < 2 or not all(0 < ratio < inf for ratio in ratios):
+            return cls(statistics.median(ratios), None)
+        logs = [log(ratio) for ratio in ratios]
+        mean = statistics.mean(logs)
+        margin = STUDENT[: len(logs) - 1][-1] * statistics.stdev(logs) / sqrt(len(logs))
+        return cls(exp(mean), (exp(mean - margin), exp(mean + margin)))
 
     @property
     def is_level(self) -> bool:
@@ -35,7 +52,7 @@ class Ratio:
 
     @property
     def bounds(self) -> str:
-        return "{:.2f} to {:.2f}".format(*self.interval) if self.interval else "too few turns"
+        return "{:.2f} to {:.2f}".format(*self.interval) if self.interval else "no interval"
 
     def overlaps(self, other: Self) -> bool:
         if self.interval is None or other.interval is None:
@@ -43,7 +60,7 @@ class Ratio:
         return self.interval[0] <= other.interval[1] and other.interval[0] <= self.interval[1]
 
     def __str__(self) -> str:
-        return f"{self.median:.2f} ({self.bounds}){', level' if self.is_level else ''}"
+        return f"{self.value:.2f} ({self.bounds}){', level' if self.is_level else ''}"
 
 
 def warm_up_turns(turns: int) -> int:
@@ -71,4 +88,5 @@ async def compare(sides: dict[str, Turn], turns: int) -> None:
         for name in first[0]:
             medians = " | ".join(f"{statistics.median([one[name] for one in side]):,.1f}" for side in (first, second))
             ratio = Ratio.of([b[name] / a[name] for a, b in zip(first, second, strict=True)])
-            print(f"| {name} | {medians} | {ratio.median:.2f} | {ratio.bounds} |", flush=True)
+            note(row=name, ratio=round(ratio.value, 4))
+            print(f"| {name} | {medians} | {ratio.value:.2f} | {ratio.bounds} |", flush=True)

@@ -60,6 +60,22 @@ def install(package: Path, scratch: Path) -> Path:
     return installed(folder, "--refresh-package", package.name.partition("-")[0], package)
 
 
+def try_git_url(checkout: Path, scratch: Path) -> None:
+    """Make a repository of the copy, install both packages from its URL, and run the quickstart on them."""
+    print("\n=== a git URL", flush=True)
+    git = ("git", "-c", "user.name=kvstore", "-c", "user.email=kvstore@example.com", "-c", "commit.gpgsign=false")
+    for words in ("init", "add --all", "commit --no-verify --message=Release"):
+        run(*git, *words.split(), folder=checkout)
+    url = f"git+{checkout.as_uri()}"
+    server, client = (
+        installed(Path(tempfile.mkdtemp(dir=scratch)), requirement)
+        for requirement in (url, f"kvstore-raft-client[worker] @ {url}#subdirectory=deploy/client")
+    )
+    with cluster(server) as port:
+        run_commands(server, port)
+        run_python(client, port)
+
+
 def shell(command: str, programs: Path, port: int = FIRST_PORT) -> str:
     """Run a command beside the environment of `programs`, and print it with its output."""
     variables = (f"PATH={programs}:/usr/bin:/bin", f"KVSTORE_URL=kvstore://127.0.0.1:{port}")
@@ -122,6 +138,7 @@ def main(tools: Path, scratch: Path) -> None:
     shutil.rmtree(DIST, ignore_errors=True)
     checkout = scratch / "checkout"  # a copy, because setuptools would reuse the file list of an earlier build
     copy_checkout(checkout)
+    try_git_url(checkout, scratch)
     sdist = build(checkout, "sdist", DIST)
     pure = build(sdist, "wheel", DIST)
     client = build(build(checkout / "deploy" / "client", "sdist", DIST), "wheel", DIST)

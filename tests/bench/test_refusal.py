@@ -100,15 +100,9 @@ async def test_systems_take_turns_row_by_row_in_an_order_that_alternates(monkeyp
 
 
 @pytest.mark.slow
-async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_round_that_runs_alone_has_the_order_of_its_number(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
-    *earlier, _interrupted = await played(3)
-    earlier[2]["not_installed"] = "no Go"
-    kept = runner.finished(earlier, runner.wanted(chosen("put-50"), ["plain"]))
-    assert kept == earlier[:2]
-    assert [one["round"] for one in await played(3, done={("put-50", 0)})] == [1, 1, 2, 2]
+    assert [(one["round"], one["system"]) for one in await played(first_round=1)] == [(1, "plain"), (1, "etcd")]
 
 
 @pytest.mark.slow

@@ -28,8 +28,9 @@ def line(found: list[dict[str, Any]], row: Row = PUT) -> report.Line:
     return report.line(found, row, "plain")
 
 
-def test_ratio_is_the_median_of_paired_turns() -> None:
-    paired = line(rates("etcd", 10, 100, 200) + rates("plain", 20, 100, 400)[::-1])
+def test_ratio_of_a_round_is_the_median_of_its_paired_turns() -> None:
+    found = rates("etcd", 10, 100, 200) + rates("plain", 20, 100, 400)[::-1]
+    paired = line([one | {"round": 0, "turn": one["round"]} for one in found])
     assert (paired.other.value, paired.ours.value) == (100, 100)
     assert paired.ratio == Ratio(2, None)
 
@@ -83,16 +84,7 @@ def test_appended_results_can_be_read_back(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.fixture
 def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A stand-in for the files that publishing writes."""
-    for name in ("README", "PAGE"):
-        monkeypatch.setattr(publish, name, tmp_path / name)
-        (tmp_path / name).write_text("<!-- bench -->\nold\n<!-- /bench -->\n")
-    monkeypatch.setattr(publish, "RUN", tmp_path / "published.jsonl")
     monkeypatch.setattr(report, "RESULTS", tmp_path / "build")
-    monkeypatch.setattr(report, "commit", lambda: "abc")
-    monkeypatch.setattr(bench_main, "etcd_release", lambda: "3.7.4")
-    monkeypatch.setattr(bench_main, "build_name", lambda commit: "release 1.2.3")
-    monkeypatch.setattr(bench_main, "update_compiled", lambda: None)
     monkeypatch.setattr(plots, "ratios", lambda *_: [])
     monkeypatch.setattr(plots, "latencies", lambda *_: [])
     return tmp_path
@@ -100,11 +92,10 @@ def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def full_run() -> list[dict[str, Any]]:
     """Return results for every published row: 200 for the plain build, 300 for the compiled one, and 100 otherwise."""
-    about = {"commit": "abc", "machine": "a machine", "build": "release 1.2.3", "release": "3.7.4"}
     figures = {"plain": 200, "compiled": 300}
     metrics = {row.metric for row in PUBLISHED}
     return [
-        one | about | {"turn": turn}
+        one | {"turn": turn}
         for system, name in sorted(wanted(PUBLISHED, ["plain", "compiled"]))
         for one in results(
             system, name, *[dict.fromkeys(metrics, figures.get(system, 100))] * STAGES[MEASURES[name].stage].rounds
@@ -113,77 +104,40 @@ def full_run() -> list[dict[str, Any]]:
     ]
 
 
-def resume(monkeypatch: pytest.MonkeyPatch, found: list[dict[str, Any]], *flags: str) -> int:
+def show(monkeypatch: pytest.MonkeyPatch, found: list[dict[str, Any]], *flags: str) -> int:
     """Run the benchmark's program on the results of an earlier run, and return its exit code."""
-    path = report.append(found, "abc-publish")
+    path = report.append(found, "run")
     monkeypatch.setattr("sys.argv", ["bench", *[flag.format(path) for flag in flags]])
     return bench_main.main()
 
 
-def test_publishing_replaces_all_results_and_writes_both_tables(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    publish.RUN.write_text('{"commit": "older"}\n')
-    assert resume(monkeypatch, full_run(), "--publish") == 0
-    readme, page = ((tree / name).read_text().replace("\N{MULTIPLICATION SIGN}", "x") for name in ("README", "PAGE"))
+def test_both_tables_come_from_the_packed_rounds() -> None:
+    run = full_run()
+    found = publish.unpacked([publish.packed([one for one in run if one["round"] == number]) for number in range(3)])
+    readme, page = (draw(found).replace("\N{MULTIPLICATION SIGN}", "x") for draw in (publish.headline, publish.table))
     assert (
         "| puts, 50 clients | etcd 100/s | **2.00x** (2.00 to 2.00), 200/s | **3.00x** (3.00 to 3.00), 300/s |"
         in readme
     )
     assert "| **0.33x** (0.33 to 0.33), 300 MiB | `rss-idle` |" in page
-    assert page.count("release 1.2.3 beside etcd 3.7.4") == 1
-    assert page.count("x**") == 2 * len(PUBLISHED)
-    assert report.read(publish.RUN) == full_run()
+    assert page.count("x**") == 2 * sum(bool(row.peers) for row in PUBLISHED)
+    assert "| 300.00 to 300.00, lower is better | `topics-batch-1` |" in page
 
 
 def test_published_row_is_level_if_its_interval_includes_1() -> None:
     run = [one | {"rate": 90 + 20 * one["round"]} if one["system"] == "plain" else one for one in full_run()]
-    assert "| **level**, 1.10\N{MULTIPLICATION SIGN} (0.90 to 1.30), 110/s |" in publish.headline(run)
+    assert "| **level**, 1.09\N{MULTIPLICATION SIGN} (0.69 to 1.72), 110/s |" in publish.headline(run)
 
 
 @pytest.mark.parametrize(
-    ("earlier", "code"), [(range(115, 121), 0), (range(116, 122), 1), (range(104, 110), 1), ([112], 1), ([], 1)]
+    ("earlier", "code"), [(range(113, 119), 0), (range(115, 121), 1), (range(104, 110), 1), ([112], 1), ([], 1)]
 )
 def test_comparison_of_two_runs_succeeds_only_if_their_intervals_overlap(
     tree: Path, monkeypatch: pytest.MonkeyPatch, earlier: list[int], code: int
 ) -> None:
     etcd = rates("etcd", *[100] * 6)
     path = report.append(etcd + rates("plain", *earlier), "earlier")
-    assert resume(monkeypatch, etcd + rates("plain", *range(110, 116)), "--show={}", f"--compare={path}") == code
-
-
-@pytest.mark.parametrize("flags", [["--show={}"], ["--publish", "--row=go-put-50"]])
-def test_nothing_is_published_without_the_flag_or_for_selected_rows(
-    tree: Path, monkeypatch: pytest.MonkeyPatch, flags: list[str]
-) -> None:
-    assert resume(monkeypatch, full_run(), *flags) == 0
-    assert "old" in publish.PAGE.read_text()
-    assert not publish.RUN.exists()
-
-
-@pytest.mark.parametrize(
-    ("change", "reason"),
-    [
-        ({"commit": "def"}, "several commits: abc, def"),
-        ({"measure": "other"}, "valid turns are missing in workflows-1;"),
-        ({"refused": "calls failed"}, "valid turns are missing"),
-    ],
-)
-def test_mixed_or_incomplete_results_are_not_published(tree: Path, change: dict[str, Any], reason: str) -> None:
-    first, *others = full_run()
-    with pytest.raises(publish.UnpublishableError, match=reason):
-        publish.publish([first | change, *others])
-    assert not publish.RUN.exists()
-
-
-@pytest.mark.parametrize(
-    ("commit", "etcd", "reason"), [("abc-dirty", "3.7.4", "differs"), ("abc", "3.5.1", "begun with")]
-)
-def test_publishing_run_does_not_start_with_changed_code_or_another_etcd(
-    tree: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], commit: str, etcd: str, reason: str
-) -> None:
-    monkeypatch.setattr(report, "commit", lambda: commit)
-    monkeypatch.setattr(bench_main, "etcd_release", lambda: etcd)
-    assert resume(monkeypatch, full_run(), "--publish") == 2
-    assert reason in capsys.readouterr().err
+    assert show(monkeypatch, etcd + rates("plain", *range(110, 116)), "--show={}", f"--compare={path}") == code
 
 
 def test_compiled_copy_is_current_only_with_the_same_sources_and_the_released_wheel(tmp_path: Path) -> None:
@@ -196,13 +150,6 @@ def test_compiled_copy_is_current_only_with_the_same_sources_and_the_released_wh
         (tmp_path / name).write_text("changed")
         assert not builds.is_current(tmp_path / "copy", tmp_path)
         (tmp_path / name).write_text("same")
-
-
-def test_the_manual_shows_the_published_results() -> None:
-    found = report.read(publish.RUN)
-    page = publish.PAGE.read_text()
-    assert publish.headline(found) in publish.README.read_text()
-    assert publish.table(found) in page
 
 
 def test_table_shows_an_external_tools_own_verdict() -> None:

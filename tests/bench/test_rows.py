@@ -40,7 +40,7 @@ def test_rows_measures_and_stages_are_consistent() -> None:
 
 def test_published_rows_have_an_interval_and_include_those_of_the_readme() -> None:
     stages = [STAGES[MEASURES[row.measure].stage] for row in PUBLISHED]
-    assert all(Ratio.of([1.0] * stage.rounds * stage.turns).interval for stage in stages)
+    assert all(Ratio.of_rounds([1.0] * stage.rounds).interval for stage in stages)
     assert chosen("readme") == HEADLINES
     assert set(HEADLINES) <= set(PUBLISHED)
 

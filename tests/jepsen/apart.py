@@ -1,10 +1,9 @@
-"""Helpers for commands that repeat `make jepsen`: run it in a subprocess, and write result tables into the manual."""
+"""Helpers for commands that repeat `make jepsen`, each time in a subprocess."""
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -16,8 +15,6 @@ from typing import Any
 
 from tests.jepsen.guard import ROOT
 
-DOCUMENT = ROOT / "docs/internals/fault-injection.md"
-RECORDED = ROOT / "tests" / "jepsen" / "recorded"
 CHECK_SECONDS = 900.0  # the time that a run may take in addition to its time under faults
 POLL_SECONDS = 0.1
 END_SECONDS = 60.0  # how long an interrupted run may take to clean up
@@ -70,19 +67,3 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 
 def row(cells: list[str]) -> str:
     return f"| {' | '.join(cells)} |"
-
-
-def replace(path: Path, text: str) -> None:
-    """Replace the file atomically, because it holds hours of results and the process may be interrupted at any time."""
-    new = path.with_suffix(".new")
-    new.write_text(text)
-    os.replace(new, path)
-
-
-def write_table(name: str, table: str) -> None:
-    """Replace the table between the manual's two marker comments for `name`."""
-    begin = f"<!-- {name}: made by `make jepsen-{name}` -->"
-    end = f"<!-- end of {name} -->"
-    before, found, rest = DOCUMENT.read_text().partition(begin)
-    assert found, f"{DOCUMENT.name} has no place for {name}"
-    replace(DOCUMENT, f"{before}{begin}\n\n{table}\n\n{end}{rest.partition(end)[2]}")

@@ -1,17 +1,15 @@
-"""python -m tests.jepsen.matrix: performs each planned run (plan.py) that has no result for this commit yet.
+"""python -m tests.jepsen.matrix: performs each planned run (plan.py).
 
-Results accumulate in tests/jepsen/recorded/matrix.json under the last commit that changed the server, each with its
-backend and build. After Ctrl-C or SIGTERM, the same command resumes; an unfinished run does not count. A run that does
-not pass is recorded, its files are kept in build/jepsen/matrix, and the matrix continues.
+The files of a run that does not pass are kept in build/jepsen/matrix, and the matrix continues.
 
-Exit codes: 0 if all recorded runs of this commit passed, 1 if one has a violation, 2 if none has but one is unchecked,
+Exit codes: 0 if all runs passed, 1 if one has a violation, 2 if none has but one is unchecked,
 3 if this machine cannot run the test, and 130 if it was interrupted.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
+import random
 import shutil
 import signal
 import sys
@@ -25,7 +23,8 @@ from typing import Any
 from zlib import crc32
 
 from bench.builds import update_compiled
-from tests.jepsen.apart import RECORDED, HarnessFailedError, replace, row, run, write_table
+from tests.evidence.records import RELEASE
+from tests.jepsen.apart import HarnessFailedError, row, run
 from tests.jepsen.backends import AUTO, BACKENDS, choose
 from tests.jepsen.engine import EngineError, EngineOnly, chosen_build
 from tests.jepsen.faults import FAULTS, NEMESES
@@ -33,13 +32,12 @@ from tests.jepsen.faults.scenarios import SCENARIOS
 from tests.jepsen.guard import ROOT
 from tests.jepsen.plan import EVERYTHING, SIZES, Job, plan
 from tests.jepsen.probe import probe
-from tests.jepsen.report import TOGETHER, commit, quantiles
+from tests.jepsen.report import TOGETHER, quantiles
 from tests.jepsen.run import possible, too_small
 from tests.jepsen.verdicts import FAIL, RESUMED_SECONDS, UNDECIDED
 from tests.jepsen.workloads import WORKLOADS
-from tests.support.releases import build_name
+from tests.support.figures import note, note_missing
 
-RESULTS = RECORDED / "matrix.json"
 FOLDER = ROOT / "build" / "jepsen" / "matrix"
 TURNS = 2  # the minimum injections of each fault per run; it does not apply to runs with all faults
 AROUND_SECONDS = 55.0  # the assumed overhead per run, until some runs are recorded
@@ -85,21 +83,6 @@ class Cell:
     @property
     def faults(self) -> int:
         return sum(map(len, self.gaps.values()))
-
-
-def load() -> dict[str, list[Cell]]:
-    kept = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
-    return {at: [Cell(**cell) for cell in cells] for at, cells in kept.items()}
-
-
-def save(kept: dict[str, list[Cell]]) -> None:
-    """Write the results with one line per run, so that Git can merge the results of two branches."""
-    RECORDED.mkdir(exist_ok=True)
-    blocks = []
-    for at, cells in kept.items():
-        lines = ",\n".join("  " + json.dumps(asdict(cell)) for cell in cells)
-        blocks.append(f" {json.dumps(at)}: [\n{lines}\n ]")
-    replace(RESULTS, "{\n" + ",\n".join(blocks) + "\n}\n")
 
 
 def cell_of(report: dict[str, Any], job: Job, took: float) -> Cell:
@@ -178,11 +161,11 @@ def resumed(cells: list[Cell]) -> list[str]:
     return [f"{text} after {soon:,} of them; the longest outage was {max(gaps):.1f} s.", ""] if gaps else []
 
 
-def summary(at: str, cells: list[Cell]) -> list[str]:
+def summary(cells: list[Cell]) -> list[str]:
     lines = []
     for backend, build in dict.fromkeys((cell.backend, cell.build) for cell in cells):
         its = [cell for cell in cells if (cell.backend, cell.build) == (backend, build)]
-        title = f"Measured on {build_name(at)}: the {build} build, `BACKEND={backend}`."
+        title = f"The members ran the {build} build, with `BACKEND={backend}`."
         if (at_once := max(cell.at_once for cell in its)) > 1:
             title += f" Up to {at_once} runs shared the machine, which may have lengthened the write outages."
         lines += [title, "", *workload_table(its), "", *_shortcomings(its)]
@@ -204,11 +187,9 @@ def _shortcomings(cells: list[Cell]) -> list[str]:
     return [*lines, ""] if lines else []
 
 
-def document(kept: dict[str, list[Cell]]) -> str:
-    """Return the tables of the most recently recorded commit."""
-    at, cells = list(kept.items())[-1]
+def document(cells: list[Cell]) -> str:
     title = "Seconds without an acknowledged write, for the faults that came alone:"
-    return "\n".join([*summary(at, cells), title, "", *fault_table(cells)])
+    return "\n".join([*summary(cells), title, "", *fault_table(cells)])
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
@@ -219,12 +200,11 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--scenarios", action="store_true", help="also run the combined scenarios")
     parser.add_argument("--workloads", default=",".join(WORKLOADS), help="only the runs of these, with commas")
     parser.add_argument("--members", type=int, choices=SIZES, help="only the runs with this cluster size")
-    parser.add_argument("--seed", type=int, help="of the plan and its first run; by default, each commit has its own")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="of the first run")
     parser.add_argument("--minutes", type=float, default=10_000.0, help="start no new run after this time")
     parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
     parser.add_argument("--jobs", type=int, default=1, help="how many runs proceed side by side; needs --backend netns")
-    parser.add_argument("--list", action="store_true", help="only list the remaining runs")
-    parser.add_argument("--table", action="store_true", help="only write the recorded results into the manual")
+    parser.add_argument("--list", action="store_true", help="only list the runs")
     given = parser.parse_args(arguments)
     if unknown := set(given.workloads.split(",")) - set(WORKLOADS):
         parser.error(f"unknown workload {min(unknown)}; use some of {', '.join(WORKLOADS)}")
@@ -234,24 +214,19 @@ def parse(arguments: list[str]) -> argparse.Namespace:
 
 
 class Matrix:
-    """Tracks this commit's recorded runs for one backend and build, and performs the missing ones."""
+    """Performs the runs for one backend and build."""
 
     def __init__(self, jobs: list[Job], backend: str, build: str, at_once: int = 1) -> None:
         self.at_once = at_once
         self.jobs = jobs
         self.backend = backend
         self.build = build
-        self.at = commit()
+        self.cells: list[Cell] = []
         self.lost = 0  # consecutive harness failures
-        self.lacking: list[Job] = []  # the jobs at which the harness failed; they are repeated only after a restart
-
-    @property
-    def cells(self) -> list[Cell]:
-        return [cell for cell in load().get(self.at, []) if (cell.backend, cell.build) == (self.backend, self.build)]
 
     @property
     def left(self) -> list[Job]:
-        done = {*(cell.job for cell in self.cells if LOST not in cell.failed), *self.lacking}
+        done = {cell.job for cell in self.cells}
         return [job for job in self.jobs if job not in done]
 
     @property
@@ -291,13 +266,13 @@ class Matrix:
         }
 
     def _folder(self, job: Job) -> Path:
-        return FOLDER / self.at / f"{self.backend}-{self.build}-{job.members}-{job.workload}-{job.seed}"
+        return FOLDER / f"{self.backend}-{self.build}-{job.members}-{job.workload}-{job.seed}"
 
     def _run_one(self, job: Job, flags: dict[str, object], stop: threading.Event) -> Cell:
         begun = time.monotonic()
         report = run(self._folder(job), job.seconds, stop, **flags)
-        if (report["commit"], report["build"]) != (self.at, self.build):
-            raise HarnessFailedError(f"the members ran the {report['build']} build of {report['commit']}")
+        if report["build"] != self.build:
+            raise HarnessFailedError(f"the members ran the {report['build']} build")
         cell = cell_of(report, job, time.monotonic() - begun)
         cell.at_once = self.at_once
         return cell
@@ -310,7 +285,6 @@ class Matrix:
         except HarnessFailedError as error:
             print(f"{_name(job)} HARNESS {error}\n{out}", flush=True)
             self.lost += 1
-            self.lacking.append(job)
             self._save(Cell(*job, self.backend, {}, {}, [LOST], build=self.build, at_once=self.at_once))
             return
         self.lost = 0
@@ -326,12 +300,8 @@ class Matrix:
             shutil.rmtree(out)
 
     def _save(self, cell: Cell) -> None:
-        """Add the result. It replaces that of an earlier attempt at which the harness failed."""
-        kept = load()  # another clone's results may have been merged meanwhile
-        same = (cell.job, cell.backend, cell.build)
-        kept[self.at] = [*(one for one in kept.pop(self.at, []) if (one.job, one.backend, one.build) != same), cell]
-        save(kept)
-        write_table("matrix", document(kept))
+        self.cells.append(cell)
+        note(**asdict(cell))
 
     @property
     def code(self) -> int:
@@ -358,9 +328,6 @@ def build_image() -> bool:
 
 def main(arguments: list[str]) -> int:
     given = parse(arguments)
-    if given.table:
-        write_table("matrix", document(load()))
-        return 0
     found = probe()
     backend = choose(given.backend, found)
     if backend is None:
@@ -369,12 +336,13 @@ def main(arguments: list[str]) -> int:
     nemeses, skipped = possible(tuple(wanted), found)
     for name, why in skipped.items():
         print(f"SKIPPED   {name:<20} {why}")
-    seed = crc32(commit().encode()) % 10**6 if given.seed is None else given.seed  # the same one, in order to resume
-    print(f"seed {seed}")
-    jobs = plan(list(WORKLOADS), nemeses, seed, is_long=given.long)
+        note_missing(name)
+    # The release decides which workload gets which fault, so that parts with different seeds add up to all faults.
+    planned = plan(list(WORKLOADS), nemeses, crc32(RELEASE.encode()), is_long=given.long)
+    jobs = [job._replace(seed=seed) for seed, job in enumerate(planned, given.seed)]
     jobs = [job for job in jobs if job.workload in given.workloads.split(",") and given.members in {None, job.members}]
     matrix = Matrix(jobs, backend, chosen_build(), given.jobs)
-    print(f"commit {matrix.at}, {matrix.build} build: {len(matrix.cells)} runs recorded; {matrix.progress}", flush=True)
+    print(f"seed {given.seed}, {matrix.build} build; {matrix.progress}", flush=True)
     if given.list:
         for job in matrix.left:
             print(f"{job.workload:<10} {job.members} members, seed {job.seed:<3} {job.seconds:.0f} s  {job.nemesis}")
@@ -386,9 +354,9 @@ def main(arguments: list[str]) -> int:
             update_compiled()
         matrix.run(time.monotonic() + given.minutes * 60)
     except KeyboardInterrupt:
-        print("interrupted; unfinished runs do not count, and the same command resumes", flush=True)
+        print("interrupted", flush=True)
         return STOPPED
-    print("\n".join(["", *summary(matrix.at, matrix.cells), matrix.progress]))
+    print("\n".join(["", *summary(matrix.cells), matrix.progress]))
     return matrix.code
 
 

@@ -1,4 +1,4 @@
-"""Tests the plans of the matrix, how it resumes, and how it treats failures of the harness."""
+"""Tests the plans of the matrix, its tables, and how it treats failures of the harness."""
 
 import math
 import threading
@@ -43,24 +43,16 @@ def test_other_seeds_plan_other_pairs():
     assert len(set().union(*map(pairs, range(30)))) > 0.9 * len(WORKLOADS) * len(FAULTS)
 
 
-@pytest.fixture(autouse=True)
-def without_git(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(matrix, "build_name", lambda _: "release 1.0.0")
-
-
 def cell(job: Job, took: float = 0.0) -> Cell:
     return Cell(*job, "docker", {"ok": 10}, {}, [], took, "compiled", dict.fromkeys(job.nemesis.split(","), 2))
 
 
-def test_recorded_run_counts_only_for_its_size_backend_and_build(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finished_run_counts_only_for_its_size() -> None:
     jobs = [Job("register", "x,y", 1, 90.0, 5), Job("set", "y,z", 2, 90.0, 5), Job("register", "x,y", 1, 90.0, 3)]
-    monkeypatch.setattr(matrix, "commit", lambda: "now")
-    monkeypatch.setattr(matrix, "load", lambda: {"before": [cell(jobs[1])], "now": [cell(jobs[0])]})
     same = Matrix(jobs, "docker", "compiled")
-    other = Matrix(jobs, "docker", "plain")
+    same.cells.append(cell(jobs[0]))
     assert (same.left, same.flags(jobs[1])["tested"]) == (jobs[1:], "x,y")
     assert (same.flags(jobs[2])["members"], same.flags(jobs[2])["tested"]) == (3, "")
-    assert (other.left, other.flags(jobs[1])["tested"]) == (jobs, "")
 
 
 def test_remaining_time_is_estimated_from_the_recorded_runs() -> None:
@@ -71,8 +63,8 @@ def test_remaining_time_is_estimated_from_the_recorded_runs() -> None:
 def test_generated_tables_report_violations_and_outages() -> None:
     good = replace(cell(Job("register", "kill-one", 1, 90.0, 5), 120.0), gaps={"kill-one": [0.1, 1.5]})
     bad = replace(good, workload="set", seed=7, build="plain", gaps={"kill-one": [4.0]}, failed=["set: FAIL"])
-    text = document({"abc": [good, bad]})
-    assert "Measured on release 1.0.0: the compiled build, `BACKEND=docker`" in text
+    text = document([good, bad])
+    assert "the compiled build, with `BACKEND=docker`" in text
     assert "| `register` | 5 | 1 | 2 | 10 | 0 | 0 |" in text
     assert "| `set` | 5 | 1 | 1 | 10 | 1 | 0 |" in text
     assert "| `workflows` | 5 | 0 | 0 | 0 | 0 | 0 |" in text
@@ -81,7 +73,6 @@ def test_generated_tables_report_violations_and_outages() -> None:
     assert "Not injected with 5 members: `isolate`, " in text
     assert "| `kill-one` | register set | 4 | 3 | 1.5 | 4.0 |" in text
     assert "Writes resumed within 3.5 s after 2 of them; the longest outage was 4.0 s." in text
-    assert document({"older": [bad], "abc": [good, bad]}) == text
 
 
 @pytest.mark.parametrize(
@@ -96,11 +87,7 @@ def test_generated_tables_report_violations_and_outages() -> None:
 )
 def test_table_separates_violations_from_unchecked_runs(failed: list[str], columns: str) -> None:
     one = replace(cell(Job("register", "kill-one", 1, 90.0, 3)), failed=failed)
-    assert f"| all |  | 1 | 0 | 10 | {columns} |" in document({"abc": [one]})
-
-
-def test_recorded_results_load() -> None:
-    assert "| `workflows` |" in document(matrix.load())
+    assert f"| all |  | 1 | 0 | 10 | {columns} |" in document([one])
 
 
 @pytest.mark.slow
@@ -118,12 +105,11 @@ def fake_runs(
     def fake(out: Path, seconds: float, stop: threading.Event, **flags: Any) -> dict[str, Any]:
         out.mkdir(parents=True, exist_ok=True)
         during(flags["seed"], stop)
-        about = {"commit": "now", "build": "plain", "options": {"backend": "netns", "members": 5}}
+        about = {"build": "plain", "options": {"backend": "netns", "members": 5}}
         return about | {"faults": [], "operations": {}, "verdicts": []}
 
-    fakes = {"run": fake, "commit": lambda: "now", "write_table": lambda *_: None}
-    for name, value in (fakes | {"FOLDER": tmp_path, "RESULTS": tmp_path / "matrix.json"}).items():
-        monkeypatch.setattr(matrix, name, value)
+    monkeypatch.setattr(matrix, "run", fake)
+    monkeypatch.setattr(matrix, "FOLDER", tmp_path)
     return Matrix([Job("register", "kill-one", seed, 90.0, 5) for seed in range(4)], "netns", "plain", at_once=2)
 
 
@@ -132,12 +118,10 @@ def test_runs_proceed_side_by_side_and_each_is_recorded_once(monkeypatch: pytest
     four = fake_runs(monkeypatch, tmp_path, lambda *_: pair.wait(60))
     four.run(math.inf)
     assert sorted(one.seed for one in four.cells) == [0, 1, 2, 3]
-    assert "Up to 2 runs shared the machine" in document(matrix.load())
+    assert "Up to 2 runs shared the machine" in document(four.cells)
 
 
-def test_run_that_the_harness_loses_is_unchecked_until_a_resumed_matrix_repeats_it(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_run_that_the_harness_loses_is_unchecked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     lost = {2}
 
     def during(seed: int, _: threading.Event) -> None:
@@ -148,9 +132,6 @@ def test_run_that_the_harness_loses_is_unchecked_until_a_resumed_matrix_repeats_
     four = fake_runs(monkeypatch, tmp_path, during)
     four.run(math.inf)
     assert ([one.seed for one in four.cells if one.is_unchecked], four.code) == ([2], 2)
-    resumed = Matrix(four.jobs, "netns", "plain")
-    resumed.run(math.inf)
-    assert (len(resumed.cells), resumed.code) == (4, 0)
 
 
 def test_interruption_stops_the_other_runs_and_records_none_of_them(

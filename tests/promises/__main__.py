@@ -2,8 +2,10 @@
 
 import argparse
 import os
+import shutil
 import subprocess
 import sys
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +15,8 @@ import pytest
 from tests.promises import results
 from tests.promises.selection import selected_files
 from tests.promises.tree import build, commit_id
+from tests.support.figures import note
+from tests.support.parts import add_part_option
 
 
 def run_pytest(tree: Path, files: list[str], workers: int) -> bool:
@@ -60,6 +64,7 @@ def main() -> None:
     parser.add_argument("paths", nargs="*", help="run only the selected files whose paths begin like this")
     parser.add_argument("--package", help="the commit to test instead of the working tree")
     parser.add_argument("--workers", type=int, default=2, help="the number of pytest's processes")
+    add_part_option(parser)
     options = parser.parse_intermixed_args()
 
     try:
@@ -73,6 +78,9 @@ def main() -> None:
             parser.error(f"no selected file of the release begins with {path}")
     if options.paths:
         files = [file for file in files if file.startswith(tuple(options.paths))]
+    files = [file for file in files if options.part.has(file)]
+    if not files:
+        parser.error("this part has no file")
 
     results.begin(tree, release)
     has_finished = run_tests(tree, files, options.workers)
@@ -83,9 +91,13 @@ def main() -> None:
         if "::" not in result.test or result.test.partition("::")[0] in files
     ]
     is_kept = results.report(outcomes)
+    broken = {result.test.partition("[")[0] for result in outcomes if result.outcome in ("failed", "unfinished")}
+    note(**Counter(result.outcome for result in outcomes), failures=sorted(broken))
     if not has_finished:
-        sys.exit("pytest stopped early; the same command resumes")
-    sys.exit(0 if is_kept else 1)
+        sys.exit("pytest stopped early")
+    if not is_kept:
+        sys.exit(1)
+    shutil.rmtree(tree, ignore_errors=True)
 
 
 if __name__ == "__main__":

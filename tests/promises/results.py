@@ -1,4 +1,4 @@
-"""The outcomes of a run, which are saved test by test so that it can resume, and the verdict on them."""
+"""The outcomes of a run, which are saved test by test since a test may kill its process, and the verdict on them."""
 
 import json
 import tomllib
@@ -39,11 +39,8 @@ def exceptions(release: str) -> list[Result]:
 
 
 def begin(tree: Path, release: str) -> None:
-    """Leave a result only for the tests that need not run: those that have passed, and the exceptions."""
-    passed = [result for result in load(tree).values() if result.outcome == "passed"]
-    excepted = exceptions(release)
-    (tree / FILE).unlink(missing_ok=True)
-    for result in passed + excepted:
+    """Give the exceptions their result, so that they do not run."""
+    for result in exceptions(release):
         save(tree, result)
 
 

@@ -37,9 +37,7 @@ def test_the_files_that_the_check_names_exist() -> None:
 
 
 @pytest.mark.parametrize("broken", [Result("b", "failed"), Result("b", "unfinished")])
-def test_a_broken_test_fails_the_run_and_runs_again(tmp_path: Path, broken: Result) -> None:
+def test_a_broken_test_fails_the_run(tmp_path: Path, broken: Result) -> None:
     results.save(tmp_path, Result("a", "passed"))
     results.save(tmp_path, broken)
     assert not results.report(list(results.load(tmp_path).values()))
-    results.begin(tmp_path, "a release without exceptions")
-    assert list(results.load(tmp_path)) == ["a"]

@@ -1,12 +1,12 @@
 """Builds the folder in which the check runs: a release, whose code is replaced by the package under test."""
 
-import hashlib
 import io
 import shutil
 import subprocess
 import sys
 import sysconfig
 import tarfile
+import tempfile
 import venv
 from pathlib import Path
 
@@ -52,20 +52,15 @@ def combine(release: Files, package: Files) -> Files:
 
 
 def build(release: str, package: str | None) -> Path:
-    """Return the folder for two commits. Without `package`, the working tree is tested.
-
-    The folder's name depends on its contents, so a run never resumes with the results of other code.
-    """
+    """Return a new folder for two commits. Without `package`, the working tree is tested."""
     files = combine(committed_files(release), committed_files(package) if package else working_files())
-    digest = hashlib.sha256(repr(sorted(files.items())).encode()).hexdigest()
-    tree = ROOT / "build" / "promises" / f"{release[:8]}-{digest[:8]}"
-    ready = tree / ".ready"
-    if not ready.exists():
-        shutil.rmtree(tree, ignore_errors=True)
-        for path, data in files.items():
-            _write(tree / path, data)
-        _create_environment(tree)
-        ready.touch()
+    trees = ROOT / "build" / "promises"
+    trees.mkdir(parents=True, exist_ok=True)
+    tree = Path(tempfile.mkdtemp(prefix=f"{release[:8]}-", dir=trees))
+    tree.chmod(0o755)
+    for path, data in files.items():
+        _write(tree / path, data)
+    _create_environment(tree)
     shutil.copytree(Path(__file__).parent, tree / "tests" / "promises", dirs_exist_ok=True)
     return tree
 

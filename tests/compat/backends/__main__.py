@@ -17,6 +17,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tests.compat.backends.suite import ROOT, Suite, conda, prepare
+from tests.support.figures import note_row
 
 NAMES = sorted(file.stem.removesuffix("_suite") for file in Path(__file__).parent.glob("*_suite.py"))
 OUTPUT = ROOT / "build/backend-tests"
@@ -60,6 +61,7 @@ def report(suite: Suite, side: str, outcomes: dict[str, str], log: Path) -> bool
     """Print the result of one backend, and return whether it passed all tests that apply to kvstore."""
     others = {test: outcome for test, outcome in outcomes.items() if outcome != "passed"}
     print(f"  {side:<10} passed {len(outcomes) - len(others)} of {len(outcomes)}  ({log.relative_to(ROOT)})")
+    note_row("backends", [suite.title, side], [len(outcomes), len(outcomes) - len(others)])
     is_passed = bool(outcomes)
     for test, outcome in others.items():
         reasons = [reason for pattern, reason in suite.not_applicable.items() if fnmatchcase(test, f"*{pattern}")]

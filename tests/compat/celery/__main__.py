@@ -1,11 +1,9 @@
 """`make suite WHAT=celery-tests`: run Celery's own integration tests on Redis and on kvstore, and compare the outcomes.
 
-The outcomes on Redis are kept for later runs. The run fails unless kvstore passes 95 % of the tests that Redis passes,
-and each other one has a reason.
+The run fails unless kvstore passes 95 % of the tests that Redis passes, and each other one has a reason.
 """
 
 import argparse
-import json
 import os
 import shutil
 import subprocess
@@ -16,6 +14,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tests.compat.backends.suite import ROOT, Source, Suite, conda, prepare
+from tests.support.figures import note_row
 
 OUTPUT = ROOT / "build/celery-tests"
 TARGET = 0.95
@@ -65,38 +64,18 @@ SUITE = Suite(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, epilog="Other arguments are passed to pytest on kvstore.")
+    parser = argparse.ArgumentParser(description=__doc__, epilog="Other arguments are passed to pytest.")
     parser.add_argument("--shards", type=int, default=8, help="how many run in parallel; the tests mostly wait")
-    parser.add_argument("--failed", action="store_true", help="repeat only the tests that have failed, on both sides")
     options, arguments = parser.parse_known_args()
     folder = prepare(SUITE)
     if not shutil.which("redis-server"):
         conda("redis-server")  # the shards cannot download it
 
-    kept_on_redis = folder.parent / f"celery-{SUITE.sources[0].version}-on-redis.json"
-    kept_on_kvstore = OUTPUT / "kvstore.json"
-    if not options.failed:
-        kept_on_kvstore.unlink(missing_ok=True)
     with ThreadPoolExecutor() as threads:
-        runs = [threads.submit(resume, "kvstore", kept_on_kvstore, folder, options.shards, arguments)]
-        if options.failed or not kept_on_redis.exists():
-            runs.append(threads.submit(resume, "redis", kept_on_redis, folder, options.shards, ()))
-    for side in runs:
-        side.result()
-    on_redis = json.loads(kept_on_redis.read_text())
-    on_kvstore = json.loads(kept_on_kvstore.read_text())
-    return 0 if report(on_redis, on_kvstore) else 1
-
-
-def resume(side: str, kept: Path, folder: Path, shards: int, arguments: Sequence[str]) -> None:
-    """Run all tests, or if the file has their outcomes, those that have failed. A busy machine fails some."""
-    outcomes = json.loads(kept.read_text()) if kept.exists() else {}
-    failed = [test for test, outcome in outcomes.items() if outcome not in ("passed", "skipped")]
-    if not outcomes:
-        outcomes = run(side, folder, shards, ["t/integration", *arguments])
-    elif failed:  # in the order of their files, because the last one sets up Django for the whole process
-        outcomes |= run(side, folder, min(shards, 1 + len(failed) // 5), [*sorted(failed), *arguments])
-    kept.write_text(json.dumps(outcomes))
+        runs = [
+            threads.submit(run, side, folder, options.shards, ["t/integration", *arguments]) for side in SUITE.sides
+        ]
+    return 0 if report(*(side.result() for side in runs)) else 1
 
 
 def run(side: str, folder: Path, shards: int, arguments: Sequence[str]) -> dict[str, str]:
@@ -116,11 +95,16 @@ def run(side: str, folder: Path, shards: int, arguments: Sequence[str]) -> dict[
         sys.exit("pytest could not run the tests; see the logs")
 
     outcomes: dict[str, str] = {}
+    repeated = set()
     for shard in range(shards):
         for line in (output / f"{shard}.tsv").read_text().splitlines():
             test, outcome = line.split("\t")
+            if outcome == "rerun":
+                repeated.add(test)
             if outcome == "rerun" or outcomes.get(test) != "failed":  # a failed subtest fails the whole try
                 outcomes[test] = outcome
+    passed = {test for test, outcome in outcomes.items() if outcome == "passed"}
+    note_row("celery", [side], [len(outcomes), len(passed - repeated), len(passed & repeated)])
     return outcomes
 
 

@@ -3,14 +3,13 @@
     python -m tests.compat.suites.etcd_tests [--release 3.7.4] [--only REGEX] [--results FOLDER]
 
 The tests come from etcd's published Go module and stay outside the project. Each runs alone, first against etcd. A test
-that etcd fails or skips on this machine is not run against kvstore. Each test's output is kept in the results folder,
-and a later run resumes from there. The exit code is 1 if kvstore fails a test that differences.tsv does not explain.
+that etcd fails or skips on this machine is not run against kvstore. Each test's output is kept in the results folder.
+The exit code is 1 if kvstore fails a test that differences.tsv does not explain.
 """
 
 import argparse
 import contextlib
 import ctypes
-import functools
 import re
 import shutil
 import subprocess
@@ -20,7 +19,8 @@ from pathlib import Path
 import psutil
 
 from tests.compat.suites import modules
-from tests.jepsen.report import commit
+from tests.support.figures import note, note_row
+from tests.support.parts import add_part_option
 
 HERE = Path(__file__).parent
 KVSTORE_ETCD = Path(sys.executable).with_name("kvstore-etcd")
@@ -37,6 +37,7 @@ def main() -> int:
     parser.add_argument("--release", default=modules.ETCD, help="the release of etcd and its tests")
     parser.add_argument("--only", default=".", help="run only tests matching this regular expression")
     parser.add_argument("--results", type=Path, default=Path("build/etcd-tests"), help="where the tests' output goes")
+    add_part_option(parser)
     options = parser.parse_args()
     built = modules.etcd(options.release)
     results = options.results / options.release
@@ -45,15 +46,9 @@ def main() -> int:
     verdicts = {}
     for suite in SUITES:
         for test in tests_of(built, suite):
-            if re.search(options.only, test):
+            if re.search(options.only, test) and options.part.has(test):
                 verdicts[suite, test] = run_on_both(built, suite, test, results)
     return report(options.release, verdicts)
-
-
-@functools.cache
-def our_folder() -> str:
-    """Return the folder name for kvstore's results. It includes the commit, so a run never reuses older results."""
-    return f"kvstore-{commit()}"
 
 
 def tests_of(built: Path, suite: str) -> list[str]:
@@ -68,30 +63,27 @@ def run_on_both(built: Path, suite: str, test: str, results: Path) -> tuple[str,
     if theirs != "PASS":
         return theirs, "SKIP"
     # The time limit is tight because some tests wait indefinitely for a line of etcd's log.
-    return theirs, run(built, KVSTORE_ETCD, suite, test, results / our_folder(), 60 + 5 * seconds)[0]
+    return theirs, run(built, KVSTORE_ETCD, suite, test, results / "kvstore", 60 + 5 * seconds)[0]
 
 
 def run(built: Path, server: Path, suite: str, test: str, results: Path, limit: float) -> tuple[str, float]:
-    """Run a test unless its log already exists. Return its verdict and its duration in seconds."""
+    """Run a test. Return its verdict and its duration in seconds."""
     log = results / suite / f"{test}.log"
-    if not log.exists():
-        programs = results / "bin"
-        programs.mkdir(parents=True, exist_ok=True)
-        for name, program in {"etcd": server, "etcdctl": built / "etcdctl", "etcdutl": built / "etcdutl"}.items():
-            (programs / name).unlink(missing_ok=True)
-            (programs / name).symlink_to(program.absolute())
-        log.parent.mkdir(exist_ok=True)
-        where = built / "tests" / suite
-        for left in where.glob("*.etcd"):  # left by tests that use the default data directory
-            shutil.rmtree(left)
-        unfinished = log.with_suffix(".part")
-        with unfinished.open("w") as output, contextlib.suppress(subprocess.TimeoutExpired):
-            command = [built / f"{suite}.test", f"-bin-dir={programs.absolute()}", "-test.v", f"-test.run=^{test}$"]
-            how = {"cwd": where, "stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            subprocess.run(command, timeout=limit, check=False, **how)
-        end_children()
-        unfinished.rename(log)
-        print(f"{results.name} {suite} {test}: {verdict(log, test)[0]}", flush=True)
+    programs = results / "bin"
+    programs.mkdir(parents=True, exist_ok=True)
+    for name, program in {"etcd": server, "etcdctl": built / "etcdctl", "etcdutl": built / "etcdutl"}.items():
+        (programs / name).unlink(missing_ok=True)
+        (programs / name).symlink_to(program.absolute())
+    log.parent.mkdir(exist_ok=True)
+    where = built / "tests" / suite
+    for left in where.glob("*.etcd"):  # left by tests that use the default data directory
+        shutil.rmtree(left)
+    with log.open("w") as output, contextlib.suppress(subprocess.TimeoutExpired):
+        command = [built / f"{suite}.test", f"-bin-dir={programs.absolute()}", "-test.v", f"-test.run=^{test}$"]
+        how = {"cwd": where, "stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+        subprocess.run(command, timeout=limit, check=False, **how)
+    end_children()
+    print(f"{results.name} {suite} {test}: {verdict(log, test)[0]}", flush=True)
     return verdict(log, test)
 
 
@@ -114,6 +106,7 @@ def report(release: str, verdicts: dict[tuple[str, str], tuple[str, str]]) -> in
     print(f"\n| etcd {release}'s tests | etcd passes | of these kvstore passes |\n|---|---|---|")
     for suite in SUITES:
         measured = [ours for (place, _), (theirs, ours) in verdicts.items() if (place, theirs) == (suite, "PASS")]
+        note_row("etcd-tests", [f"tests/{suite}"], [len(measured), measured.count("PASS")])
         print(f"| tests/{suite} | {len(measured)} | {measured.count('PASS')} |")
     print("\n| kvstore does not pass | reason |\n|---|---|")
     failed = [test for (_, test), (theirs, ours) in verdicts.items() if theirs == "PASS" and ours != "PASS"]
@@ -123,6 +116,7 @@ def report(release: str, verdicts: dict[tuple[str, str], tuple[str, str]]) -> in
         failed = [test for test in failed if test not in here]
         if here:
             print(f"| {', '.join(here)} | {reason} |")
+    note(failures=failed)
     if failed:
         print(f"| {', '.join(failed)} | **not explained** |")
     lacking = [test for (_, test), (theirs, _) in verdicts.items() if theirs == "FAIL"]

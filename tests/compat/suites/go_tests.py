@@ -1,4 +1,4 @@
-"""Runs one test of a compiled Go suite, and keeps its output so that a later run need not repeat it."""
+"""Runs one test of a compiled Go suite, and keeps its output."""
 
 import contextlib
 import ctypes
@@ -13,25 +13,22 @@ VERDICT = re.compile(r"^ *--- (PASS|FAIL|SKIP): (\S+) \(", re.MULTILINE)
 
 
 def run(command: list[str | Path], test: str, log: Path, *, cwd: Path, seconds: int, **variables: str | Path) -> str:
-    """Return the test's output, from `log` if that exists. The variables are added to the test's environment."""
-    if not log.exists():
-        log.parent.mkdir(parents=True, exist_ok=True)
-        # An aborted test leaves its servers running. Adopt such orphans, so that they can be killed.
-        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-        unfinished = log.with_suffix(".part")
-        with unfinished.open("w") as output, contextlib.ExitStack() as stack:
-            stack.callback(end_children)
-            subprocess.run(
-                [*command, "-test.v", f"-test.run=^{test}$", f"-test.timeout={seconds}s"],
-                cwd=cwd,
-                env=os.environ | variables,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                check=False,
-            )
-        unfinished.rename(log)
-        print(f"{os.path.relpath(log)}: {verdicts(log.read_text(errors='replace'), test)[test]}", flush=True)
+    """Return the test's output, which is also in `log`. The variables are added to the test's environment."""
+    log.parent.mkdir(parents=True, exist_ok=True)
+    # An aborted test leaves its servers running. Adopt such orphans, so that they can be killed.
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    with log.open("w") as output, contextlib.ExitStack() as stack:
+        stack.callback(end_children)
+        subprocess.run(
+            [*command, "-test.v", f"-test.run=^{test}$", f"-test.timeout={seconds}s"],
+            cwd=cwd,
+            env=os.environ | variables,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            check=False,
+        )
+    print(f"{os.path.relpath(log)}: {verdicts(log.read_text(errors='replace'), test)[test]}", flush=True)
     return log.read_text(errors="replace")
 
 

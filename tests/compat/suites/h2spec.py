@@ -2,8 +2,8 @@
 
     python -m tests.compat.suites.h2spec [--release 3.7.4] [--results FOLDER]
 
-Each member is tested with and without TLS. h2spec's reports are kept in the results folder, and a later run reuses
-etcd's. The exit code is 1 if kvstore does not pass a case that etcd passes.
+Each member is tested with and without TLS. h2spec's reports are kept in the results folder.
+The exit code is 1 if kvstore does not pass a case that etcd passes.
 """
 
 import argparse
@@ -18,6 +18,7 @@ from pathlib import Path
 from tests.compat.suites import modules
 from tests.compat.suites.batching_relay import batching_relay
 from tests.support.cluster import Cluster
+from tests.support.figures import note_row
 from tests.support.ports import free_ports
 
 MODES = ("tls", "plain")
@@ -36,7 +37,9 @@ def main() -> int:
     ours = {mode: run(None, mode, options.results / "kvstore") for mode in MODES}
     print(f"\n| h2spec {modules.H2SPEC} | cases | etcd {options.release} passes | kvstore passes |\n|---|---|---|---|")
     for mode in MODES:
-        print(f"| {mode} | {len(theirs[mode])} | {sum(theirs[mode].values())} | {sum(ours[mode].values())} |")
+        counts = [len(theirs[mode]), sum(theirs[mode].values()), sum(ours[mode].values())]
+        note_row("h2spec", ["with TLS" if mode == "tls" else "without TLS"], counts)
+        print(f"| {mode} | {' | '.join(map(str, counts))} |")
     missed = [
         f"{mode}: {case}" for mode in MODES for case, passed in theirs[mode].items() if passed and not ours[mode][case]
     ]
@@ -48,26 +51,25 @@ def main() -> int:
 def run(program: list[str] | None, mode: str, results: Path) -> dict[str, bool]:
     """Run h2spec on `program`, or on kvstore if None. Return whether each case passed; a skip counts as a failure."""
     report = results / f"{mode}.xml"
-    if program is None or not report.exists():
-        report.unlink(missing_ok=True)
-        results.mkdir(parents=True, exist_ok=True)
-        h2spec = modules.h2spec()
-        (tls_port,) = free_ports(1)
-        with tempfile.TemporaryDirectory() as folder:
-            cluster = Cluster(1, Path(folder), program=program)
-            (member,) = cluster.members
-            member.arguments += [
-                f"--listen-client-urls={member.client_url},https://127.0.0.1:{tls_port}",
-                "--auto-tls",
-                f"--max-concurrent-streams={STREAMS}",
-            ]
-            port, flags = (tls_port, ["--tls", "--insecure"]) if mode == "tls" else (member.client_port, [])
-            # h2spec writes frames one by one, and fails a server that responds before the faulty frame has arrived. The
-            # relay makes the frames arrive together.
-            with cluster, batching_relay(port) as relayed, report.with_suffix(".log").open("w") as log:
-                target = ["--host=127.0.0.1", f"--port={relayed}", *flags]
-                command = [h2spec, *target, "--strict", f"--junit-report={report}"]
-                subprocess.run(command, stdout=log, stderr=log, check=False)
+    report.unlink(missing_ok=True)
+    results.mkdir(parents=True, exist_ok=True)
+    h2spec = modules.h2spec()
+    (tls_port,) = free_ports(1)
+    with tempfile.TemporaryDirectory() as folder:
+        cluster = Cluster(1, Path(folder), program=program)
+        (member,) = cluster.members
+        member.arguments += [
+            f"--listen-client-urls={member.client_url},https://127.0.0.1:{tls_port}",
+            "--auto-tls",
+            f"--max-concurrent-streams={STREAMS}",
+        ]
+        port, flags = (tls_port, ["--tls", "--insecure"]) if mode == "tls" else (member.client_port, [])
+        # h2spec writes frames one by one, and fails a server that responds before the faulty frame has arrived. The
+        # relay makes the frames arrive together.
+        with cluster, batching_relay(port) as relayed, report.with_suffix(".log").open("w") as log:
+            target = ["--host=127.0.0.1", f"--port={relayed}", *flags]
+            command = [h2spec, *target, "--strict", f"--junit-report={report}"]
+            subprocess.run(command, stdout=log, stderr=log, check=False)
     cases = {}
     numbers = Counter[str]()
     for section, title, problem in CASE.findall(report.read_text(errors="replace")):

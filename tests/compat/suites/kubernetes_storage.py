@@ -3,7 +3,7 @@
     python -m tests.compat.suites.kubernetes_storage [--release 0.37.2] [--only REGEX] [--results FOLDER]
 
 Each test runs alone, first against etcd. It is run against kvstore if it has started a server and etcd has passed it or
-one of its subtests. A later run resumes from the results folder. The exit code is 1 if either server fails a test.
+one of its subtests. The exit code is 1 if either server fails a test.
 """
 
 import argparse
@@ -13,7 +13,9 @@ import sys
 from pathlib import Path
 
 from tests.compat.suites import go_tests, modules
-from tests.compat.suites.etcd_tests import KVSTORE_ETCD, our_folder
+from tests.compat.suites.etcd_tests import KVSTORE_ETCD
+from tests.support.figures import note, note_row
+from tests.support.parts import add_part_option
 
 STARTED = "starting a server"  # printed by go/run_server.go
 TEST_SECONDS = 1200
@@ -24,6 +26,7 @@ def main() -> int:
     parser.add_argument("--release", default=modules.KUBERNETES, help="the release of k8s.io/apiserver")
     parser.add_argument("--only", default=".", help="run only the PACKAGE/TEST that match this regular expression")
     parser.add_argument("--results", type=Path, default=Path("build/kubernetes-storage"), help="where the output goes")
+    add_part_option(parser)
     options = parser.parse_args()
     built = modules.storage_tests(options.release)
     etcd = modules.programs(modules.ETCD)[0] / "etcd"
@@ -36,13 +39,16 @@ def main() -> int:
         theirs = {}
         ours = {}
         for test in tests_of(built, package):
-            if re.search(options.only, f"{package}/{test}"):
+            if re.search(options.only, f"{package}/{test}") and options.part.has(test):
                 found = run(built, etcd, package, test, results / "etcd")
                 theirs |= found
                 if "PASS" in found.values():
-                    ours |= run(built, KVSTORE_ETCD, package, test, results / our_folder())
+                    ours |= run(built, KVSTORE_ETCD, package, test, results / "kvstore")
         passed = [name for name, word in theirs.items() if word == "PASS"]
         both = [name for name in passed if ours.get(name) == "PASS"]
+        for kind, is_subtest in ("tests", False), ("subtests", True):
+            counts = [sum(("/" in name) == is_subtest for name in names) for names in (theirs, passed, both)]
+            note_row("kubernetes-storage", [f"pkg/storage/{package}, {kind}"], counts)
         compared += len(passed)
         rows.append(f"| pkg/storage/{package} | {count(list(theirs))} | {count(passed)} | {count(both)} |")
         theirs_failed += [f"{package}/{name} ({word})" for name, word in theirs.items() if word != "PASS"]
@@ -51,6 +57,7 @@ def main() -> int:
     print(f"| etcd {modules.ETCD} passes | of these kvstore passes |", "|---|---|---|---|", *rows, sep="\n")
     print("\netcd does not pass:", ", ".join(theirs_failed) or "none")
     print("kvstore does not pass:", ", ".join(ours_failed) or "none")
+    note(failures=ours_failed)
     return 1 if ours_failed or not compared or any(name.endswith("(FAIL)") for name in theirs_failed) else 0
 
 

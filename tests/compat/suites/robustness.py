@@ -2,8 +2,8 @@
 
     python -m tests.compat.suites.robustness [--release 3.7.4] [--first 46] [--only REGEX] [--results FOLDER]
 
-Each scenario runs once on each server, and a later run resumes from the results folder. The exit code is 1 if kvstore
-does not pass a scenario, or if a known bug is not detected.
+Each scenario runs once on each server. The exit code is 1 if kvstore does not pass a scenario, or if a known bug
+is not detected.
 """
 
 import argparse
@@ -13,9 +13,10 @@ import sys
 from pathlib import Path
 
 from tests.compat.suites import go_tests, modules
-from tests.compat.suites.etcd_tests import our_folder
 from tests.jepsen.mutants import case
 from tests.sim.mutants.mutant import ROOT, mutated
+from tests.support.figures import note, note_row
+from tests.support.parts import add_part_option
 
 TEST = "TestScenario"
 TEST_SECONDS = 480
@@ -31,19 +32,20 @@ def main() -> int:
     parser.add_argument("--first", type=int, help="run only so many scenarios; the first 46 have every fault")
     parser.add_argument("--only", default=".", help="run only the scenarios and bugs that match this expression")
     parser.add_argument("--results", type=Path, default=Path("build/robustness"), help="where the output goes")
+    add_part_option(parser)
     options = parser.parse_args()
     built = modules.robustness(options.release)
     results = options.results.absolute() / options.release
     names = scenarios(built)
     outcomes = {
-        name: (run(built, name, results / "etcd", None), run(built, name, results / our_folder(), ROOT))
+        name: (run(built, name, results / "etcd", None), run(built, name, results / "kvstore", ROOT))
         for name in names[: options.first]
-        if re.search(options.only, name)
+        if re.search(options.only, name) and options.part.has(name)
     }
     bugs = {
-        bug: hunt(built, bug, names, results / f"{our_folder()}-{bug}")
+        bug: hunt(built, bug, names, results / f"kvstore-{bug}")
         for bug in MUTANTS
-        if re.search(options.only, bug)
+        if re.search(options.only, bug) and options.part.has(bug)
     }
     if not outcomes and not bugs:
         parser.error("no scenario or bug matches")
@@ -103,11 +105,16 @@ def report(release: str, outcomes: dict[str, tuple[str, str]], bugs: dict[str, t
     for title, pattern in ("regressions", "^Issue"), ("three members", "Size3$"), ("one member", "Size1$"):
         pairs = [pair for name, pair in outcomes.items() if re.search(pattern, name)]
         passes = [sum(pair[side] == "PASS" for pair in pairs) for side in (0, 1)]
+        note_row("robustness", [title], [len(pairs), *passes])
         print(f"| {title} | {len(pairs)} | {passes[0]} | {passes[1]} |")
     failed = {name: pair for name, pair in outcomes.items() if pair != ("PASS", "PASS")}
     if failed:
         print("\n| not passed by both | etcd | kvstore |\n|---|---|---|")
         print(*(f"| {name} | {theirs} | {ours} |" for name, (theirs, ours) in failed.items()), sep="\n")
+    note(failures=[name for name, (_, ours) in failed.items() if ours != "PASS"])
+    for bug, found in bugs.items():
+        scenario, objection = found or ("none", "")
+        note_row("known-bugs", [f"`{bug}`"], [scenario, objection.partition(":")[0]])
     if bugs:
         print("\n| known bug | detected in | objection |\n|---|---|---|")
         print(*(f"| {bug} | {' | '.join(found or ('**none**', ''))} |" for bug, found in bugs.items()), sep="\n")

@@ -1,6 +1,6 @@
 """`make fuzz`: fuzz each parser for some minutes of CPU time, and print a table. Exits with 1 if there is a finding.
 
-A run resumes as long as the code is the same. After a change the time starts again, but the corpus stays.
+The corpus stays for later runs.
 """
 
 import argparse
@@ -12,38 +12,30 @@ from pathlib import Path
 
 from tests.fuzz.guided.targets import NAMES
 from tests.fuzz.guided.worker import read_result, save_finding, update_result
-
-SOURCES = ("kvstore", "raft", "tests/fuzz/guided")
-
-
-def code_digest() -> str:
-    files = sorted(file for source in SOURCES for file in Path(source).rglob("*.py"))
-    return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+from tests.support.figures import note_row
 
 
 def findings(folder: Path) -> list[Path]:
     return sorted(folder.glob("findings/*.txt"))
 
 
-def prepare(folder: Path, digest: str) -> None:
-    """Discard the results if the code has changed. Inputs that failed move to the corpus, to be checked again."""
+def prepare(folder: Path) -> None:
+    """Discard the last run's results. Inputs that failed move to the corpus, to be checked again."""
     for part in ("corpus", "findings"):
         (folder / part).mkdir(parents=True, exist_ok=True)
-    if read_result(folder).get("code") == digest:
-        return
     for report in findings(folder):
         data = report.with_suffix("")
         data.replace(folder / "corpus" / hashlib.sha1(data.read_bytes()).hexdigest())
         report.unlink()
     commit = subprocess.run(["git", "describe", "--always", "--dirty"], capture_output=True, text=True, check=False)
-    update_result(folder, code=digest, commit=commit.stdout.strip(), seconds=0, inputs=0, lines=0, reached=0)
+    update_result(folder, commit=commit.stdout.strip(), seconds=0, inputs=0, lines=0, reached=0)
 
 
-def work(name: str, folder: Path, *seconds: str) -> None:
+def work(name: str, folder: Path, *arguments: str) -> None:
     """Run a worker. If it does not exit normally, the input that it was checking is a finding."""
-    command = [sys.executable, "-m", "tests.fuzz.guided.worker", name, str(folder), *seconds]
+    command = [sys.executable, "-m", "tests.fuzz.guided.worker", name, str(folder), *arguments]
     (folder / "current").write_bytes(b"")
-    path = folder / ("fuzz.log" if seconds else "replay.log")
+    path = folder / ("fuzz.log" if arguments else "replay.log")
     with path.open("w") as log:
         code = subprocess.run(command, stdout=log, stderr=log, check=False).returncode
     if code:
@@ -72,21 +64,22 @@ def main() -> None:
         "--minutes", type=float, default=20, help="for each target; with 0, the corpus is only replayed"
     )
     parser.add_argument("--corpora", type=Path, help="add the corpora of another checkout's build/fuzz first")
+    parser.add_argument("--seed", type=int, default=0, help="by default, the fuzzer draws one")
     options = parser.parse_args()
     if unknown := set(options.targets) - set(NAMES):
         parser.error(f"{', '.join(sorted(unknown))}: the targets are {', '.join(NAMES)}")
     folders = [Path("build/fuzz", name) for name in options.targets or NAMES]
-    digest = code_digest()
     print("| target | commit | minutes | inputs | corpus | lines reached | findings |\n|---|---|--:|--:|--:|--:|--:|")
     for folder in folders:
-        prepare(folder, digest)
+        prepare(folder)
         if options.corpora:
             shutil.copytree(options.corpora / folder.name / "corpus", folder / "corpus", dirs_exist_ok=True)
-        if read_result(folder)["seconds"] < 60 * options.minutes:
-            update_result(folder, lines=0)
-            work(folder.name, folder, str(60 * options.minutes))
-        if options.corpora or not read_result(folder)["lines"]:
-            work(folder.name, folder)
+        if options.minutes:
+            work(folder.name, folder, str(60 * options.minutes), str(options.seed))
+        work(folder.name, folder)
+        result = read_result(folder)
+        cells = [round(result["seconds"] / 60), result["inputs"], len(findings(folder))]
+        note_row("fuzz", [f"`{folder.name}`"], cells)
         print(row(folder), flush=True)
     reports = [report for folder in folders for report in findings(folder)]
     for report in reports:

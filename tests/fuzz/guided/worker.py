@@ -1,4 +1,4 @@
-"""`python -m tests.fuzz.guided.worker TARGET FOLDER [SECONDS]`: fuzz until SECONDS are spent, or replay the corpus.
+"""`python -m tests.fuzz.guided.worker TARGET FOLDER [SECONDS SEED]`: fuzz for SECONDS, or replay the corpus.
 
     FOLDER/corpus/     the inputs that reach new code
            findings/   NAME is an input that fails, and NAME.txt its traceback
@@ -86,8 +86,8 @@ class Worker:
         files = {module.__file__ for name, module in sys.modules.items() if f"{name}.".startswith(prefixes)}
         return [one for one in gc.get_objects() if type(one) is FunctionType and one.__code__.co_filename in files]
 
-    def fuzz(self, seconds: float) -> None:
-        """Run atheris until the target has used `seconds` of CPU time in total, then exit the process."""
+    def fuzz(self, seconds: float, random_seed: int) -> None:
+        """Run atheris until the target has used `seconds` of CPU time, then exit the process."""
         import atheris
 
         for seed in self._target.seeds():
@@ -99,8 +99,9 @@ class Worker:
         words.write_text(
             "".join('"\\x' + word.hex(" ").replace(" ", "\\x") + '"\n' for word in [CUT, *self._target.WORDS])
         )
-        before = read_result(self._folder)
-        inputs, saved, began = before["inputs"], before["seconds"], time.process_time() - before["seconds"]
+        inputs = 0
+        saved = 0.0
+        began = time.process_time()
 
         def check_and_count(data: bytes) -> None:
             nonlocal inputs, saved
@@ -113,6 +114,7 @@ class Worker:
                     os._exit(0)  # exit here, because libFuzzer's own time limit counts wall time and not CPU time
 
         options = [
+            f"-seed={random_seed}",
             f"-dict={words}",
             f"-max_len={INPUT_BYTES_MAX}",
             f"-timeout={NEVER}",
@@ -152,6 +154,6 @@ def _lines(code: CodeType) -> Iterator[tuple[str, int]]:
 if __name__ == "__main__":
     worker = Worker(targets.load(sys.argv[1]), Path(sys.argv[2]))
     if sys.argv[3:]:
-        worker.fuzz(float(sys.argv[3]))
+        worker.fuzz(float(sys.argv[3]), int(sys.argv[4]))
     else:
         worker.replay()

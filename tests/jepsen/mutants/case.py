@@ -46,7 +46,7 @@ class Case:
 
     @property
     def mutant(self) -> Mutant:
-        return Mutant(self.name, "", self.bug, "member", self.edits, "")
+        return Mutant(self.name, "", self.bug, "member", self.edits)
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,7 @@ from tests.jepsen.sick.probes import NGINX, Probes, nginx
 from tests.jepsen.sick.verdict import availability, describe
 from tests.jepsen.workloads import WORKLOADS
 from tests.support.cluster import Member
+from tests.support.figures import note_row
 from tests.support.waiting import wait_for
 
 ROLES = ("leader", "follower")
@@ -75,8 +76,13 @@ class SickRun(Run):
             clients = self._results[case] = probes.finish(began)
         print(f"{case} ({victim.name}, {time.strftime('%X', time.localtime(began))})")
         if self._language == "python":
-            print("  direct:", describe([client for client in clients if "nginx" not in client.name]))
-            print("  nginx: ", describe([client for client in clients if "nginx" in client.name]), flush=True)
+            direct = [client for client in clients if "nginx" not in client.name]
+            proxied = [client for client in clients if "nginx" in client.name]
+            print("  direct:", describe(direct))
+            print("  nginx: ", describe(proxied), flush=True)
+            pauses = [f"{max(client.pause for client in group):.1f}" for group in (direct, proxied)]
+            failed = sum(client.failed for client in clients)
+            note_row("sick", [fault, role], [*pauses, failed, sum(client.has_lost_lock for client in clients)])
         else:
             print(" ", describe(clients, without=("feed", "lock")), flush=True)
 
@@ -101,11 +107,13 @@ def main() -> int:
     parser.add_argument("--code", default="", help="the checkout of another release, for members and Python clients")
     parser.add_argument("--workload", choices=list(WORKLOADS), default="register")
     parser.add_argument("--out", type=Path, default=ROOT / "build/jepsen/sick")
+    parser.add_argument("--seed", type=int, default=Options.seed)
     given = parser.parse_args()
     cases = list(product(given.faults, given.roles))
     options = Options(
         given.workload,
         nemeses=(),
+        seed=given.seed,
         seconds=HELD_SECONDS * len(cases),
         members=given.members,
         clients=given.members,

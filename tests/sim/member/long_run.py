@@ -1,12 +1,10 @@
 """python -m tests.sim.member.long_run MINUTES: simulates seed after seed, on all cores.
 
-Each outcome is kept in build/sim under a hash of the code. The same command therefore resumes, until the runs together
-have had all cores for MINUTES. That is measured as CPU time, so other work on the machine does not shorten the search.
-The exit code is 0 only if no seed of this code has violated anything.
+Each process gets MINUTES of CPU time, so other work on the machine does not shorten the search. The exit code is 0 only
+if no seed has violated anything.
 """
 
 import argparse
-import json
 import multiprocessing
 import os
 import random
@@ -14,20 +12,19 @@ import signal
 import sys
 import time
 import traceback
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import count
-from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
 from raft.testing.sim.campaign import INTERRUPTED, line
-from tests.jepsen.report import commit
 from tests.sim.member.cli import new_totals, repro
-from tests.sim.member.plan import Outcome, Plan, run
-from tests.sim.mutants.mutant import FOLDERS, ROOT, source_of
+from tests.sim.member.marks import MARKS
+from tests.sim.member.plan import WORKLOADS, Outcome, Plan, run
+from tests.support.figures import note
 
 CORES: Final = os.cpu_count() or 1
-RESULTS: Final = ROOT / "build" / "sim"
 SEED_SECONDS_MAX: Final = 1800  # without a timeout, a pool waits forever for a killed worker
 TWICE_EVERY: Final = 50  # every 50th seed is run twice, to check that it is deterministic
 
@@ -46,74 +43,62 @@ def simulate(seed: int) -> Outcome:
 
 def timed(seed: int) -> tuple[Outcome, float]:
     began = time.process_time()
-    return simulate(seed), (time.process_time() - began) / CORES
+    return simulate(seed), time.process_time() - began
 
 
-class Journal:
-    """The outcomes so far. Each is stored with its duration: its CPU seconds divided by the number of cores."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self.outcomes: list[Outcome] = []
-        self.seconds = 0.0
-        for text in path.read_text().splitlines() if path.exists() else []:
-            seconds, fields = json.loads(text)
-            self.outcomes.append(Outcome(**fields))
-            self.seconds += seconds
-
-    def add(self, outcome: Outcome, seconds: float) -> None:
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        with self._path.open("a") as file:
-            file.write(json.dumps([seconds, vars(outcome)]) + "\n")
-        self.outcomes.append(outcome)
-        self.seconds += seconds
-
-
-def extend(journal: Journal, seconds: float, jobs: int) -> None:
-    done = {outcome.seed for outcome in journal.outcomes}
-    first = random.randrange(10**9)
-    print(f"seeds from {first}", flush=True)
-    seeds = (seed for seed in count(first) if seed not in done)
+def search(first: int, cpu_seconds: float, jobs: int) -> Iterator[tuple[Outcome, float]]:
+    """Yield the outcome and the CPU time of each seed, until they have had `cpu_seconds` together."""
+    seeds = count(first)
     finished: SimpleQueue[tuple[Outcome, float]] = SimpleQueue()
     running = 0
     with multiprocessing.Pool(jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
-        while running or journal.seconds < seconds:
-            while running < jobs and journal.seconds < seconds:
+        while running or cpu_seconds > 0:
+            while running < jobs and cpu_seconds > 0:
                 pool.apply_async(timed, (next(seeds),), callback=finished.put)
                 running += 1
             outcome, spent = finished.get(timeout=SEED_SECONDS_MAX)
-            journal.add(outcome, spent)
+            cpu_seconds -= spent
             running -= 1
-            if not outcome.ok:
-                print(line(outcome), flush=True)
+            yield outcome, spent
 
 
-def report(journal: Journal) -> str:
+def report(outcomes: list[Outcome], cpu_seconds: float) -> None:
     totals = new_totals()
-    lines = []
-    for outcome in journal.outcomes:
+    for outcome in outcomes:
         totals.add(outcome)
-        if not outcome.ok:
-            lines += [line(outcome), f"repro: {repro(Plan.of(outcome.seed))}"]
-    hours = sum(outcome.seconds for outcome in journal.outcomes) / 3600
-    summary = f"commit {commit(FOLDERS['member'])}: {hours:.2f} simulated hours in {journal.seconds / 60:.0f} minutes"
-    return "\n".join([*lines, totals.report(), summary])
+    print(totals.report())
+    marks = {*MARKS, *(mark for workload in WORKLOADS.values() for mark in workload.marks)}
+    note(
+        seeds=len(outcomes),
+        cpu_seconds=round(cpu_seconds),
+        simulated_seconds=round(sum(outcome.seconds for outcome in outcomes)),
+        commits=sum(outcome.commits for outcome in outcomes),
+        marks=len(marks),
+        never=sorted(mark for mark in marks if not any(outcome.marks[mark] for outcome in outcomes)),
+        failures=[f"seed {outcome.seed}" for outcome in outcomes if not outcome.ok],
+    )
 
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.member.long_run", description=__doc__)
     parser.add_argument("minutes", type=float)
     parser.add_argument("--jobs", type=int, default=CORES, help="seeds at a time")
+    parser.add_argument("--first", type=int, default=random.randrange(10**9), help="the first seed")
     options = parser.parse_args(arguments)
-    journal = Journal(RESULTS / f"member-{source_of('member')[:12]}.jsonl")
-    print(f"{len(journal.outcomes):,} seeds in {journal.seconds / 60:.0f} minutes are recorded", flush=True)
+    print(f"seeds from {options.first}", flush=True)
+    outcomes = []
+    cpu_seconds = 0.0
     code = 0
     try:
-        extend(journal, options.minutes * 60, options.jobs)
+        for outcome, spent in search(options.first, 60 * options.minutes * options.jobs, options.jobs):
+            outcomes.append(outcome)
+            cpu_seconds += spent
+            if not outcome.ok:
+                print(line(outcome), f"repro: {repro(Plan.of(outcome.seed))}", sep="\n", flush=True)
     except KeyboardInterrupt:
         code = INTERRUPTED
-    print(report(journal))
-    return code if all(outcome.ok for outcome in journal.outcomes) else 1
+    report(outcomes, cpu_seconds)
+    return code if all(outcome.ok for outcome in outcomes) else 1
 
 
 if __name__ == "__main__":

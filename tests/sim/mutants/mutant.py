@@ -18,7 +18,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
-from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,17 +29,6 @@ MODULES = {
     "test": "pytest",
     "apply": "tests.properties.apply",
     "isolation": "tests.properties.isolation",
-}
-FOLDERS = {  # by level: the folders whose code a cached result depends on
-    "raft": ["raft"],
-    "paper": ["raft", "tests/raft/paper"],
-    "member": ["raft", "kvstore", "tests/sim/member", "tests/workloads"],
-    "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
-    "backups": ["raft", "kvstore", "tests/sim/member", "tests/sim/backups"],
-    "test": ["raft", "kvstore", "tests"],
-    "front_door": ["raft", "tests/sim/front_door"],
-    "apply": ["kvstore", "tests/sim/member", "tests/properties/apply"],
-    "isolation": ["kvstore", "tests/sim/member", "tests/properties/isolation"],
 }
 
 
@@ -64,7 +52,6 @@ class Mutant:
     bug: str
     level: str
     edits: tuple[Edit, ...]
-    digest: str  # the hash of the mutant's TOML file
     arguments: tuple[str, ...] = ()
 
     @property
@@ -87,18 +74,12 @@ class Mutant:
                 path.write_text(self.edited(file, path.read_text()))
 
 
-def source_of(level: str) -> str:
-    files = [path for folder in FOLDERS[level] for path in sorted((ROOT / folder).rglob("*.py"))]
-    return sha256(b"".join([path.read_bytes() for path in files])).hexdigest()
-
-
 def load(path: Path) -> Mutant:
-    data = path.read_bytes()
-    fields = tomllib.loads(data.decode())
+    fields = tomllib.loads(path.read_text())
     edits = tuple(Edit(**edit) for edit in fields["edit"])
     level = fields.get("level", "raft")
     arguments = ("--noconftest", "tests/raft/paper") if level == "paper" else tuple(fields.get("arguments", "").split())
-    return Mutant(path.stem, fields["scenario"], fields["bug"], level, edits, sha256(data).hexdigest(), arguments)
+    return Mutant(path.stem, fields["scenario"], fields["bug"], level, edits, arguments)
 
 
 def load_all() -> list[Mutant]:

@@ -16,24 +16,23 @@ from tests.compat.conformance.differential import record
 from tests.compat.conformance.differential.generator import HOW_OFTEN, Generator
 from tests.compat.conformance.differential.servers import REFERENCES, running_pair
 from tests.compat.conformance.differential.shrink import report
+from tests.compat.suites import modules
+from tests.support.figures import note
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.compat.conformance.differential", description=__doc__.splitlines()[0])
-    parser.add_argument("--reference", "--judge", choices=list(REFERENCES), default="3.5.1", help="the etcd version")
+    parser.add_argument(
+        "--reference", "--judge", choices=[*REFERENCES, modules.ETCD], default="3.5.1", help="the etcd version"
+    )
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--cases", type=int, default=1_000_000_000)
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--theme", choices=list(HOW_OFTEN), help="generate only cases of this kind")
     parser.add_argument("--members", type=int, choices=(1, 3), default=1)
     parser.add_argument("--jwt", action="store_true", help="use JWTs, which carry the auth revision")
-    parser.add_argument(
-        "--record", action="store_true", help="add the result to docs/internals/differential-testing.md"
-    )
     options = parser.parse_args()
-    commit = record.commit() if options.record else ""
-    begin = time.monotonic()
-    deadline = begin + options.seconds
+    deadline = time.monotonic() + options.seconds
     cases = differences = 0
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -47,6 +46,7 @@ def main() -> int:
                 found = report(pair, Generator(seed, pair.served, options.members, options.theme).case())
             except grpc.RpcError as error:
                 print(f"=== seed {seed}: stopping because a server does not respond: {error}", flush=True)
+                differences += 1
                 break
             if found:
                 differences += 1
@@ -56,11 +56,15 @@ def main() -> int:
         f"{cases} cases from seed {options.seed}, {pair.coverage.operations} operations compared with etcd"
         f" {options.reference}, {differences} cases differ"
     )
-    if options.record:
-        run = {"commit": commit, "reference": options.reference, "members": options.members, "cases": cases}
-        run["kind"] = record.RANDOM
-        run |= {"operations": pair.coverage.operations, "differences": differences}
-        record.add({**run, "seconds": round(time.monotonic() - begin)}, pair.coverage)
+    note(
+        reference=options.reference,
+        kind=record.RANDOM,
+        members=options.members,
+        cases=cases,
+        operations=pair.coverage.operations,
+        differences=differences,
+        **pair.coverage.as_json(),
+    )
     return 1 if differences else 0
 
 

@@ -132,7 +132,7 @@ class Coverage:
 
     def report(self, reference: str) -> str:
         """Return a summary of a few lines for the terminal."""
-        lacks = LACKS[reference]
+        lacks = LACKS.get(reference, {})
         calls = ", ".join(f"{name} {count}" for name, count in sorted(self.calls.items()))
         missing = [name for name in RPCS if not self.calls_of(name) and name not in lacks]
         reached = [f"{text} ({self.errors[text]})" for text in ERRORS if self.errors[text]]

@@ -15,6 +15,7 @@ from tests.compat.conformance.differential.runner import Pair
 from tests.compat.conformance.differential.sides import LOST, Side
 from tests.compat.conformance.etcd import ETCD, Members
 from tests.compat.conformance.rpcs import RPCS
+from tests.compat.suites import modules
 from tests.support.cluster import Cluster
 
 REFERENCES = {"3.5.1": ETCD, "3.4.23": Path("/usr/bin/etcd")}
@@ -35,12 +36,13 @@ def is_installed(version: str) -> bool:
 @contextlib.contextmanager
 def running_pair(folder: Path, members: int, reference: str = "3.5.1", *, jwt: bool = False) -> Iterator[Pair]:
     """Start both servers. With three kvstore members, requests go to a follower, so they pass through the leader."""
+    program = REFERENCES.get(reference) or modules.programs(reference)[0] / "etcd"
     flags = []
     if jwt:
         (folder / "secret").write_bytes(SECRET)
         flags = [f"--auth-token=jwt,priv-key={folder / 'secret'},sign-method=HS256,ttl=10m"]
     with contextlib.ExitStack() as stack:
-        etcd = stack.enter_context(Members(folder / "etcd", 1, program=REFERENCES[reference], flags=flags))
+        etcd = stack.enter_context(Members(folder / "etcd", 1, program=program, flags=flags))
         ours = stack.enter_context(Cluster(members, folder / "ours", flags=flags))
         leader = ours.wait_leader()
         asked = next((member for member in ours.members if member is not leader), leader)

@@ -3,25 +3,20 @@
 import argparse
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 from tests.compat.conformance.differential import record
 from tests.compat.conformance.differential.coverage import Coverage
 from tests.compat.conformance.differential.servers import REFERENCES
 from tests.compat.conformance.rare.scenarios import SCENARIOS
+from tests.support.figures import note
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.compat.conformance.rare", description=__doc__.splitlines()[0])
     parser.add_argument("--reference", "--judge", choices=list(REFERENCES), default="3.5.1", help="the etcd version")
     parser.add_argument("--only", default="", help="run only scenarios whose name contains this text")
-    parser.add_argument(
-        "--record", action="store_true", help="add the result to docs/internals/differential-testing.md"
-    )
     options = parser.parse_args()
-    commit = record.commit() if options.record else ""
-    begin = time.monotonic()
     whole = Coverage()
     differences = 0
     played = 0
@@ -41,16 +36,15 @@ def main() -> int:
     print(
         f"{played} scenarios, {whole.operations} responses compared with etcd {options.reference}, {differences} differ"
     )
-    if options.record:
-        run = {
-            "commit": commit,
-            "reference": options.reference,
-            "kind": record.SCENARIOS,
-            "members": 3,
-            "cases": played,
-        }
-        run |= {"operations": whole.operations, "differences": differences}
-        record.add({**run, "seconds": round(time.monotonic() - begin)}, whole)
+    note(
+        reference=options.reference,
+        kind=record.SCENARIOS,
+        members=3,
+        cases=played,
+        operations=whole.operations,
+        differences=differences,
+        **whole.as_json(),
+    )
     return 1 if differences or missed else 0
 
 

@@ -1,0 +1,108 @@
+"""Tests that every test belongs to CI or to a job, and that the manual's tables follow from the records."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.evidence import tables
+from tests.evidence.jobs import APART, JOBS
+from tests.evidence.outside_ci import left_by_ci
+from tests.evidence.records import PASSED, Attempt, Records
+from tests.evidence.rows import counts, ranges
+from tests.support.builds import ROOT
+
+pytestmark = pytest.mark.slow
+
+CI_TIERS = {"test": "not slow and not long", "test-slow": "slow and not long"}
+ALL_KINDS = """
+import pytest
+slow, long = pytest.mark.slow, pytest.mark.long
+@pytest.mark.parametrize("case", [pytest.param(0, marks=marks) for marks in ([], [slow], [long], [slow, long])])
+def test_it(case): pass
+"""
+COLLECT = "import pytest\nfor words in {}: pytest.main(['--co', '-q', '-Wignore', '-ptests.support.tiers', *words])"
+
+
+def test_ci_and_the_parts_of_a_job_run_each_kind_of_test_exactly_once(tmp_path):
+    for target, markers in CI_TIERS.items():
+        assert re.search(rf'^{target}:.*\n.* -m "{markers}" ', (ROOT / "Makefile").read_text(), re.MULTILINE)
+    in_ci = """\nmake test\nmake test-slow ARGS="$(sed -n 's/^tests/--ignore=&/p' .ci/before-release | xargs)"\n"""
+    assert in_ci in (ROOT / ".ci/run").read_text()
+
+    names = ["left/test_a.py", "leftover/test_b.py", "e2e/test_c.py", "e2e/test_d.py"]
+    files = {f"tests/{name}": ALL_KINDS for name in names}
+    files |= {"pytest.ini": "", ".ci/before-release": "# Comment\ntests/left\ntests/e2e/test_c.py\n"}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    selections = [
+        ["-m", CI_TIERS["test"]],
+        ["-m", CI_TIERS["test-slow"], *(f"--ignore={path}" for path in left_by_ci(tmp_path))],
+        *(["-ptests.evidence.outside_ci", f"--part={number}/2"] for number in (1, 2)),
+    ]
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-c", COLLECT.format(selections)]
+    output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True)
+    collected = [line for line in output.splitlines() if "::test_it" in line]
+    assert len(collected) == len(set(collected)) == 4 * len(names), output
+
+
+def test_every_test_file_is_in_all_parts_of_one_job():
+    def files_below(paths):
+        assert all((ROOT / path).exists() for path in paths)
+        prefixes = tuple(f"{Path(path)}/" for path in paths)
+        return {file for file in parts if f"{file}/".startswith(prefixes)}
+
+    parts = {str(path.relative_to(ROOT)): [] for path in ROOT.glob("tests/**/test_*.py")}
+    for job in JOBS:
+        if job.is_named("tests"):
+            assert set(re.findall(r"--deselect=(\S+)", job.command)) <= set(APART)
+            given = [word for word in shlex.split(job.command) if word.startswith("tests/")]
+            for file in files_below(given) - files_below(re.findall(r"--ignore=(\S+)", job.command)):
+                parts[file] += re.findall(r"--part=(\S+)", job.command) or ["1/1"]
+    for file, its in parts.items():
+        assert its, file
+        assert its == [f"{number + 1}/{len(its)}" for number in range(len(its))], file
+
+
+@pytest.mark.parametrize("test", APART)
+def test_deselected_test_has_a_job_of_its_own(test):
+    file, function = test.split("::")
+    assert (ROOT / file).read_text().count(f"def {function}") == 1
+    assert sum(test in job.command for job in JOBS if job.is_named("extra")) == 1
+
+
+def test_each_name_selects_one_job_and_each_table_has_jobs():
+    assert all(sum(other.is_named(job.name) for other in JOBS) == 1 for job in JOBS)
+    assert all(any(job.is_named(table.jobs) for job in JOBS) for table in tables.TABLES)
+
+
+def attempt(job, table, *cells):
+    return Attempt(
+        job, "now", "code", None, "a machine", PASSED, figures=[{"table": table, "labels": [], "cells": cells}]
+    )
+
+
+def test_count_is_of_the_first_try_and_a_figure_is_a_range():
+    runs = [[attempt("a", "t", 10, 8), attempt("a", "t", 10, 10)], [attempt("b", "t", 10, 9)]]
+    assert counts("t", "run | passed", runs).endswith("\n| 20 | 17 (later 19) |")
+    assert ranges("t", "run | passed", runs).endswith("\n| 10 | 8 to 10 |")
+
+
+def test_table_stays_until_each_of_its_jobs_has_figures(tmp_path, monkeypatch):
+    monkeypatch.setattr(tables, "ROOT", tmp_path)
+    page = tmp_path / tables.SIMULATION
+    page.parent.mkdir(parents=True)
+    page.write_text("<!-- mutants -->\nold\n<!-- /mutants -->\n")
+    records = Records(tmp_path)
+    jobs = [job for job in JOBS if job.is_named("mutants")]
+    for job in jobs:
+        assert "old" in page.read_text()
+        records.save(attempt(job.name, "mutants", 2, 1))
+        tables.publish(records)
+    assert f"| {2 * len(jobs)} | {len(jobs)} |" in page.read_text()

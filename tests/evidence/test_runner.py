@@ -1,0 +1,146 @@
+"""Tests the runner of `make evidence` with small jobs, in a checkout that has one file."""
+
+import shutil
+import signal
+import subprocess
+import sys
+
+import psutil
+import pytest
+
+from tests.evidence import cli
+from tests.evidence.job import Job
+from tests.evidence.records import Records, code_hash
+from tests.support.builds import ROOT
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+import signal, sys
+from pathlib import Path
+from tests.evidence import cli, runner
+from tests.evidence.job import Job
+signal.signal(signal.SIGTERM, signal.default_int_handler)
+runner.GRACE_SECONDS = 0
+root = Path(sys.argv[1])
+cli.main([], {jobs}, root, root / "records", print)
+"""
+
+
+@pytest.fixture
+def root(tmp_path):
+    (tmp_path / "checkout/kvstore").mkdir(parents=True)
+    (tmp_path / "checkout/kvstore/version.py").write_text("1.0.dev0")
+    return tmp_path / "checkout"
+
+
+def evidence(root, jobs, *arguments):
+    return cli.main(list(arguments), jobs, root, root / "records", print)
+
+
+def attempts(root):
+    return Records(root / "records").all()
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_killed_run_leaves_no_process_and_resumes_in_another_checkout(root, number):
+    # This server is an orphan with a session of its own, and ignores SIGINT.
+    server = "(setsid sh -c 'echo $$ >new; mv new pid; exec sleep 600' &)"
+    jobs = [
+        Job("first", 1, "true", is_alone=True),
+        Job("second", 1, f"test -e go || {{ {server}; sleep 600; }} # {{seed}}", is_alone=True),
+    ]
+    with subprocess.Popen([sys.executable, "-c", PROGRAM.format(jobs=jobs), root], cwd=ROOT) as runner:
+        try:
+            wait_for((root / "pid").exists, "the server runs", 120)
+            processes = psutil.Process(runner.pid).children(recursive=True)
+        finally:
+            runner.send_signal(number)
+    assert int((root / "pid").read_text()) in [process.pid for process in processes]
+    wait_for(lambda: all(map(has_exited, processes)), "all processes have exited", 120)
+    assert evidence(root, jobs, "--check") == 1
+
+    other = shutil.copytree(root, root.with_name("other"), ignore=shutil.ignore_patterns("build"))
+    (other / "go").touch()
+    assert evidence(other, jobs) == 0
+    first, stopped, resumed = attempts(other)
+    assert [first.result, stopped.result, resumed.result] == ["passed", "interrupted", "passed"]
+    assert stopped.seed == resumed.seed is not None
+    assert str(root.parent) not in (other / "records/second.jsonl").read_text()
+
+
+def has_exited(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_neither_a_later_pass_nor_new_code_hides_a_failure(root, capsys):
+    jobs = [Job("planted", 1, "test -e fixed")]
+    assert evidence(root, jobs) == 1
+    (root / "fixed").touch()
+    assert evidence(root, jobs) == 1
+    [failure] = attempts(root)
+    assert evidence(root, jobs, "--again") == 1
+    (root / "kvstore/fix.py").touch()
+    assert evidence(root, jobs) == 1
+    assert [attempt.result for attempt in attempts(root)] == ["failed", "passed", "passed"]
+    assert evidence(root, jobs, "--check") == evidence(root, [], "--check") == 1
+
+    (root / "records/failures.toml").write_text(f'resolved."{failure.id}" = "A file was missing."')
+    capsys.readouterr()
+    assert evidence(root, jobs, "--check") == 0
+    assert f"failed: {failure.id}" in capsys.readouterr().out
+
+
+def test_job_that_hangs_fails_and_needs_a_pass_unless_that_is_accepted(root, monkeypatch):
+    monkeypatch.setattr(Job, "seconds_max", 0)
+    monkeypatch.setattr("tests.evidence.runner.GRACE_SECONDS", 0)
+    jobs = [Job("hang", 1, "sleep 600")]
+    assert evidence(root, jobs) == 1
+    [failure] = attempts(root)
+    assert (failure.result, failure.detail) == ("failed", "timed out")
+    for table, code in ("resolved", 1), ("accepted", 0):
+        (root / "records/failures.toml").write_text(f'{table}."{failure.id}" = "It sleeps."')
+        assert evidence(root, jobs, "--check") == code
+
+
+def test_check_names_what_is_missing_not_run_or_of_other_code(root, capsys):
+    jobs = [
+        Job("a-program", 1, "true", needs=("no-such-program",)),
+        Job("a-setup", 1, "true", setup="false"),
+        Job("a-skip", 1, """echo '{"missing": "a test"}' >$EVIDENCE_FIGURES"""),
+        Job("ab", 1, "true"),
+        Job("edit", 1, "touch kvstore/new.py"),
+    ]
+    assert evidence(root, jobs, "edit") == evidence(root, jobs, "a") == 1
+    capsys.readouterr()
+    assert evidence(root, jobs, "--check") == 1
+    assert capsys.readouterr().out.splitlines()[:-1] == [
+        "not run: a-program: needs no-such-program",
+        "not run: a-setup: `false` failed",
+        "not run: a-skip: left out a test",
+        "missing: ab",
+        "of other code: edit",
+    ]
+
+
+def test_jobs_share_the_machine_unless_they_need_it_alone(root):
+    meet = "touch {0}; until test -e {1}; do sleep 0.05; done; touch {0}.done"
+    jobs = [
+        Job("alone", 1, "test -e a.done -a -e b.done", is_alone=True),
+        Job("a", 1, meet.format("a", "b")),
+        Job("b", 1, meet.format("b", "a")),
+    ]
+    assert evidence(root, jobs, "--slots=3") == 0
+
+
+def test_pages_and_the_step_to_the_release_keep_the_hash(root):
+    before = code_hash(root)
+    (root / "kvstore/README.md").touch()
+    (root / "kvstore/version.py").write_text("1.0")
+    assert code_hash(root) == before
+    (root / "kvstore/app.js").touch()
+    assert code_hash(root) != before
