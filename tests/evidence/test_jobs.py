@@ -15,6 +15,7 @@ from tests.evidence.outside_ci import left_by_ci
 from tests.evidence.records import PASSED, Attempt, Records
 from tests.evidence.rows import counts, ranges
 from tests.support.builds import ROOT
+from tools.pages import filled
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +81,11 @@ def test_deselected_test_has_a_job_of_its_own(test):
 def test_each_name_selects_one_job_and_each_table_has_jobs():
     assert all(sum(other.is_named(job.name) for other in JOBS) == 1 for job in JOBS)
     assert all(any(job.is_named(table.jobs) for job in JOBS) for table in tables.TABLES)
+
+
+def test_each_table_has_its_place_in_the_manual():
+    for table in tables.TABLES:
+        assert "new figures" in filled(ROOT / table.page, table.place, "new figures")
 
 
 def attempt(job, table, *cells):
