@@ -434,7 +434,7 @@ def test_astray_runs_are_selected_even_if_the_member_ignores_the_filters(browser
         async with app:
             await submit_astray_run(app.client, "stray-acme", "strays", "acme")
             await submit_astray_run(app.client, "stray-bolt", "strays", "bolt")
-            await submit_astray_run(app.client, "refunded", "strays", "acme", is_astray=False)
+            await submit_astray_run(app.client, "failed-acme", "strays", "acme", is_astray=False)
 
     asyncio.run(submit())
     browser.run("""{
