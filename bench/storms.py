@@ -24,7 +24,7 @@ from bench.delays import go_program
 from tests.jepsen.guard import Guarded
 from tests.jepsen.sick.faults import cpu_quota
 from tests.jepsen.sick.probes import experiences
-from tests.support.figures import note_row
+from tests.support.figures import note_failure, note_row
 
 STORMS: Final = ("mutex", "transactions", "values", "lists", "watchers", "reconnects", "expiry", "logins")
 GOODPUTS: Final = ("goodput-transactions", "goodput-puts")
@@ -196,6 +196,7 @@ async def print_tables(options: argparse.Namespace, cgroup: str) -> bool:
             if outcome.cells:
                 note_row(measure.__name__, [workload, system], [*outcome.cells, verdict])
             if missed and system == "kvstore":
+                note_failure(workload)
                 has_passed = False
     return has_passed
 

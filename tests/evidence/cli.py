@@ -41,6 +41,7 @@ def main(arguments: list[str], table: list[Job], root: Path, folder: Path, publi
         try:
             runner = Runner(root, options.slots)
             records = Records(folder)
+            runner.recover(records)
             due = jobs if options.again else _due(jobs, records, code_hash(root))
             print(_plan(due, options.slots), flush=True)
             runner.run(due, records)
@@ -84,9 +85,8 @@ def _check(jobs: list[Job], left_out: set[str], records: Records, code: str) -> 
         print(
             f"{FAILED}: {attempt.id}, code {attempt.code}, seed {attempt.seed or 'fixed'}, {attempt.detail}: {reason}"
         )
-        for figure in attempt.figures:
-            for name in figure.get("failures", []):
-                print(f"    {name}")
+        for name in attempt.failures:
+            print(f"    {name}")
     unexplained = sum(map(records.is_open, failures))
     counts = ", ".join(f"{count} {state}" for state, count in Counter(states.values()).items())
     print(f"jobs on code {code}: {counts}; failed attempts: {len(failures)}, not explained: {unexplained}")

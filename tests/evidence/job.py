@@ -4,13 +4,15 @@ import os
 import shutil
 from dataclasses import dataclass
 
+from tests.jepsen.engine import lacking_engine
+
 
 @dataclass(frozen=True)
 class Job:
     name: str
     minutes: float  # the expected duration on two cores, without the first build of its tools
     command: str  # for bash, at the top of the checkout; `{seed}` stands for the attempt's seed
-    needs: tuple[str, ...] = ()  # programs, or the capabilities that `_is_available` knows
+    needs: tuple[str, ...] = ()  # programs, or the capabilities that `_why_missing` knows
     setup: str = ""  # fetches or builds outside programs; if it fails, the job is not run
     is_alone: bool = False  # it measures time, has fixed ports, or uses all cores by itself
 
@@ -23,15 +25,18 @@ class Job:
         """Whether this is the job's name, or its first words: `promises` names `promises-446ef5fa-1`."""
         return f"{self.name}-".startswith(f"{name}-")
 
-    def missing(self) -> list[str]:
-        return [need for need in self.needs if not _is_available(need)]
+    def missing(self) -> dict[str, str]:
+        """Return the needs that this machine does not meet, each with the reason."""
+        return {need: reason for need in self.needs if (reason := _why_missing(need))}
 
 
-def _is_available(need: str) -> bool:
+def _why_missing(need: str) -> str:
     if need == "root":
-        return os.geteuid() == 0
+        return "" if os.geteuid() == 0 else "not root"
+    if need == "docker engine":
+        return lacking_engine()
     if need.startswith("backend "):
         from tests.jepsen.probe import BACKENDS, missing, probe
 
-        return not missing(BACKENDS[need.removeprefix("backend ")], probe())
-    return shutil.which(os.path.expandvars(need)) is not None
+        return missing(BACKENDS[need.removeprefix("backend ")], probe())
+    return "" if shutil.which(os.path.expandvars(need)) else "no such program"

@@ -76,7 +76,8 @@ def promises(release: str) -> list[Job]:
 
 def matrix(members: int) -> list[Job]:
     command = f"COMPILE_KVSTORE=1 python -m tests.jepsen.matrix --backend=docker --members={members}"
-    return each(WORKLOADS, alone(f"matrix-{members}", 3, command + " --workloads={} --seed={seed}", "backend docker"))
+    command += " --workloads={} --seed={seed}"
+    return each(WORKLOADS, alone(f"matrix-{members}", 3, command, "docker engine", NETNS, setup="make docker-base"))
 
 
 def with_etcd(name: str, minutes: float, command: str, *needs: str) -> Job:
@@ -122,7 +123,7 @@ JOBS = [
     Job("extra-sign-on", 3, SIGN_ON, ("micromamba",), "make build/kubernetes/.ready"),
     Job("extra-snapshots", 1, SNAPSHOTS, ("go",), "make etcd"),
     *(job for release in RELEASES for job in promises(release)),
-    *times(5, alone("cases", 9, CASES, "$CASES/run")),
+    *times(5, alone("cases", 9, f"python -m tests.evidence.cases {CASES}", "$CASES/run")),
     # Searches for bugs; the simulation has an hour of CPU time in all
     *times(12, Job("sim", 7.5, f"{PYTHON} tests.sim.member.long_run 5 --jobs=1 --first={{seed}}")),
     *parts(12, Job("mutants", 8, f"{PYTHON} tests.sim.mutants")),

@@ -15,6 +15,7 @@ import psutil
 
 PR_SET_CHILD_SUBREAPER = 36
 POLL_SECONDS = 0.05
+CUT_SHORT = 76  # the exit code if the command had to be stopped
 
 
 def reap(codes: dict[int, int]) -> bool:
@@ -46,7 +47,7 @@ def main(grace_seconds: float, command: str) -> int:
     codes: dict[int, int] = {}
     while leader not in codes and not signals and not select.select([sys.stdin], [], [], POLL_SECONDS)[0]:
         reap(codes)
-    code = codes.get(leader, 1)
+    code = codes.get(leader, CUT_SHORT)
 
     # Ctrl-C comes first, so that the job can remove its containers, namespaces and files.
     with suppress(ProcessLookupError):

@@ -57,6 +57,10 @@ class Attempt:
         return self.result in (PASSED, FAILED)
 
     @property
+    def failures(self) -> list[str]:
+        return [name for figure in self.figures for name in figure.get("failures", [])]
+
+    @property
     def family(self) -> str:
         return self.job.partition("-")[0]
 
@@ -103,7 +107,8 @@ class Records:
             return FAILED
         if any(attempt.result == PASSED for attempt in current):
             return PASSED
-        if any(attempt.result == FAILED and attempt.id in self._accepted for attempt in current):
+        finished = [attempt for attempt in current if attempt.detail != INTERRUPTED]
+        if any(attempt.result == FAILED and attempt.id in self._accepted for attempt in finished):
             return ACCEPTED
         if current:
             return MISSING if current[-1].has_verdict else current[-1].result

@@ -13,15 +13,19 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from tests.evidence.job import Job
-from tests.evidence.records import FAILED, NOT_RUN, PASSED, Attempt, Records, code_hash
+from tests.evidence.keeper import CUT_SHORT
+from tests.evidence.records import FAILED, INTERRUPTED, NOT_RUN, PASSED, Attempt, Records, code_hash
+from tests.jepsen.apart import END_SECONDS
 from tests.support.figures import FILE_VARIABLE
 
 KEEPER = Path(__file__).with_name("keeper.py")
 LOGS = "build/evidence"
 MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
-GRACE_SECONDS = 20.0
+GRACE_SECONDS = END_SECONDS + 15  # fault injection has the longest cleanup
+TIME_FORMAT = "%Y%m%dT%H%M%S.%f"
 POLL_SECONDS = 0.1
 SETUP_FAILED = 77
+TIMED_OUT = "timed out"
 # These would reach the jobs' own calls of make and pytest, and change what they run.
 NOT_INHERITED = ("MAKEFLAGS", "MAKELEVEL", "MAKEOVERRIDES", "ARGS", "ROW", "CI", "PYTEST_ADDOPTS")
 
@@ -49,6 +53,17 @@ class Runner:
             print("waiting for the other run in this checkout to end", flush=True)
             fcntl.flock(self._lock, fcntl.LOCK_EX)
 
+    def recover(self, records: Records) -> None:
+        """Record what the jobs of a killed runner had noted."""
+        for attempt in records.all():
+            noted = self._figures_file(attempt)
+            if attempt.seconds is None and noted.exists():
+                began = datetime.strptime(attempt.began, TIME_FORMAT).replace(tzinfo=UTC)
+                attempt.seconds = round(noted.stat().st_mtime - began.timestamp(), 1)
+                self._read_figures(attempt)
+                _conclude_interrupted(attempt)
+                records.save(attempt)
+
     def run(self, jobs: list[Job], records: Records) -> None:
         # The longest shared jobs go first, so that no core idles at the end. The others keep the table's order.
         waiting = sorted(jobs, key=lambda job: 0 if job.is_alone else -job.minutes)
@@ -61,15 +76,14 @@ class Runner:
                     if running.keeper.poll() is not None:
                         self._finish(running, records)
                     elif time.monotonic() - running.began > running.job.seconds_max:
-                        running.attempt.detail = "timed out"
+                        running.attempt.detail = TIMED_OUT
                         running.keeper.stdin.close()
         finally:
             for running in self._running:
                 running.keeper.stdin.close()
-                running.attempt.seconds = round(time.monotonic() - running.began, 1)
-                records.save(running.attempt)
-            for running in self._running:
+            for running in list(self._running):
                 running.keeper.wait()
+                self._finish(running, records)
             self._lock.close()
 
     def _has_room(self, job: Job) -> bool:
@@ -77,13 +91,16 @@ class Runner:
         return len(jobs) <= (1 if any(job.is_alone for job in jobs) else self._slots)
 
     def _start(self, job: Job, records: Records) -> None:
-        began = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%f")[:-3]
+        began = datetime.now(UTC).strftime(TIME_FORMAT)[:-3]
         attempt = Attempt(job.name, began, code_hash(self._root), _seed(job, records), MACHINE)
         if missing := job.missing():
             attempt.result = NOT_RUN
             attempt.detail = f"needs {', '.join(missing)}"
             records.save(attempt)
-            _say(f"{job.name}: {NOT_RUN}, {attempt.detail}")
+            # A reason may quote a program's error, so it stays out of the record.
+            reasons = ", ".join(f"{need} ({reason})" for need, reason in missing.items())
+            (self._logs / f"{attempt.id}.log").write_text(f"needs {reasons}\n")
+            _say(f"{job.name}: {NOT_RUN}, needs {reasons}")
             return
         records.save(attempt)
 
@@ -92,7 +109,7 @@ class Runner:
         if job.setup:  # jobs may share their tools, hence the lock
             command = f"flock {LOGS}/setup {job.setup} || exit {SETUP_FAILED}\n{command}"
         environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED}
-        environment |= {FILE_VARIABLE: str(self._logs / f"{attempt.id}.jsonl"), "PYTHONUNBUFFERED": "1"}
+        environment |= {FILE_VARIABLE: str(self._figures_file(attempt)), "PYTHONUNBUFFERED": "1"}
         with (self._logs / f"{attempt.id}.log").open("w") as log:
             keeper = subprocess.Popen(
                 [sys.executable, "-P", KEEPER, str(GRACE_SECONDS), command],
@@ -110,14 +127,15 @@ class Runner:
         running.keeper.stdin.close()
         attempt = running.attempt
         attempt.seconds = round(time.monotonic() - running.began, 1)
-        noted = self._logs / f"{attempt.id}.jsonl"
-        attempt.figures = [json.loads(line) for line in noted.read_text().splitlines()] if noted.exists() else []
+        self._read_figures(attempt)
         missing = [figure["missing"] for figure in attempt.figures if "missing" in figure]
         code = running.keeper.returncode
         if running.job.setup and code == SETUP_FAILED:
             attempt.result = NOT_RUN
             attempt.detail = f"`{running.job.setup}` failed"
-        elif code:
+        elif code == CUT_SHORT and attempt.detail != TIMED_OUT:
+            _conclude_interrupted(attempt)
+        elif code or attempt.failures:
             attempt.result = FAILED
             attempt.detail = attempt.detail or f"exit code {code}"
         elif missing:
@@ -130,6 +148,20 @@ class Runner:
         records.save(attempt)
         self._running.remove(running)
         _say(f"{attempt.job}: {attempt.result} after {attempt.seconds / 60:.1f} min; {LOGS}/{attempt.id}.log")
+
+    def _figures_file(self, attempt: Attempt) -> Path:
+        return self._logs / f"{attempt.id}.jsonl"
+
+    def _read_figures(self, attempt: Attempt) -> None:
+        noted = self._figures_file(attempt)
+        lines = noted.read_text().splitlines(keepends=True) if noted.exists() else []
+        attempt.figures = [json.loads(line) for line in lines if line.endswith("\n")]  # a kill may cut the last one
+
+
+def _conclude_interrupted(attempt: Attempt) -> None:
+    if attempt.failures:
+        attempt.result = FAILED
+        attempt.detail = INTERRUPTED
 
 
 def _seed(job: Job, records: Records) -> int | None:

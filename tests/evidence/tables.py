@@ -38,7 +38,7 @@ class Table(NamedTuple):
 
 
 def _measured(attempt: Attempt) -> list[dict[str, Any]]:
-    return [figure for figure in attempt.figures if "missing" not in figure]
+    return [figure for figure in attempt.figures if figure.keys() - {"missing", "failures"}]
 
 
 def _figures(runs: Runs) -> list[dict[str, Any]]:

@@ -12,8 +12,9 @@ import pytest
 from tests.evidence import tables
 from tests.evidence.jobs import APART, JOBS
 from tests.evidence.outside_ci import left_by_ci
-from tests.evidence.records import PASSED, Attempt, Records
+from tests.evidence.records import FAILED, PASSED, Attempt, Records
 from tests.evidence.rows import counts, ranges
+from tests.jepsen import engine, probe
 from tests.support.builds import ROOT
 from tools.pages import filled
 
@@ -83,6 +84,20 @@ def test_each_name_selects_one_job_and_each_table_has_jobs():
     assert all(any(job.is_named(table.jobs) for job in JOBS) for table in tables.TABLES)
 
 
+def test_matrix_needs_an_engine_and_builds_its_own_base_image(tmp_path, monkeypatch):
+    programs = {"docker": "docker"}
+    monkeypatch.setattr("shutil.which", programs.get)
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setattr(engine, "running", lambda: False)
+    monkeypatch.setattr(engine, "STATE", tmp_path)
+    monkeypatch.setattr(probe, "probe", lambda: dict.fromkeys(probe.NETNS, "") | {"docker engine": engine.lacking()})
+    job = next(job for job in JOBS if job.is_named("matrix"))
+    assert "no dockerd" in job.missing()["docker engine"]
+    programs["dockerd"] = "dockerd"
+    assert not job.missing()
+    assert engine.lacking() == f"no base image: {job.setup}"
+
+
 def test_each_table_has_its_place_in_the_manual():
     for table in tables.TABLES:
         assert "new figures" in filled(ROOT / table.page, table.place, "new figures")
@@ -98,6 +113,12 @@ def test_count_is_of_the_first_try_and_a_figure_is_a_range():
     runs = [[attempt("a", "t", 10, 8), attempt("a", "t", 10, 10)], [attempt("b", "t", 10, 9)]]
     assert counts("t", "run | passed", runs).endswith("\n| 20 | 17 (later 19) |")
     assert ranges("t", "run | passed", runs).endswith("\n| 10 | 8 to 10 |")
+
+
+def test_name_of_a_failure_is_no_figure_for_a_table(tmp_path):
+    records = Records(tmp_path)
+    records.save(Attempt("soak", "now", "code", None, "a machine", FAILED, figures=[{"failures": ["memory"]}]))
+    assert tables.runs_of("soak", records) == [[]]
 
 
 def test_table_stays_until_each_of_its_jobs_has_figures(tmp_path, monkeypatch):

@@ -22,7 +22,7 @@ from pathlib import Path
 from tests.evidence import cli, runner
 from tests.evidence.job import Job
 signal.signal(signal.SIGTERM, signal.default_int_handler)
-runner.GRACE_SECONDS = 0
+runner.GRACE_SECONDS = {grace}
 root = Path(sys.argv[1])
 cli.main([], {jobs}, root, root / "records", print)
 """
@@ -51,7 +51,7 @@ def test_killed_run_leaves_no_process_and_resumes_in_another_checkout(root, numb
         Job("first", 1, "true", is_alone=True),
         Job("second", 1, f"test -e go || {{ {server}; sleep 600; }} # {{seed}}", is_alone=True),
     ]
-    with subprocess.Popen([sys.executable, "-c", PROGRAM.format(jobs=jobs), root], cwd=ROOT) as runner:
+    with subprocess.Popen([sys.executable, "-c", PROGRAM.format(jobs=jobs, grace=0), root], cwd=ROOT) as runner:
         try:
             wait_for((root / "pid").exists, "the server runs", 120)
             processes = psutil.Process(runner.pid).children(recursive=True)
@@ -68,6 +68,29 @@ def test_killed_run_leaves_no_process_and_resumes_in_another_checkout(root, numb
     assert [first.result, stopped.result, resumed.result] == ["passed", "interrupted", "passed"]
     assert stopped.seed == resumed.seed is not None
     assert str(root.parent) not in (other / "records/second.jsonl").read_text()
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_interruption_does_not_hide_a_failure(root, number):
+    # Like the simulator, this job reports while it cleans up. Its last line is cut off.
+    report = r"""report() { printf '{"failures": ["seed 7"]}\n{"se' >$EVIDENCE_FIGURES; exit; }"""
+    search = "trap report INT; touch began; until test -e go; do sleep 0.05 || true; done"
+    jobs = [Job("search", 1, f"{report}; {search}")]
+    with subprocess.Popen([sys.executable, "-c", PROGRAM.format(jobs=jobs, grace=120), root], cwd=ROOT) as runner:
+        try:
+            wait_for((root / "began").exists, "the job runs", 120)
+        finally:
+            runner.send_signal(number)
+    if number == signal.SIGKILL:
+        evidence(root, [])
+    [failure] = attempts(root)
+    assert (failure.result, failure.failures) == ("failed", ["seed 7"])
+
+    (root / "go").touch()
+    assert evidence(root, jobs) == 1
+    (root / "records/failures.toml").write_text(f'accepted."{failure.id}" = "It is rare."')
+    assert evidence(root, jobs, "--check") == 1  # the rest of the job has yet to run
+    assert evidence(root, jobs) == 0
 
 
 def has_exited(process):
@@ -116,7 +139,7 @@ def test_check_names_what_is_missing_not_run_or_of_other_code(root, capsys):
         Job("edit", 1, "touch kvstore/new.py"),
     ]
     assert evidence(root, jobs, "edit") == evidence(root, jobs, "a") == 1
-    capsys.readouterr()
+    assert "needs no-such-program (no such program)" in capsys.readouterr().out
     assert evidence(root, jobs, "--check") == 1
     assert capsys.readouterr().out.splitlines()[:-1] == [
         "not run: a-program: needs no-such-program",

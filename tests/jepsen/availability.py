@@ -1,7 +1,7 @@
 """python -m tests.jepsen.availability: measures the write outage after losing the leader, for kvstore and for etcd.
 
 Each round runs `make jepsen` for each fault on both servers in turn, so that a slow minute of the machine affects both.
-The faults last long enough to force an election.
+The faults last long enough to force an election. The exit code is 1 if kvstore does not pass a verdict.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from tests.jepsen.backends import AUTO, BACKENDS
 from tests.jepsen.guard import ROOT
 from tests.jepsen.report import quantiles
 from tests.jepsen.run import SERVERS
-from tests.support.figures import note
+from tests.jepsen.verdicts import PASS
+from tests.support.figures import note, note_failure
 
 FOLDER = ROOT / "build" / "jepsen" / "availability"
 FAULTS = ("kill-leader", "isolate-leader", "pause-leader")
@@ -50,13 +51,15 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--seed", type=int, default=1000, help="of the first round")
     given = parser.parse_args(arguments)
     runs = []
+    code = 0
     for number in range(given.rounds):
         for fault in FAULTS:
             for server in SERVERS:
                 seed = given.seed + number
                 flags = {"nemesis": fault, "seed": seed, "server": server, "fault_seconds": FAULT_SECONDS}
+                out = FOLDER / f"{server}-{fault}-{seed}"
                 try:
-                    report = run(FOLDER / f"{server}-{fault}", given.time, backend=given.backend, **flags)
+                    report = run(out, given.time, backend=given.backend, **flags)
                 except HarnessFailedError as error:
                     print(f"HARNESS   {server} {fault}: {error}", flush=True)
                     return 2
@@ -64,8 +67,13 @@ def main(arguments: list[str]) -> int:
                 runs.append({"server": server, "fault": fault, "gaps": found})
                 note(**runs[-1])
                 print(f"{fault:<16} {server:<8} {' '.join(f'{gap:.2f}' for gap in found)}", flush=True)
+                failed = [verdict["name"] for verdict in report["verdicts"] if verdict["result"] != PASS]
+                if failed and server == "kvstore":
+                    print(f"FAIL      {', '.join(failed)} ({out})", flush=True)
+                    note_failure(f"{fault}, seed {seed}: {', '.join(failed)}")
+                    code = 1
     print(table(runs))
-    return 0
+    return code
 
 
 if __name__ == "__main__":

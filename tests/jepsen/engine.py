@@ -49,17 +49,25 @@ def _answers(environment: dict[str, str]) -> bool:
     return subprocess.run(command, capture_output=True, check=False, timeout=30, env=environment).returncode == 0
 
 
-def lacking() -> str:
-    """Return why this machine cannot provide an engine with a base image, or an empty string if it can."""
+def lacking_engine() -> str:
+    """Return why this machine cannot provide an engine, or an empty string if it can."""
     if shutil.which("docker") is None:
         return "no docker client on the PATH"
     if running():
-        return ""  # a running engine pulls the base image itself, or reports an error
+        return ""
     if os.geteuid() != 0:
         return "no engine runs, and only root can start one"
     if shutil.which("dockerd") is None:
         return "no engine runs, and no dockerd is on the PATH (Debian: apt install docker.io)"
-    return "" if (STATE / "base").exists() else "no base image: make docker-base"
+    return ""
+
+
+def lacking() -> str:
+    """Return why this machine cannot provide an engine with a base image, or an empty string if it can."""
+    if reason := lacking_engine():
+        return reason
+    # A running engine pulls the base image itself, or reports an error.
+    return "" if (STATE / "base").exists() or running() else "no base image: make docker-base"
 
 
 class Engine:

@@ -36,11 +36,10 @@ from tests.jepsen.report import TOGETHER, quantiles
 from tests.jepsen.run import possible, too_small
 from tests.jepsen.verdicts import FAIL, RESUMED_SECONDS, UNDECIDED
 from tests.jepsen.workloads import WORKLOADS
-from tests.support.figures import note, note_missing
+from tests.support.figures import note, note_failure, note_missing
 
 FOLDER = ROOT / "build" / "jepsen" / "matrix"
 TURNS = 2  # the minimum injections of each fault per run; it does not apply to runs with all faults
-AROUND_SECONDS = 55.0  # the assumed overhead per run, until some runs are recorded
 LOST_MAX = 5  # give up after this many harness failures in a row
 HARNESS_FAILED = 2
 CANNOT = 3
@@ -95,13 +94,6 @@ def cell_of(report: dict[str, Any], job: Job, took: float) -> Cell:
     failed = [f"{one['name']}: {one['result']}" for one in report["verdicts"] if one["result"] != "pass"]
     injected = dict(Counter(fault["name"] for fault in report["faults"]))
     return Cell(*job, report["options"]["backend"], kinds, gaps, failed, round(took, 1), report["build"], injected)
-
-
-def expected_minutes(jobs: list[Job], cells: list[Cell]) -> int:
-    """Estimate the minutes that the jobs will take, adding to each the average overhead of the recorded runs."""
-    cells = [cell for cell in cells if not cell.is_unchecked]
-    around = sum(cell.took - cell.seconds for cell in cells) / len(cells) if cells else AROUND_SECONDS
-    return round(sum(job.seconds + around for job in jobs) / 60)
 
 
 # The tables
@@ -201,7 +193,6 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--workloads", default=",".join(WORKLOADS), help="only the runs of these, with commas")
     parser.add_argument("--members", type=int, choices=SIZES, help="only the runs with this cluster size")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="of the first run")
-    parser.add_argument("--minutes", type=float, default=10_000.0, help="start no new run after this time")
     parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
     parser.add_argument("--jobs", type=int, default=1, help="how many runs proceed side by side; needs --backend netns")
     parser.add_argument("--list", action="store_true", help="only list the runs")
@@ -231,17 +222,17 @@ class Matrix:
 
     @property
     def progress(self) -> str:
-        return f"left: {len(self.left)} runs, about {expected_minutes(self.left, self.cells) // self.at_once} min"
+        return f"left: {len(self.left)} runs"
 
-    def run(self, end: float) -> None:
-        """Do the remaining jobs until `end`. A harness failure is not retried, since the members may have caused it."""
+    def run(self) -> None:
+        """Do the remaining jobs. A harness failure is not retried, since the members may have caused it."""
         running: dict[Future[Cell], Job] = {}
         stop = threading.Event()
         with ThreadPoolExecutor(self.at_once) as threads:
             try:
                 while True:
                     waiting = [job for job in self.left if job not in running.values()]
-                    if time.monotonic() < end and self.lost < LOST_MAX:
+                    if self.lost < LOST_MAX:
                         for job in waiting[: self.at_once - len(running)]:
                             print(f"{_name(job)} {job.nemesis}", flush=True)
                             running[threads.submit(self._run_one, job, self.flags(job), stop)] = job
@@ -302,6 +293,8 @@ class Matrix:
     def _save(self, cell: Cell) -> None:
         self.cells.append(cell)
         note(**asdict(cell))
+        if cell.failed:
+            note_failure(f"{cell.workload}, seed {cell.seed}: {', '.join(cell.failed)}")
 
     @property
     def code(self) -> int:
@@ -352,7 +345,7 @@ def main(arguments: list[str]) -> int:
             return HARNESS_FAILED
         if (backend, matrix.build) == ("netns", "compiled") and matrix.left:
             update_compiled()
-        matrix.run(time.monotonic() + given.minutes * 60)
+        matrix.run()
     except KeyboardInterrupt:
         print("interrupted", flush=True)
         return STOPPED

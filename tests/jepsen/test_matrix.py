@@ -1,6 +1,5 @@
 """Tests the plans of the matrix, its tables, and how it treats failures of the harness."""
 
-import math
 import threading
 from collections.abc import Callable
 from contextlib import closing
@@ -13,7 +12,7 @@ import pytest
 from tests.jepsen import matrix
 from tests.jepsen.apart import HarnessFailedError, run
 from tests.jepsen.faults import FAULTS
-from tests.jepsen.matrix import Cell, Matrix, document, expected_minutes
+from tests.jepsen.matrix import Cell, Matrix, document
 from tests.jepsen.network import Network
 from tests.jepsen.plan import EVERYTHING, SIZES, Job, plan
 from tests.jepsen.run import too_small
@@ -53,11 +52,6 @@ def test_finished_run_counts_only_for_its_size() -> None:
     same.cells.append(cell(jobs[0]))
     assert (same.left, same.flags(jobs[1])["tested"]) == (jobs[1:], "x,y")
     assert (same.flags(jobs[2])["members"], same.flags(jobs[2])["tested"]) == (3, "")
-
-
-def test_remaining_time_is_estimated_from_the_recorded_runs() -> None:
-    job = Job("register", "x", 1, 90.0, 5)
-    assert expected_minutes([job] * 10, [cell(job, 110.0), cell(job, 130.0)]) == 20
 
 
 def test_generated_tables_report_violations_and_outages() -> None:
@@ -116,7 +110,7 @@ def fake_runs(
 def test_runs_proceed_side_by_side_and_each_is_recorded_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     pair = threading.Barrier(2)
     four = fake_runs(monkeypatch, tmp_path, lambda *_: pair.wait(60))
-    four.run(math.inf)
+    four.run()
     assert sorted(one.seed for one in four.cells) == [0, 1, 2, 3]
     assert "Up to 2 runs shared the machine" in document(four.cells)
 
@@ -130,7 +124,7 @@ def test_run_that_the_harness_loses_is_unchecked(monkeypatch: pytest.MonkeyPatch
             raise HarnessFailedError("no namespace")
 
     four = fake_runs(monkeypatch, tmp_path, during)
-    four.run(math.inf)
+    four.run()
     assert ([one.seed for one in four.cells if one.is_unchecked], four.code) == ([2], 2)
 
 
@@ -146,7 +140,7 @@ def test_interruption_stops_the_other_runs_and_records_none_of_them(
 
     four = fake_runs(monkeypatch, tmp_path, during)
     with pytest.raises(KeyboardInterrupt):
-        four.run(math.inf)
+        four.run()
     assert (stopped, four.left) == ([True], four.jobs)
 
 

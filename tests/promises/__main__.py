@@ -15,7 +15,7 @@ import pytest
 from tests.promises import results
 from tests.promises.selection import selected_files
 from tests.promises.tree import build, commit_id
-from tests.support.figures import note
+from tests.support.figures import FILE_VARIABLE, note, note_missing
 from tests.support.parts import add_part_option
 
 
@@ -32,6 +32,7 @@ def run_pytest(tree: Path, files: list[str], workers: int) -> bool:
         "PATH": f"{programs}:{os.environ['PATH']}",
         "KVSTORE_TEST_SERVERS": "kvstore",  # the client's tests would otherwise be repeated on etcd
     }
+    environment.pop(FILE_VARIABLE, None)  # what the release's programs note is not this run's result
     log = tree / "pytest.log"
     print(f"running {len(files)} files; the progress and the tracebacks are in {log}", flush=True)
     with log.open("a") as output:
@@ -56,6 +57,13 @@ def run_tests(tree: Path, files: list[str], workers: int) -> bool:
         if results.count_unfinished(tree) == unfinished:
             return has_finished
         kill_leftovers(tree)
+
+
+def note_outcomes(outcomes: list[results.Result]) -> None:
+    broken = {result.function for result in outcomes if result.outcome in ("failed", "unfinished")}
+    note(**Counter(result.outcome for result in outcomes), failures=sorted(broken))
+    for function in sorted({result.function for result in outcomes if result.is_left_out}):
+        note_missing(function)
 
 
 def main() -> None:
@@ -83,7 +91,11 @@ def main() -> None:
         parser.error("this part has no file")
 
     results.begin(tree, release)
-    has_finished = run_tests(tree, files, options.workers)
+    try:
+        has_finished = run_tests(tree, files, options.workers)
+    except KeyboardInterrupt:  # the tests that were running are unfinished, which says nothing about them
+        note_outcomes([result for result in results.load(tree).values() if result.outcome != "unfinished"])
+        raise
     # A failed import is saved under the name of its file or folder.
     outcomes = [
         result
@@ -91,8 +103,7 @@ def main() -> None:
         if "::" not in result.test or result.test.partition("::")[0] in files
     ]
     is_kept = results.report(outcomes)
-    broken = {result.test.partition("[")[0] for result in outcomes if result.outcome in ("failed", "unfinished")}
-    note(**Counter(result.outcome for result in outcomes), failures=sorted(broken))
+    note_outcomes(outcomes)
     if not has_finished:
         sys.exit("pytest stopped early")
     if not is_kept:

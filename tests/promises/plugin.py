@@ -67,6 +67,11 @@ def pytest_runtest_makereport(
     return report
 
 
+def pytest_collectreport(report: pytest.CollectReport) -> None:
+    if report.skipped:
+        results.save(TREE, Result(report.nodeid, "skipped", report.longrepr[2].removeprefix("Skipped: ")))
+
+
 def pytest_exception_interact(node: pytest.Item | pytest.Collector, call: pytest.CallInfo[object]) -> None:
     if call.when == "collect":
         results.save(TREE, _failure(node.nodeid, call.excinfo))

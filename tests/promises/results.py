@@ -15,6 +15,15 @@ class Result(NamedTuple):
     outcome: Literal["unfinished", "passed", "failed", "skipped", "excepted"]
     detail: str = ""
 
+    @property
+    def function(self) -> str:
+        return self.test.partition("[")[0]
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether the test applies, but this machine could not run it."""
+        return self.outcome == "skipped" and not self.detail.startswith("not applicable: ")
+
 
 def save(tree: Path, result: Result) -> None:
     with (tree / FILE).open("a") as file:
@@ -49,7 +58,7 @@ def count_unfinished(tree: Path) -> int:
 
 
 def report(results: list[Result]) -> bool:
-    """Print each test that did not pass, and return whether the promise is kept."""
+    """Print each test that did not pass, and return whether those that ran keep the promise."""
     for result in sorted(results, key=lambda result: (result.outcome, result.test)):
         if result.outcome != "passed":
             print(f"{result.outcome}: {result.test}\n    {result.detail}")

@@ -21,6 +21,11 @@ def note_row(table: str, labels: Sequence[str], cells: Sequence[object]) -> None
     note(table=table, labels=labels, cells=cells)
 
 
+def note_failure(name: str) -> None:
+    """Report a failure as soon as it is found, so that the job fails even if it is interrupted later."""
+    note(failures=[name])
+
+
 def note_missing(what: str) -> None:
     """Report that a part of the job could not run on this machine, so that the job does not count as passed."""
     note(missing=what)

@@ -19,7 +19,7 @@ from pathlib import Path
 import psutil
 
 from tests.compat.suites import modules
-from tests.support.figures import note, note_row
+from tests.support.figures import note_failure, note_row
 from tests.support.parts import add_part_option
 
 HERE = Path(__file__).parent
@@ -43,12 +43,19 @@ def main() -> int:
     results = options.results / options.release
     # An aborted test leaves its members running. Adopt such orphans, so that they can be killed.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    explained = {test for tests, _ in differences() for test in tests.split()}
     verdicts = {}
     for suite in SUITES:
         for test in tests_of(built, suite):
             if re.search(options.only, test) and options.part.has(test):
-                verdicts[suite, test] = run_on_both(built, suite, test, results)
+                theirs, ours = verdicts[suite, test] = run_on_both(built, suite, test, results)
+                if theirs == "PASS" and ours != "PASS" and test not in explained:
+                    note_failure(test)
     return report(options.release, verdicts)
+
+
+def differences() -> list[list[str]]:
+    return [line.split("\t") for line in (HERE / "differences.tsv").read_text().splitlines()]
 
 
 def tests_of(built: Path, suite: str) -> list[str]:
@@ -110,13 +117,11 @@ def report(release: str, verdicts: dict[tuple[str, str], tuple[str, str]]) -> in
         print(f"| tests/{suite} | {len(measured)} | {measured.count('PASS')} |")
     print("\n| kvstore does not pass | reason |\n|---|---|")
     failed = [test for (_, test), (theirs, ours) in verdicts.items() if theirs == "PASS" and ours != "PASS"]
-    for line in (HERE / "differences.tsv").read_text().splitlines():
-        tests, reason = line.split("\t")
+    for tests, reason in differences():
         here = [test for test in tests.split() if test in failed]
         failed = [test for test in failed if test not in here]
         if here:
             print(f"| {', '.join(here)} | {reason} |")
-    note(failures=failed)
     if failed:
         print(f"| {', '.join(failed)} | **not explained** |")
     lacking = [test for (_, test), (theirs, _) in verdicts.items() if theirs == "FAIL"]

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.compat.suites import go_tests, modules
 from tests.compat.suites.etcd_tests import KVSTORE_ETCD
-from tests.support.figures import note, note_row
+from tests.support.figures import note_failure, note_row
 from tests.support.parts import add_part_option
 
 STARTED = "starting a server"  # printed by go/run_server.go
@@ -44,6 +44,9 @@ def main() -> int:
                 theirs |= found
                 if "PASS" in found.values():
                     ours |= run(built, KVSTORE_ETCD, package, test, results / "kvstore")
+                for name, word in found.items():
+                    if word == "PASS" and ours.get(name) != "PASS":
+                        note_failure(f"{package}/{name}")
         passed = [name for name, word in theirs.items() if word == "PASS"]
         both = [name for name in passed if ours.get(name) == "PASS"]
         for kind, is_subtest in ("tests", False), ("subtests", True):
@@ -57,7 +60,6 @@ def main() -> int:
     print(f"| etcd {modules.ETCD} passes | of these kvstore passes |", "|---|---|---|---|", *rows, sep="\n")
     print("\netcd does not pass:", ", ".join(theirs_failed) or "none")
     print("kvstore does not pass:", ", ".join(ours_failed) or "none")
-    note(failures=ours_failed)
     return 1 if ours_failed or not compared or any(name.endswith("(FAIL)") for name in theirs_failed) else 0
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.compat.suites import go_tests, modules
 from tests.jepsen.mutants import case
 from tests.sim.mutants.mutant import ROOT, mutated
-from tests.support.figures import note, note_row
+from tests.support.figures import note_failure, note_row
 from tests.support.parts import add_part_option
 
 TEST = "TestScenario"
@@ -37,16 +37,20 @@ def main() -> int:
     built = modules.robustness(options.release)
     results = options.results.absolute() / options.release
     names = scenarios(built)
-    outcomes = {
-        name: (run(built, name, results / "etcd", None), run(built, name, results / "kvstore", ROOT))
-        for name in names[: options.first]
-        if re.search(options.only, name) and options.part.has(name)
-    }
-    bugs = {
-        bug: hunt(built, bug, names, results / f"kvstore-{bug}")
-        for bug in MUTANTS
-        if re.search(options.only, bug) and options.part.has(bug)
-    }
+    outcomes = {}
+    for name in names[: options.first]:
+        if re.search(options.only, name) and options.part.has(name):
+            theirs = run(built, name, results / "etcd", None)
+            ours = run(built, name, results / "kvstore", ROOT)
+            outcomes[name] = (theirs, ours)
+            if ours != "PASS":
+                note_failure(name)
+    bugs = {}
+    for bug in MUTANTS:
+        if re.search(options.only, bug) and options.part.has(bug):
+            bugs[bug] = hunt(built, bug, names, results / f"kvstore-{bug}")
+            if bugs[bug] is None:
+                note_failure(bug)
     if not outcomes and not bugs:
         parser.error("no scenario or bug matches")
     return report(options.release, outcomes, bugs)
@@ -111,7 +115,6 @@ def report(release: str, outcomes: dict[str, tuple[str, str]], bugs: dict[str, t
     if failed:
         print("\n| not passed by both | etcd | kvstore |\n|---|---|---|")
         print(*(f"| {name} | {theirs} | {ours} |" for name, (theirs, ours) in failed.items()), sep="\n")
-    note(failures=[name for name, (_, ours) in failed.items() if ours != "PASS"])
     for bug, found in bugs.items():
         scenario, objection = found or ("none", "")
         note_row("known-bugs", [f"`{bug}`"], [scenario, objection.partition(":")[0]])

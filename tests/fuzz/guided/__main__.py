@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.fuzz.guided.targets import NAMES
 from tests.fuzz.guided.worker import read_result, save_finding, update_result
-from tests.support.figures import note_row
+from tests.support.figures import note_failure, note_row
 
 
 def findings(folder: Path) -> list[Path]:
@@ -74,9 +74,13 @@ def main() -> None:
         prepare(folder)
         if options.corpora:
             shutil.copytree(options.corpora / folder.name / "corpus", folder / "corpus", dirs_exist_ok=True)
-        if options.minutes:
-            work(folder.name, folder, str(60 * options.minutes), str(options.seed))
-        work(folder.name, folder)
+        try:
+            if options.minutes:
+                work(folder.name, folder, str(60 * options.minutes), str(options.seed))
+            work(folder.name, folder)
+        finally:
+            if findings(folder):
+                note_failure(folder.name)
         result = read_result(folder)
         cells = [round(result["seconds"] / 60), result["inputs"], len(findings(folder))]
         note_row("fuzz", [f"`{folder.name}`"], cells)

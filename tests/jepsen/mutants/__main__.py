@@ -9,7 +9,7 @@ import sys
 from tests.jepsen.guard import ROOT
 from tests.jepsen.mutants.case import SECONDS_MAX, check, read_cases
 from tests.jepsen.probe import NETNS, missing, probe
-from tests.support.figures import note_row
+from tests.support.figures import note_failure, note_row
 from tests.support.parts import add_part_option
 
 FOLDER = ROOT / "build" / "jepsen"
@@ -41,7 +41,10 @@ def main(arguments: list[str]) -> int:
             complaint = f"WITHOUT THE BUG {found.sound}; with it {complaint}"
             unsound.append(case.name)
         print(f"{verdict}  {case.name:<34} {complaint}", flush=True)
-        seen += bool(found.seed) and found.seconds <= SECONDS_MAX
+        is_seen = bool(found.seed) and found.seconds <= SECONDS_MAX
+        seen += is_seen
+        if not is_seen or case.name in unsound:
+            note_failure(case.name)
     without = f"fails in the runs of {', '.join(unsound)}" if unsound else "passes"
     print(f"{seen} of {len(cases)} bugs seen; the server without them {without}")
     return 0 if seen == len(cases) and not unsound else 1

@@ -21,7 +21,7 @@ from tests.jepsen.sick.probes import NGINX, Probes, nginx
 from tests.jepsen.sick.verdict import availability, describe
 from tests.jepsen.workloads import WORKLOADS
 from tests.support.cluster import Member
-from tests.support.figures import note_row
+from tests.support.figures import note_failure, note_row
 from tests.support.waiting import wait_for
 
 ROLES = ("leader", "follower")
@@ -83,6 +83,8 @@ class SickRun(Run):
             pauses = [f"{max(client.pause for client in group):.1f}" for group in (direct, proxied)]
             failed = sum(client.failed for client in clients)
             note_row("sick", [fault, role], [*pauses, failed, sum(client.has_lost_lock for client in clients)])
+            if availability({case: clients}).complaints:
+                note_failure(case)
         else:
             print(" ", describe(clients, without=("feed", "lock")), flush=True)
 

@@ -10,7 +10,7 @@ import sys
 
 from tests.sim.mutants.compiled import build
 from tests.sim.mutants.mutant import Found, fails_unmutated, hunt, load_all
-from tests.support.figures import note, note_row
+from tests.support.figures import note_failure, note_row
 from tests.support.parts import add_part_option
 
 LAST = {"raft": 200, "member": 200}
@@ -36,11 +36,11 @@ def main(arguments: list[str]) -> int:
             found = Found(0, found.seconds, f"seed {found.seed} fails without the mutant too: {found.violation}")
         if not found.seed:
             missed.append(mutant.name)
+            note_failure(mutant.name)
         verdict = f"seed {found.seed:<4} {found.seconds:5.1f} s" if found.seed else "NOT CAUGHT       "
         print(f"{verdict}  {mutant.name:<46} {found.violation[:90]}", flush=True)
     caught = len(mutants) - len(missed)
     note_row("mutants", [], [len(mutants), caught])
-    note(failures=missed)
     print(f"{caught} of {len(mutants)} caught")
     return 0 if caught == len(mutants) else 1
 

@@ -17,7 +17,7 @@ from tests.compat.conformance.differential.generator import HOW_OFTEN, Generator
 from tests.compat.conformance.differential.servers import REFERENCES, running_pair
 from tests.compat.conformance.differential.shrink import report
 from tests.compat.suites import modules
-from tests.support.figures import note
+from tests.support.figures import note, note_failure
 
 
 def main() -> int:
@@ -47,9 +47,11 @@ def main() -> int:
             except grpc.RpcError as error:
                 print(f"=== seed {seed}: stopping because a server does not respond: {error}", flush=True)
                 differences += 1
+                note_failure(f"seed {seed}")
                 break
             if found:
                 differences += 1
+                note_failure(f"seed {seed}")
                 print(f"=== seed {seed}\n{found}", flush=True)
     print(pair.coverage.report(options.reference))
     print(

@@ -71,6 +71,16 @@ ERRORS: Final = {
     "request timed out, waiting for the applied index took too long": "",
     "unhealthy cluster": "",
 }
+# Fixed texts that are not in etcd's table of errors.
+OTHER_ERRORS: Final = (
+    'UNKNOWN: "leader" field must be provided',
+    "UNKNOWN: election: no leader",
+    "UNKNOWN: election: not leader",
+    "UNKNOWN: mutex: session is expired",
+    "mvcc: duplicate watch ID provided on the WatchStream",
+    "mvcc: watcher range is empty",
+    "unknown method",
+)
 # Texts that a reference server's binary does not contain, so it can never return them (see test_programs.py).
 NOT_SAID: Final[dict[str, tuple[str, ...]]] = {
     "3.4.23": (
@@ -120,9 +130,11 @@ class Coverage:
         return sum(count for call, count in self.calls.items() if call.partition(" ")[0] == rpc)
 
     def as_json(self) -> dict[str, dict[str, int]]:
+        """Return the counts for the records. Unlisted error texts are left out, as they may have paths or addresses."""
+        errors = {text: count for text, count in self.errors.items() if text in ERRORS or text in OTHER_ERRORS}
         return {
             name: dict(sorted(counts.items()))
-            for name, counts in (("calls", self.calls), ("errors", self.errors), ("excused", self.excused))
+            for name, counts in (("calls", self.calls), ("errors", errors), ("excused", self.excused))
         }
 
     def add(self, found: dict[str, dict[str, int]]) -> None:

@@ -239,6 +239,13 @@ def test_manual_page_matches_the_recorded_results() -> None:
     assert record.PAGE.read_text() == record.page()
 
 
+def test_coverage_records_only_listed_error_texts() -> None:
+    coverage = Coverage()
+    for text in ("UNAVAILABLE: etcdserver: no leader", "UNKNOWN: open /data/db", "UNKNOWN: etcdserver: open /data/db"):
+        coverage.see(text)
+    assert coverage.as_json()["errors"] == {"no leader": 1}
+
+
 def test_coverage_counts_error_texts_without_their_status_code() -> None:
     coverage = Coverage()
     for text in (

@@ -9,7 +9,7 @@ from tests.compat.conformance.differential import record
 from tests.compat.conformance.differential.coverage import Coverage
 from tests.compat.conformance.differential.servers import REFERENCES
 from tests.compat.conformance.rare.scenarios import SCENARIOS
-from tests.support.figures import note
+from tests.support.figures import note, note_failure
 
 
 def main() -> int:
@@ -33,6 +33,8 @@ def main() -> int:
         whole.add(coverage.as_json())
         differences += bool(different)
         missed += bool(lacking)
+        if different or lacking:
+            note_failure(scenario.name)
     print(
         f"{played} scenarios, {whole.operations} responses compared with etcd {options.reference}, {differences} differ"
     )
