@@ -38,7 +38,7 @@ class Workload:
         self.awaited = ""  # what `until_none` is waiting for, which is reported if the run does not finish
 
     async def set_up(self) -> None:
-        """Prepare the cluster, before the faults begin."""
+        """Prepare the cluster, before the nemesis begins. The network may lose messages already."""
 
     async def run(self) -> None:
         """Work under faults. Return soon after `testbed.is_stopping`."""

@@ -83,11 +83,12 @@ class Subscriptions(Workload):
 
         options = {"retries": 2} if self._has_poison else {"retries": math.inf, "run_timeout": rng.choice([0, 1])}
         for name in self._handled:
-            await self._client.set_subscription(name, ordered=name == ORDERED, backoff=0.02, **self._source, **options)
+            create = partial(self._client.set_subscription, name, ordered=name == ORDERED, backoff=0.02)
+            await persistently(partial(create, **self._source, **options))
         async with self.client("root") as root:
-            await root.set_topic_limits(limited, max_messages=3)
+            await persistently(lambda: root.set_topic_limits(limited, max_messages=3))
             if rng.chance(0.5):  # pruning treats a prefix with a quota separately
-                await root.set_prefix_quota("kvstore/topics/subscriptions.", max_keys=10**6)
+                await persistently(lambda: root.set_prefix_quota("kvstore/topics/subscriptions.", max_keys=10**6))
 
     async def run(self) -> None:
         for number, name in enumerate([GROUP, GROUP, ORDERED, ORDERED]):
