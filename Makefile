@@ -158,11 +158,9 @@ bench: $(call chosen,bench,$(or $(WHAT),rows)) ## compare with etcd (ROW=put-50)
 evidence: $(DEV_READY) ## run and record a release's jobs (JOBS=sim; ARGS=--list)
 	@SCRATCH="$(SCRATCH)" CASES="$(abspath $(CASES))" exec $(BIN)/python -m tests.evidence $(JOBS) $(ARGS)
 
-# Earlier names, which scripts may still use.
-.PHONY: test-fast test-release
+# An earlier name, which scripts may still use.
+.PHONY: test-fast
 test-fast: test
-test-release: JOBS = clone-ci tests extra-python promises
-test-release: evidence
 
 build: $(DEV_READY) ## a wheel with a compiled hot path (C compiler, Python headers)
 	$(BIN)/python -m tools.build_compiled
@@ -255,8 +253,6 @@ pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with
 		python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py $(ARGS)
 chart: $(DEV_READY) build/kubernetes/.ready ## suite: the Helm chart on a real control plane, ten minutes (root, micromamba)
 	PATH="$(CURDIR)/build/kubernetes/bin:$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart $(ARGS)
-single-sign-on: $(DEV_READY) build/kubernetes/.ready ## suite: sign-in with the tokens of a real kube-apiserver (micromamba)
-	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" $(PYTEST) -s tests/e2e/security/test_single_sign_on.py -m long $(ARGS)
 alerts: MINUTES = 10
 alerts: $(DEV_READY) build/prometheus/bin/prometheus ## suite: a real Prometheus watches members under load for MINUTES; no alert may fire (micromamba)
 	$(BIN)/python -m tests.live_alerts build/prometheus/bin/prometheus $(MINUTES)

@@ -74,7 +74,10 @@ def _cell(line: Line) -> str:
         turns = line.ours.turns.values()
         return f"{min(turns):.2f} to {max(turns):.2f}, lower is better"
     ratio = line.ratio
-    assert ratio is not None
+    value = report.value(line.ours, line.row.unit)
+    if ratio is None:
+        return f"no ratio, {value}"
     factor = f"{ratio.value:.2f}\N{MULTIPLICATION SIGN}"
-    verdict = f"**level**, {factor}" if ratio.is_level else f"**{factor}**"
-    return f"{verdict} ({ratio.bounds}), {report.value(line.ours, line.row.unit)}"
+    if ratio.is_inconclusive:
+        return f"{factor} ({ratio.bounds}), inconclusive, {value}"
+    return f"**{factor}** ({ratio.bounds}), {value}"

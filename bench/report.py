@@ -70,12 +70,17 @@ class Line:
 
     @property
     def ratio(self) -> Ratio | None:
-        """How many times better kvstore is: above 1, it has the higher rate, or the lower cost."""
+        """How many times better kvstore is: above 1, it has the higher rate, or the lower cost.
+
+        There is no ratio if a turn's figure is zero or infinite, since that turn alone would decide a geometric mean.
+        """
         above, below = (self.ours.turns, self.other.turns) if self.row.is_rate else (self.other.turns, self.ours.turns)
+        if not all(0 < figure < math.inf for figure in (*above.values(), *below.values())):
+            return None
         rounds = defaultdict(list)
         for turn in above.keys() & below.keys():
-            rounds[turn[0]].append(above[turn] / below[turn] if below[turn] else math.inf)
-        return Ratio.of_rounds([statistics.median(ratios) for ratios in rounds.values()]) if rounds else None
+            rounds[turn[0]].append(above[turn] / below[turn])
+        return Ratio.of_rounds([statistics.geometric_mean(ratios) for ratios in rounds.values()]) if rounds else None
 
 
 def side(results: list[Result], system: str, row: Row) -> Side:

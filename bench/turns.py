@@ -47,7 +47,7 @@ class Ratio:
         return cls(exp(mean), (exp(mean - margin), exp(mean + margin)))
 
     @property
-    def is_level(self) -> bool:
+    def is_inconclusive(self) -> bool:
         return self.interval is not None and self.interval[0] <= 1 <= self.interval[1]
 
     @property
@@ -60,7 +60,7 @@ class Ratio:
         return self.interval[0] <= other.interval[1] and other.interval[0] <= self.interval[1]
 
     def __str__(self) -> str:
-        return f"{self.value:.2f} ({self.bounds}){', level' if self.is_level else ''}"
+        return f"{self.value:.2f} ({self.bounds}){', inconclusive' if self.is_inconclusive else ''}"
 
 
 def warm_up_turns(turns: int) -> int:

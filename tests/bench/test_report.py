@@ -1,5 +1,6 @@
 """Tests medians, ratios, tables and publishing."""
 
+import math
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +29,18 @@ def line(found: list[dict[str, Any]], row: Row = PUT) -> report.Line:
     return report.line(found, row, "plain")
 
 
-def test_ratio_of_a_round_is_the_median_of_its_paired_turns() -> None:
-    found = rates("etcd", 10, 100, 200) + rates("plain", 20, 100, 400)[::-1]
+def test_ratio_of_a_round_is_the_geometric_mean_of_its_paired_turns() -> None:
+    found = rates("etcd", 10, 100, 200) + rates("plain", 10, 100, 1600)[::-1]
     paired = line([one | {"round": 0, "turn": one["round"]} for one in found])
     assert (paired.other.value, paired.ours.value) == (100, 100)
-    assert paired.ratio == Ratio(2, None)
+    assert paired.ratio == Ratio(pytest.approx(2), None)
+
+
+@pytest.mark.parametrize("figure", [0, math.inf])
+def test_turn_of_zero_or_infinity_leaves_the_row_without_a_ratio(figure: float) -> None:
+    assert line(rates("etcd", 100, figure, 100) + rates("plain", 200, 200, 200)).ratio is None
+    found = rates("etcd", 100, 100, 100) + rates("plain", 200, figure, 200)
+    assert "| no ratio, 200/s |" in publish.table(found, [PUT])
 
 
 def test_ratio_is_above_1_for_a_higher_rate_and_for_a_lower_cost() -> None:
@@ -124,9 +132,9 @@ def test_both_tables_come_from_the_packed_rounds() -> None:
     assert "| 300.00 to 300.00, lower is better | `topics-batch-1` |" in page
 
 
-def test_published_row_is_level_if_its_interval_includes_1() -> None:
+def test_published_row_is_inconclusive_if_its_interval_includes_1() -> None:
     run = [one | {"rate": 90 + 20 * one["round"]} if one["system"] == "plain" else one for one in full_run()]
-    assert "| **level**, 1.09\N{MULTIPLICATION SIGN} (0.69 to 1.72), 110/s |" in publish.headline(run)
+    assert "| 1.09\N{MULTIPLICATION SIGN} (0.69 to 1.72), inconclusive, 110/s |" in publish.headline(run)
 
 
 @pytest.mark.parametrize(

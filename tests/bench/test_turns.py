@@ -26,8 +26,8 @@ def test_interval_has_the_ranks_of_the_sign_test(count: int, ranks: tuple[int, i
     assert Ratio.of(range(count, 0, -1)).interval == ranks
 
 
-def test_ratio_is_level_only_if_its_interval_includes_1() -> None:
-    assert str(Ratio(1.2, (1.0, 1.3))) == "1.20 (1.00 to 1.30), level"
+def test_ratio_is_inconclusive_only_if_its_interval_includes_1() -> None:
+    assert str(Ratio(1.2, (1.0, 1.3))) == "1.20 (1.00 to 1.30), inconclusive"
     assert str(Ratio(0.9, (0.8, 0.99))) == "0.90 (0.80 to 0.99)"
     assert str(Ratio(1.0, None)) == "1.00 (no interval)"
 
@@ -36,4 +36,4 @@ def test_ratio_is_level_only_if_its_interval_includes_1() -> None:
 def test_interval_over_rounds_includes_the_true_ratio_in_95_of_100_runs(rounds: int) -> None:
     rng = random.Random(rounds)
     runs = [Ratio.of_rounds([rng.lognormvariate(0, 0.1) for _ in range(rounds)]) for _ in range(1000)]
-    assert 930 < sum(ratio.is_level for ratio in runs) < 970
+    assert 930 < sum(ratio.is_inconclusive for ratio in runs) < 970

@@ -20,7 +20,7 @@ NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
     *(block for block in page_blocks() if block.startswith("upgrade#")),  # test_upgrading.py runs these
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
-    # These need authentication. tests/kvstore/kvctl/test_team.py and `make single-sign-on` run their commands.
+    # These need authentication. tests/kvstore/kvctl/test_team.py and the job `extra-sign-on` run their commands.
     *(block for block in page_blocks() if block.startswith(("teams#", "single-sign-on#"))),
     "deploy#use-another-folder",  # needs systemd
 }

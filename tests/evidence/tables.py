@@ -26,7 +26,8 @@ BENCHMARKS = "docs/reference/benchmarks.md"
 PASSES = f"etcd {ETCD} passes | kvstore passes"
 OF_THESE = f"etcd {ETCD} passes | of these kvstore passes"
 RATIOS = (
-    f"etcd is release {ETCD}. A ratio is the mean over rounds, with its 95 % interval, and level if that includes 1."
+    f"etcd is release {ETCD}. A ratio is the geometric mean over rounds, with its 95 % interval.\n"
+    "It is inconclusive if the interval includes 1."
 )
 
 

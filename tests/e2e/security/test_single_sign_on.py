@@ -186,7 +186,7 @@ async def test_local_issuer(make_cluster: MakeCluster, certificates: Certificate
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(not shutil.which("kube-apiserver"), reason="needs kube-apiserver; run `make single-sign-on`")
+@pytest.mark.skipif(not shutil.which("kube-apiserver"), reason="run by `make evidence JOBS=extra-sign-on`")
 async def test_kubernetes_issuer(make_cluster: MakeCluster, certificates: Certificates, tmp_path: Path) -> None:
     store = make_cluster(1)
     store.start()
