@@ -45,6 +45,7 @@ class Tcp:
         self.mute_until: dict[Process, int] = {}  # nothing from the process arrives before that time
         self.last_arrival = 0  # when all that has been sent so far will have arrived
         self.grain = options.client_grain
+        self.end_numbers = count()
         self._ports: dict[str, _Port] = {}
         self._port_numbers = count(10_000)
         self._mean_delay = options.client_delay
@@ -106,7 +107,12 @@ class End(asyncio.Transport):
         self._bytes_under_way_max = 65536
         self._is_full = False
         self.bytes_until_reset = math.inf  # the connection breaks after this end has written so many more
+        self._number = next(tcp.end_numbers)
         tcp.ends[self] = None
+
+    def __hash__(self) -> int:
+        """A stopping server closes a set of transports, whose order must not depend on their addresses."""
+        return self._number
 
     def connect_to(self, peer: "End", port: int) -> None:
         self.peer = peer
