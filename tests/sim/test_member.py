@@ -169,6 +169,12 @@ def test_finished_runs_do_not_pile_up_in_memory(process) -> None:
     assert process.submit(count_worlds_after, Plan(4, ("keys", "workflows"), frozenset({"crash"}), 1)).result() <= 1
 
 
+@pytest.mark.long
+def test_stop_amid_new_connections_does_the_same_twice(process) -> None:
+    plan = Plan.of(24122650, workloads=["locks"])
+    assert process.submit(run, plan).result().hash == process.submit(run, plan).result().hash
+
+
 def test_printed_command_gives_the_same_plan(monkeypatch) -> None:
     monkeypatch.setattr(cli, "_one", lambda plan, options: plan)
     for whole in map(Plan.of, range(30)):
