@@ -111,12 +111,16 @@ class Network:
         """
         answer: asyncio.Future[Any] = self.loop.create_future()
         self._at_root(self._delay(), self._begin, sender, to, work, answer)
+        task = asyncio.current_task()
+        cancellations = task.cancelling()
         try:
             return await asyncio.wait_for(answer, timeout)
         except TimeoutError:
             raise Lost("nothing was heard") from None
         finally:
             self._asked.pop(answer, None)
+            if task.cancelling() > cancellations:  # Python 3.11's `wait_for` drops one that comes with the answer
+                raise asyncio.CancelledError
 
     def _at_root(self, delay: int, callback: Callable[..., object], *arguments: Any) -> None:
         self.loop.at(self.loop.now + delay, callback, *arguments, context=self.loop.root.context)
