@@ -7,10 +7,12 @@ from typing import Any
 
 import pytest
 
+from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members import leader_priority
 from kvstore.server.members.autopilot import Autopilot, ObservedMember
+from kvstore.server.members.leader_calls import MEMBERS, query
 from kvstore.server.members.leader_priority import LeaderPriority
-from tests.kvstore.server.live import Live
+from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 
 
@@ -101,9 +103,17 @@ async def test_follower_that_restarts_with_a_priority_becomes_the_leader(
         await until(lambda: preferred.leads, "the preferred member leads")
 
 
+async def is_answered(caller: LiveMember, peer: LiveMember) -> bool:
+    view = await query(caller.server.leader_calls.ask, peer.id, MEMBERS, b"", 5.0, MemberView)
+    return isinstance(view, MemberView)
+
+
 async def test_chosen_leader_knows_of_the_choice_when_the_transfer_returns(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader = await live.leader(healthy=False)
-        for chosen in (leader, next(one for one in live.running if one is not leader)):
+        follower = next(one for one in live.running if one is not leader)
+        # A call that came before the follower was listening makes the next ones fail until the channel has redialled.
+        await until(lambda: is_answered(leader, follower), "the leader can call the follower")
+        for chosen in (leader, follower):
             await leader.server.move_leader(chosen.server.member_id)
             assert chosen.server.peers.views.chosen_term == chosen.server.node.term
