@@ -5,6 +5,7 @@ each pair of processes verify each other's identity once, and a member that is r
 """
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
@@ -119,7 +120,8 @@ class Network:
             raise Lost("nothing was heard") from None
         finally:
             self._asked.pop(answer, None)
-            if task.cancelling() > cancellations:  # Python 3.11's `wait_for` drops one that comes with the answer
+            # Python 3.11's `wait_for` drops a cancellation that comes together with the answer.
+            if task.cancelling() > cancellations and not isinstance(sys.exception(), GeneratorExit):
                 raise asyncio.CancelledError
 
     def _at_root(self, delay: int, callback: Callable[..., object], *arguments: Any) -> None:
