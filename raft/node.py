@@ -33,6 +33,7 @@ from functools import partial
 from math import ceil
 from typing import Final
 
+from raft import timeouts
 from raft.apply import Applier
 from raft.changes import Changes, Configurations
 from raft.codec import size_of
@@ -272,7 +273,7 @@ class Node(Copyable):
         self.on_change.append(watch)
         self._request_transfer(to)
         try:
-            async with asyncio.timeout(self._config.core.election_ticks * self._config.tick_seconds):
+            async with timeouts.timeout(self._config.core.election_ticks * self._config.tick_seconds):
                 await watch.changed.wait()
         except TimeoutError:
             return False

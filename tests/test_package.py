@@ -199,7 +199,11 @@ def test_repository_has_no_symbolic_links() -> None:
 
 @pytest.mark.parametrize(
     ("original", "copy"),
-    [("LICENSE", "deploy/client/LICENSE"), ("raft/error_records.py", "kvstore/tasks/workflows/error_records.py")],
+    [
+        ("LICENSE", "deploy/client/LICENSE"),
+        ("raft/error_records.py", "kvstore/tasks/workflows/error_records.py"),
+        ("raft/timeouts.py", "kvstore/common/timeouts.py"),
+    ],
 )
 def test_copy_equals_its_original(original: str, copy: str) -> None:
     assert (ROOT / copy).read_text() == (ROOT / original).read_text(), f"change {original}, and copy it to {copy}"

@@ -13,6 +13,7 @@ from typing import Final, Self
 from kvstore.client import types
 from kvstore.client.errors import ClientError, NotFound, Unavailable
 from kvstore.client.lease_hub import LeaseHub
+from kvstore.common import timeouts
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
@@ -51,7 +52,7 @@ class KeepAlive:
         self._changed.clear()
         self._hub.add(self)
         try:
-            async with asyncio.timeout(self._timeout):
+            async with timeouts.timeout(self._timeout):
                 await self._changed.wait()
         except TimeoutError:
             self.close()

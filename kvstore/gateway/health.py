@@ -10,7 +10,6 @@
 `verbose` lists the checks, `exclude=NAME` skips one. Bodies are the same as etcd's, because scripts compare them.
 """
 
-import asyncio
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
@@ -21,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
+from kvstore.common import timeouts
 from kvstore.errors import KvError
 from kvstore.server.audit.record import STREAM
 from kvstore.server.fitness import Condition
@@ -140,7 +140,7 @@ class Health:
         if server.node.fitness.condition is Condition.STALLED:
             return await self._fitness()  # report the cause at once, without waiting for the read to time out
         try:
-            async with asyncio.timeout(server.config.request_timeout):
+            async with timeouts.timeout(server.config.request_timeout):
                 await server.linearizable()
         except KvError as error:
             return error.message

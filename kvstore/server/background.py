@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, final
 
+from kvstore.common import timeouts
+
 
 @final
 class Background:
@@ -29,7 +31,7 @@ class Background:
 async def is_set_within(event: asyncio.Event, seconds: float) -> bool:
     """Wait for the event, and return False if the wait times out."""
     try:
-        async with asyncio.timeout(seconds):
+        async with timeouts.timeout(seconds):
             return await event.wait()
     except TimeoutError:
         return False

@@ -4,10 +4,10 @@ KvServer implements it and passes itself to each component, together with the ot
 no component imports KvServer, and imports point in one direction.
 """
 
-import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from kvstore.common import timeouts
 from kvstore.errors import LEADER_CHANGED, NO_LEADER, NOT_LEADER, STOPPED, TIMEOUT_LEADER_FAIL, KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.quota_pb2 import ClusterLimits
@@ -85,7 +85,7 @@ class Replica(Protocol):
 async def try_linearizable(replica: Replica, seconds: float = 0) -> bool:
     """Wait briefly for the read barrier, in a call that must also work without a quorum. Return whether it passed."""
     try:
-        async with asyncio.timeout(seconds or CONFIRM_SECONDS):
+        async with timeouts.timeout(seconds or CONFIRM_SECONDS):
             await replica.linearizable()
     except (KvError, TimeoutError):
         return False

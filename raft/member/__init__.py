@@ -20,6 +20,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Any, Final, Generic, Self, TypeVar
 
+from raft import timeouts
 from raft.errors import ConfigError, DeadlineExceeded, NotLeader
 from raft.member.lifecycle import Environment, Lifecycle
 from raft.member.state import State, changes_keys, decode, decode_error, encode
@@ -153,7 +154,7 @@ class Member(Generic[S]):
         self._life.check(needs_state=not stale)
         if not stale:
             try:
-                async with asyncio.timeout(timeout):
+                async with timeouts.timeout(timeout):
                     await self._catch_up()
             except TimeoutError:
                 raise self._deadline("the read was not confirmed", False) from None
@@ -187,7 +188,7 @@ class Member(Generic[S]):
             scope.reschedule(0)
 
         try:
-            async with asyncio.timeout(None) as scope:
+            async with timeouts.timeout(None) as scope:
                 watcher = asyncio.create_task(watch())
                 try:
                     yield term
@@ -200,7 +201,7 @@ class Member(Generic[S]):
 
     async def _change(self, method: str, address: str, timeout: float | None) -> None:
         try:
-            async with asyncio.timeout(timeout):
+            async with timeouts.timeout(timeout):
                 node_id = 0
                 for step in ("find", "remove") if method == "remove" else ("add",):
                     while not (found := await (await self._life.ready()).request(step, address, node_id)):  # noqa: ASYNC110

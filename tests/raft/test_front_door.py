@@ -121,6 +121,18 @@ def test_deadline_says_whether_the_outcome_is_unknown(raft_cluster):
     assert cluster.read(leader, balance, stale=True) == 1
 
 
+def test_cancelled_task_meets_a_deadline_in_its_cleanup(raft_cluster):
+    async def clean_up():
+        asyncio.current_task().cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(1)
+        await cluster.members[A].add(D, timeout=3)
+
+    cluster = raft_cluster(Account)
+    with pytest.raises(DeadlineExceeded):
+        cluster.run(clean_up())
+
+
 def test_idempotency_key_returns_the_first_result_until_the_key_is_evicted(raft_cluster, monkeypatch):
     monkeypatch.setattr(machine, "KEYS_MAX", 2)
     cluster = raft_cluster(Account)

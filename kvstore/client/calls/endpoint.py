@@ -18,6 +18,7 @@ from kvstore.client.calls.sick.budget import HedgeBudget
 from kvstore.client.calls.sick.hangs import HangDetector
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
 from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable
+from kvstore.common import timeouts
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
@@ -148,7 +149,7 @@ class Connection:
 
         self.balancer.reconnecting()
         try:
-            async with asyncio.timeout(timeout):
+            async with timeouts.timeout(timeout):
                 state = await self._settled_state()
         except TimeoutError:
             raise NotConnected(f"no connection to {self.url} within {timeout:.1f} s") from None

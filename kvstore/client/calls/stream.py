@@ -8,6 +8,7 @@ from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import CLIENT_CLOSED, DeadlineExceeded, Unavailable
+from kvstore.common import timeouts
 
 # A streamed read is resumed when its stream breaks. It raises the error instead if the stream breaks this many times
 # without delivering a new item.
@@ -27,7 +28,7 @@ class Stream:
     async def fetch(self, timeout: float) -> None:
         """Read the next message into `message`."""
         try:
-            async with asyncio.timeout(timeout):
+            async with timeouts.timeout(timeout):
                 self.message = await self._call.read()
         except asyncio.CancelledError:
             if not self._pool.was_cancelled_by_close():

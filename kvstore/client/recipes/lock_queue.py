@@ -25,6 +25,7 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import Session, SessionLeaseNotFound
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, TxnResult, to_bytes
 from kvstore.client.watch import Watch
+from kvstore.common import timeouts
 
 _OLDEST_KEY: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
 
@@ -56,7 +57,7 @@ class Contender:
             self.header = header
             return
 
-        limit = asyncio.timeout(timeout)
+        limit = timeouts.timeout(timeout)
         try:
             async with limit:
                 await self._wait_first()

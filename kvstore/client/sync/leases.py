@@ -6,7 +6,6 @@
 Each class wraps an asyncio object, its `_target`, which lives on the event loop of a background thread.
 """
 
-import asyncio
 from collections.abc import Iterator
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -17,6 +16,7 @@ from kvstore.client.recipes.election import Election
 from kvstore.client.recipes.lock import Lock
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Header, LeaseKept
+from kvstore.common import timeouts
 
 
 class _CanBeLost(Protocol):
@@ -43,7 +43,7 @@ class _Leased(BlockingContext[L], Generic[L]):
 
         async def lost() -> bool:
             try:
-                async with asyncio.timeout(timeout):
+                async with timeouts.timeout(timeout):
                     await self._target.lost()
             except TimeoutError:
                 return False

@@ -8,7 +8,6 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 `_reach()` returns that thread and the target, and raises in a forked process, which must not use either.
 """
 
-import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -20,6 +19,7 @@ from kvstore.client.subscription import Subscription
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.types import Change, Event, Message, WatchResponse
 from kvstore.client.watch import Watch
+from kvstore.common import timeouts
 
 _C = TypeVar("_C", Consumer, Subscription)
 
@@ -47,7 +47,7 @@ class SyncWatch(BlockingContext[Watch]):
         """Return the next response, or None if the watch is closed."""
 
         async def arrived() -> WatchResponse | None:
-            async with asyncio.timeout(timeout):
+            async with timeouts.timeout(timeout):
                 return await anext(self._target, None)
 
         return self._loop_thread.run(arrived())

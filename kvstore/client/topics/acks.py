@@ -16,6 +16,7 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.inbox import Inbox
 from kvstore.client.topics.throttling import retry_rate_limited
 from kvstore.client.types import Message
+from kvstore.common import timeouts
 
 log = Logger("kvstore.client.consumer")
 
@@ -61,7 +62,7 @@ class AckBatcher:
         """Wait until nothing is pending, or stop sending after `timeout` seconds."""
         if self._sender is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(timeout):
+                async with timeouts.timeout(timeout):
                     await self._sender
 
     async def _send_all(self) -> None:

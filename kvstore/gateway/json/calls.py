@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Final, final
 
+from kvstore.common import timeouts
 from kvstore.errors import STOPPED, UPLOAD_DROPPED, Code, KvError
 from kvstore.gateway.json.documents import Documents
 from kvstore.gateway.json.mapping import MappingError, message_of
@@ -41,7 +42,7 @@ class JsonCalls:
         if self._is_stopping:
             raise STOPPED.fresh()
 
-        interrupt = asyncio.timeout(None)
+        interrupt = timeouts.timeout(None)
         self._interrupts.add(interrupt)
         try:
             async with interrupt:

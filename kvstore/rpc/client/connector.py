@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, final
 
+from kvstore.common import timeouts
 from kvstore.errors import Code
 from kvstore.rpc.client.connectivity import TIMEOUT_FACTOR_MAX, Backoff, State
 from kvstore.rpc.client.dialer import Dialer, Disconnected
@@ -43,7 +44,7 @@ class Connector:
 
         self._waiting_calls: dict[Stream, None] = {}  # calls without a connection, in the order of their arrival
         self._session: ClientSession | None = None  # the main connection
-        self._sessions: set[ClientSession] = set()  # all sessions, including extra and draining ones
+        self._sessions: dict[ClientSession, None] = {}  # also the extra and draining ones, in a repeatable order
         self._watchers: list[asyncio.Future[None]] = []  # futures that wait for a change of state
 
         self._connect_task: asyncio.Task[None] | None = None  # runs `_connect_main`
@@ -156,7 +157,7 @@ class Connector:
 
     async def _wait_for_calls(self, grace: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(grace):
+            async with timeouts.timeout(grace):
                 for stream in self._unfinished_streams():
                     while stream.code is None:
                         await stream.waiter()
@@ -200,7 +201,7 @@ class Connector:
         # The server may have demanded fewer pings.
         self._keepalive_seconds = max(self._keepalive_seconds, session.next_keepalive_seconds)
         if session.is_closed:
-            self._sessions.discard(session)
+            self._sessions.pop(session, None)
         if session is self._session:
             self._session = None
             self._set_state(State.IDLE)
@@ -250,7 +251,7 @@ class Connector:
         try:
             session = await self._dialer.dial(TIMEOUT_FACTOR_MAX * self._options.connect_timeout_ms / 1000)
             _check_accepts_calls(session)
-            self._sessions.add(session)
+            self._sessions[session] = None
         except (OSError, ValueError):
             self._no_extra_before = self._loop.time() + EXTRA_RETRY_SECONDS
         finally:
@@ -265,7 +266,7 @@ class Connector:
             self._on_attempt_failed(self._loop.time(), error)
             return
         self._backoff.reset()
-        self._sessions.add(session)
+        self._sessions[session] = None
         self._session = session
         self._set_state(State.READY)
         self._start_waiting_calls()

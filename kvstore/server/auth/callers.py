@@ -11,13 +11,13 @@ A simple token expires after a time without use, for which it needs this member'
 last log entry. JWT and OIDC tokens name a date, which is compared with the time that the voters agree on.
 """
 
-import asyncio
 from typing import TYPE_CHECKING, Final, final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from kvstore.auth import tokens
 from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.auth.tokens import SimpleTokens
+from kvstore.common import timeouts
 from kvstore.errors import (
     INVALID_AUTH_TOKEN,
     KvError,
@@ -211,7 +211,7 @@ class Callers:
             if self._issuers is not None and self._issuers.of(token).lacks_key(token):
                 await self._issuers.of(token).refreshed()  # the issuer may have published a new signing key
                 return
-            async with asyncio.timeout(TOKEN_WAIT_SECONDS):
+            async with timeouts.timeout(TOKEN_WAIT_SECONDS):
                 await self._replica.node.wait_applied(self._issuing_index(caller))
         except (TimeoutError, Stopped):
             return

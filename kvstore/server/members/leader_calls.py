@@ -15,7 +15,6 @@ A member that is not the leader refuses before it does anything, so `call` may r
 then. If a response is lost, the call is not retried, and the caller gets an error that means "outcome unknown".
 """
 
-import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -23,6 +22,7 @@ from typing import Any, Final, TypeAlias, TypeVar, final
 
 from google.protobuf.message import DecodeError, Message
 
+from kvstore.common import timeouts
 from kvstore.errors import (
     MALFORMED,
     NO_LEADER,
@@ -102,7 +102,7 @@ class LeaderCalls(ABC):
         replica = self._replica
         leader = replica.leader_id
         try:
-            async with asyncio.timeout(timeout):
+            async with timeouts.timeout(timeout):
                 try:
                     return await self._call_leader(leader, method, request, timeout)
                 except KvError as error:

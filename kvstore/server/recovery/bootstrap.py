@@ -24,6 +24,7 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.identity import newest as newest_marker
 from kvstore.backup.complete.timeline import FOLDER, Timeline, timeline_names
+from kvstore.common import timeouts
 from kvstore.common.redaction import redact_urls
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import operator, recording
@@ -113,7 +114,7 @@ async def _list_backups(root: Bucket, config: ServerConfig) -> _Backups:
     only_warns = config.backup_on_bootstrap == "warn"
     must_exist = bool(config.backup_url) and not only_warns
     try:
-        async with asyncio.timeout(WARN_SECONDS if only_warns else None):
+        async with timeouts.timeout(WARN_SECONDS if only_warns else None):
             return await in_daemon_thread(lambda: _find_backups(root, must_exist))
     except (BackupError, OSError) as error:  # TimeoutError is an OSError too
         problem = f"cannot tell whether {root.location} holds the backups of an earlier cluster"

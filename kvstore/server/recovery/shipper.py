@@ -21,6 +21,7 @@ import structlog
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.timeline import new_name
+from kvstore.common import timeouts
 from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -107,7 +108,7 @@ class LogShipper:
         await self._roles.stop()
         if self._progress.writer is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(STOP_SECONDS):
+                async with timeouts.timeout(STOP_SECONDS):
                     await self._retrier.attempt(self._progress.writer.ship)
 
     async def compact(self, index: int) -> None:
@@ -144,7 +145,7 @@ class LogShipper:
         if not replica.leader_id or replica.store.feature_level < schema.LEVEL_DELIVERY:
             return
         with suppress(KvError, TimeoutError):
-            async with asyncio.timeout(NAME_SECONDS):
+            async with timeouts.timeout(NAME_SECONDS):
                 await self._begin_timeline()
 
     async def _begin_timeline(self, replaces: str = _NO_TIMELINE) -> None:

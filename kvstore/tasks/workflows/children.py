@@ -15,6 +15,7 @@ from typing import Any, Generic, ParamSpec, TypeVar, cast, final
 from kvstore.client import txn
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError
+from kvstore.common import timeouts
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
 from kvstore.tasks.change import current
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
@@ -61,7 +62,7 @@ class Child(Generic[R]):
             return cast(R, self._dry_run_result)
 
         seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
-        async with asyncio.timeout(seconds):
+        async with timeouts.timeout(seconds):
             outcome = await self._wait_for_outcome()
         if outcome.state == DONE:
             return cast(R, decode_or_stop(self._run, self._decode, outcome.data))

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from typing import Final
 
+from kvstore.common import timeouts
 from kvstore.tasks.workflows.engine.actions import Actions
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.loop.event_loop import RunLoop
@@ -24,7 +25,7 @@ async def shut_down(loop: RunLoop, actions: Actions, requests: Iterable[EntryReq
 
     # Most runs have nothing left to wait for, and save the cost of a timer.
     may_take_time = unfinished or loop.branches.live
-    time_limit = asyncio.timeout(CLOSE_SECONDS) if may_take_time else nullcontext()
+    time_limit = timeouts.timeout(CLOSE_SECONDS) if may_take_time else nullcontext()
     try:
         with suppress(TimeoutError):
             async with time_limit:

@@ -16,6 +16,7 @@ from functools import partial
 from itertools import count, islice
 from typing import Final
 
+from kvstore.common import timeouts
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.engine.actions import ACTIONS_MAX
@@ -98,7 +99,7 @@ class Scheduler(ABC):
     async def _wait_for_change(self, seconds: float) -> bool:
         """Wait until something wakes the run. Returns False if the time has run out first."""
         try:
-            async with asyncio.timeout(seconds):
+            async with timeouts.timeout(seconds):
                 return await self.run.changed.wait()
         except TimeoutError:
             return False

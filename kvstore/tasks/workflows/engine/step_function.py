@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from kvstore.common import timeouts
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.defaults import Behaviour
 from kvstore.tasks.django import check_async_connections
@@ -23,7 +24,7 @@ async def call_step_function(
     """
     running.set(attempt)
     seconds = timeout_ms / 1000
-    limit = asyncio.timeout(seconds) if seconds else None
+    limit = timeouts.timeout(seconds) if seconds else None
     behaviour: Behaviour = run.function.app._behaviour
     longest_wait = math.inf if grace is None and behaviour.wait_for_steps else grace
     interrupted_thread: asyncio.Future[Any] | None = None

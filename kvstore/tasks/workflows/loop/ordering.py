@@ -16,6 +16,8 @@ from collections.abc import Awaitable, Iterable
 from functools import wraps
 from typing import Any
 
+from kvstore.common import timeouts
+
 
 class OrderedLoop(asyncio.AbstractEventLoop):
     """The kind of event loop on which the patches take effect."""
@@ -51,7 +53,7 @@ def _avoid_task_in_wait_for() -> None:
         needs_timer = timeout is not None and timeout > 0
         if not needs_timer or not isinstance(asyncio.get_running_loop(), OrderedLoop):
             return await original_wait_for(fut, timeout)
-        async with asyncio.timeout(timeout):
+        async with timeouts.timeout(timeout):
             return await fut
 
     vars(asyncio)["wait_for"] = _wait_in_place
