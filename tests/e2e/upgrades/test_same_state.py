@@ -42,7 +42,6 @@ def test_previous_release_agrees_on_the_logs_of_all_tests_of_state_at_each_level
         assert differences(ROOT, variants) == [], f"at level {level}"
 
 
-@pytest.mark.long
 @pytest.mark.plain_only("it rewrites the source of modules")
 def test_every_moved_comparison_of_levels_is_detected():
     subprocess.run([sys.executable, "-m", "tests.properties.levels"], cwd=ROOT, check=True)

@@ -9,15 +9,16 @@ from pathlib import Path
 from unittest.mock import patch
 
 from kvstore.auth.table import Identity
+from kvstore.client import txn
 from kvstore.common.reserved import BACKUP_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, qualified
 from kvstore.errors import KvError
 from kvstore.mvcc import entry_cost
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.command_pb2 import FeatureLevel, MemberPublish
+from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand, MemberPublish
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import QuotaCommand
-from kvstore.pb.tasks_pb2 import CANCELLED, FAILED, RUNNING, LedgerTotals, Task, TaskCommand
+from kvstore.pb.tasks_pb2 import CANCELLED, FAILED, RUNNING, WAITING, LedgerTotals, Task, TaskCommand
 from kvstore.state import net_writes, queue_commands
 from kvstore.state.cluster.member_changes import TIMELINE
 from kvstore.state.cluster.members import ClusterTable, Member
@@ -360,6 +361,77 @@ async def put_can_keep_the_ttl(runs):
 @from_level(9)
 async def topic_that_keeps_its_keys_has_no_limits(runs):
     return await refuses(runs, QuotaCommand(set={"topic": {"topic": "t", "keep_keys": True, "max_bytes": 1}}))
+
+
+@from_level(10)
+async def txn_can_append(runs):
+    revision = runs.store.current_revision
+    await runs.apply(KeysOp(request_txn=then(KeysOp(request_append=txn.append("s", "a")))))
+    return runs.store.current_revision > revision
+
+
+@from_level(10)
+async def history_of_a_prefix_can_be_kept(runs):
+    await runs.must(HistoryCommand(keep={"prefix": b"k"}))
+    return bool(runs.store.history.kept)
+
+
+# Deploys
+
+
+@from_level(10)
+async def unfit_task_goes_to_another_worker(runs):
+    await runs.submit(task())
+    await runs.work(1, worker=6)
+    return await runs.fail(runs.held("a"), is_unfit=True, is_final=True) != FAILED
+
+
+@from_level(10)
+async def refused_run_waits_for_a_busy_worker_without_a_backoff(runs):
+    await runs.start()
+    await runs.step("a")
+    await runs.work(0, worker=6)
+    return await runs.fail(runs.held(), is_astray=True, is_final=True) == WAITING
+
+
+@from_level(10)
+async def suspended_run_remembers_its_unfit_signals(runs):
+    await runs.start()
+    await runs.suspend(unfit_signals=1)
+    return runs.ledger.find("r").task.unfit_signals == 1
+
+
+@from_level(10)
+async def follow_up_waits_for_the_turn_of_its_queue(runs):
+    await runs.work(1, worker=6, queues=("chain", "other"))
+    await runs.submit(task("first", "chain"))
+    await runs.submit(task("a", "other"))
+    await runs.finish("first", tasks=[task("second", "chain")])
+    return runs.state_of("a") == RUNNING
+
+
+# Gaps
+
+
+async def ordered_with_gap(runs, **gap):
+    await runs.must(ORDERED)
+    [(queue, subscription)] = runs.ledger.subscriptions.items()
+    check = {"queue": queue, "id": subscription.id, "checked": {"before_revision": 9}}
+    await runs.ask(checked={"checks": [check | {"gap": {"first_revision": 2, "last_revision": 8, **gap}}]})
+    return queue
+
+
+@from_level(10)
+async def gap_ends_at_its_last_change(runs):
+    queue = await ordered_with_gap(runs, last_change_revision=5)
+    return runs.ledger.subscriptions[queue].gap.last_change_revision == 5
+
+
+@from_level(10)
+async def subscriber_confirms_its_gap(runs):
+    queue = await ordered_with_gap(runs)
+    await runs.ask(checked={"checks": [{"queue": queue, "missed_revision": 20}]})
+    return runs.ledger.subscriptions[queue].missed_revision == 20
 
 
 # What does not follow from a log's requests alone

@@ -14,11 +14,11 @@ BOUND = re.compile(r"(?:(?<=level < )|(?<=level [>=]= ))[\w.]+|[\w.]+(?= <= [\w.
 
 comparisons: list[str] = []
 shifts: dict[str, int] = {}  # by how much each comparison is moved now
-reached: dict[str, int] = {}  # the bound of each comparison that has been evaluated
+reached: dict[str, set[int]] = {}  # the bounds with which each comparison has been evaluated
 
 
 def moved(comparison, bound):
-    reached[comparison] = bound
+    reached.setdefault(comparison, set()).add(bound)
     return bound + shifts.get(comparison, 0)
 
 

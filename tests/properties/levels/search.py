@@ -20,6 +20,7 @@ EQUIVALENT = {
     "apply/run_applier.py _needs_general_path LEVEL_TASK_INDEX -1": SAME_PATHS,
     "apply/run_applier.py _needs_general_path LEVEL_TASK_INDEX +1": SAME_PATHS,
     "apply/run_applier.py _needs_general_path LEVEL_WRITES +1": SAME_PATHS,
+    "history_retention.py apply_history levels.EVENTS -1": STRIPPED,
     "quota_commands.py _apply_command _LEVEL_TOPIC_LIMITS -1": STRIPPED,
     "tasks/commands/configuration.py set_schedule _LEVEL_CONDITIONS again -1": STRIPPED,
     "tasks/commands/configuration.py delete_schedule _LEVEL_CONDITIONS -1": STRIPPED,
@@ -37,16 +38,16 @@ def run_with(mutants, run):
     return run()
 
 
-def level_of(comparison, shift):
-    """Return the level at which the moved comparison has another result, or None if it has not been reached."""
-    return reached[comparison] + min(shift, 0) if comparison in reached else None
+def levels_of(comparison, shift):
+    """Return the levels at which the moved comparison has another result, as far as it has been reached."""
+    return {bound + min(shift, 0) for bound in reached.get(comparison, ())}
 
 
 def revealed(mutants, run, level):
     """Return those mutants of this level that change the list which `run` returns."""
     reached.clear()
     expected = run_with([], run)
-    candidates = [mutant for mutant in mutants if level_of(*mutant) == level]
+    candidates = [mutant for mutant in mutants if level in levels_of(*mutant)]
     return {mutant for mutant in candidates if not agree(run_with([mutant], run), expected)}
 
 
@@ -68,7 +69,7 @@ def useful_logs(survivors, logs):
                 if mutants := revealed(survivors, partial(replay, variant), level):
                     survivors -= mutants
                     useful[variant] = (logs[log], level)
-                levels.update(level_of(*mutant) for mutant in survivors)
+                levels.update(*(levels_of(*mutant) for mutant in survivors))
     return useful
 
 
