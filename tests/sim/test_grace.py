@@ -1,0 +1,74 @@
+"""Tests for how long a real worker waits for the thread of a cancelled task or step."""
+
+import asyncio
+import time
+
+import pytest
+
+from kvstore.tasks import App, Worker
+from kvstore.tasks import workflows as wf
+from tests.sim.scripted_cluster import simulate, start, until
+
+THREAD_SECONDS = 14
+
+
+async def seconds_until_next(world, app, first, second, starts):
+    """Cancel `first` as its thread starts, and return how much later the next function starts."""
+    world.loop.root.spawn(Worker(app, concurrency=2).run())
+    handle = await app.submit(first)
+    await until(lambda: starts)
+    await handle.cancel()
+    if second:
+        await app.submit(second)
+    await until(lambda: len(starts) == 2, 2 * THREAD_SECONDS)
+    return (starts[1] - starts[0]) / 1e9
+
+
+@pytest.mark.parametrize("options", [{"key": "ann"}, {"unique_key": "page", "debounce": True}], ids=["key", "debounce"])
+def test_cancelled_task_holds_its_key_for_ten_seconds(options):
+    async def script(world):
+        [member] = await start(world.members)
+        app = App(member.address)
+        await app.client.tasks.set_queue("default", key_concurrency=1)
+        starts = []
+
+        @app.task(name="export")
+        def export():
+            starts.append(world.loop.now)
+            time.sleep(THREAD_SECONDS)
+
+        task = export.using(**options)
+        assert 10 <= await seconds_until_next(world, app, task, task, starts) < 11
+
+    simulate(script, members=1)
+
+
+@pytest.mark.parametrize(
+    ("defaults", "options", "seconds"),
+    [(None, {}, 10), ("0.6", {}, THREAD_SECONDS), ("0.6", {"grace": 3}, 3), ("0.6", {"run_timeout": 5}, 5)],
+)
+def test_compensation_waits_for_an_interrupted_thread(defaults, options, seconds):
+    async def script(world):
+        [member] = await start(world.members)
+        app = App(member.address, defaults=defaults)
+        starts = []
+
+        def charge():
+            starts.append(world.loop.now)
+            time.sleep(THREAD_SECONDS)
+
+        def refund():
+            starts.append(world.loop.now)
+
+        @app.workflow(name="order", strict=True)
+        async def order():
+            try:
+                await wf.step.using(**options)(charge)
+            except asyncio.CancelledError:
+                await wf.step(refund)
+                raise
+
+        # A run learns of its cancellation by a poll in each second.
+        assert seconds - 0.01 <= await seconds_until_next(world, app, order, None, starts) < seconds + 1.5
+
+    simulate(script, members=1)

@@ -1,0 +1,52 @@
+"""Tests that vanished files of the shipped log are noticed in time. tests/sim/backups shortens that interval."""
+
+import asyncio
+from unittest.mock import patch
+
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.timeline import Part, Timeline
+from kvstore.server.recovery import coverage
+from kvstore.server.recovery.base_writer import RENEW_PARTS
+from kvstore.server.recovery.coverage import FULL_LISTING_SECONDS, Coverage
+from tests.sim.backups.cluster import Cluster
+from tests.sim.backups.world import World
+from tests.sim.scripted_cluster import start, until
+
+NOTICE_SECONDS = 180
+SEED = 6  # draws one member, a bucket and no encryption
+
+
+def test_lag_rises_within_three_minutes_and_a_base_backup_follows(tmp_path):
+    async def script():
+        cluster = Cluster(world, store, "cluster")
+        world.checker.clusters.append(cluster)
+        [member] = await start(cluster.members)
+        shipper = member.server.shipper
+        await until(lambda: shipper.restorable_time and not shipper.lag_seconds)
+        await asyncio.sleep(5)
+
+        [base] = bases()
+        store.write(base, None)
+        await until(lambda: shipper.lag_seconds, NOTICE_SECONDS)
+        await until(lambda: bases() and not shipper.lag_seconds)
+
+    def bases():
+        return [path for path in store.objects if "/base/" in path]
+
+    world = World(SEED, 0, tmp_path, None)
+    store = world.checker.store
+    with world.installed(), patch.object(coverage, "FULL_LISTING_SECONDS", FULL_LISTING_SECONDS):
+        try:
+            world.run(script())
+        finally:
+            for member in world.members():
+                member.release()
+
+
+async def test_longest_log_is_listed_every_three_minutes(tmp_path):
+    """The interval grows with the number of parts, until a new base backup is due."""
+    parts = [Part(index, index, 1, index, size=1) for index in range(1, RENEW_PARTS + 1)]
+    listing = Coverage(Bucket(tmp_path), "timeline", lambda: 0.0)
+    with patch.object(Timeline, "parts", return_value=parts):
+        await listing.list_all()
+    assert FULL_LISTING_SECONDS < listing.listing_seconds < NOTICE_SECONDS
