@@ -102,6 +102,11 @@ def states(client):
     return {task.name: task.state for task in client.tasks.find_all()}
 
 
+def active_task_ids(app, hostname):
+    replies = app.control.inspect([hostname], timeout=WAIT_SECONDS).active() or {}
+    return [request["id"] for request in replies.get(hostname, [])]
+
+
 @pytest.mark.parametrize(
     "pool", ["prefork", *[pytest.param(pool, marks=pytest.mark.long) for pool in ("gevent", "threads")]]
 )
@@ -120,8 +125,12 @@ def test_real_worker(app, url, client, tmp_path, pool):
             tasks["add"].apply_async(task_id="unwanted").get(WAIT_SECONDS)
 
         # A task that finishes during a warm shutdown is acknowledged.
-        tasks["record"].delay(1, until_exists=str(tmp_path / "gate"))
+        running = tasks["record"].delay(1, until_exists=str(tmp_path / "gate"))
         wait_for((tmp_path / "runs").exists)
+        # A prefork child starts a task before the main process has read that it did. With any broker, a shutdown in
+        # between discards the job (`AsynPool.flush`): its message is never acknowledged, and the child waits 30 s for
+        # its result to be read. The main process lists the task as active once it has read of the start.
+        wait_for(lambda: running.id in active_task_ids(app, "w@test"), worker.log)
         worker.process.terminate()
         wait_for(lambda: "Warm shutdown" in worker.log())
         (tmp_path / "gate").touch()
