@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import IdempotencyKeyExpired
-from raft.testing.loop import SECOND
+from raft.testing.loop import SECOND, Process
 from tests.sim.scripted_cluster import simulate, start, until
 
 MINUTE = 60
@@ -68,5 +68,29 @@ def test_message_id_lasts_ten_minutes():
                 revisions.append((await publisher.publish("orders", "first", id=f"id {minute}")).revision)
                 await skip(world, MINUTE - 0.5)
             assert not (await other.publish("orders", "again", id="id 0")).repeated
+
+    simulate(script, members=1)
+
+
+def test_message_id_lasts_ten_minutes_after_the_publisher_has_slept():
+    async def script(world):
+        async def publish(id_):
+            return await machine.spawn(client.publish("orders", "paid", id=id_))
+
+        async def new_client():
+            return Client(member.address)
+
+        [member] = await start(world.members)
+        machine = Process(world.loop, "publisher")
+        client = await machine.spawn(new_client())
+        await publish("before")
+        machine.pause()
+        machine.set_rate(1e-6)  # the monotonic clock stands still
+        await skip(world, 19 * MINUTE)
+        machine.set_rate(1)
+        machine.resume()
+        await publish("after")
+        await skip(world, 2 * MINUTE)
+        assert (await publish("after")).repeated
 
     simulate(script, members=1)

@@ -5,6 +5,7 @@ another message with the same id is recognised as a duplicate.
 """
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, cast
@@ -47,6 +48,7 @@ class TopicCalls:
     _calls: Calls
     _marker_lease = 0  # the lease for the markers of new message ids
     _marker_lease_until = 0.0  # the loop's time at which that lease is replaced
+    _marker_lease_until_unix = 0.0  # the same by the wall clock, which goes on while the machine sleeps
 
     @property
     def _kv(self) -> KeysAndLeases:
@@ -148,10 +150,12 @@ class TopicCalls:
     async def _current_marker_lease(self) -> int:
         """Return the lease for message ID markers. A new lease with a 20-minute TTL is granted every 10 minutes."""
         now = asyncio.get_running_loop().time()
-        if now >= self._marker_lease_until:
+        unix_now = time.time()
+        if now >= self._marker_lease_until or unix_now >= self._marker_lease_until_unix:
             grant = await self._kv.lease_grant(2 * ID_SECONDS)
             self._marker_lease = grant.id
             self._marker_lease_until = now + ID_SECONDS
+            self._marker_lease_until_unix = unix_now + ID_SECONDS
         return self._marker_lease
 
     async def topics(self, *, timeout: float | None = None) -> list[str]:
