@@ -180,7 +180,8 @@ def _pruned(cluster: Cluster) -> list[str]:
 
     def is_mostly_pruned() -> bool:
         found = stub.Budget(history_pb2.HistoryBudgetRequest(), timeout=CALL_SECONDS)
-        return (found.whole_revision or found.first_revision) > found.header.revision // 2
+        first_revision = found.whole_revision if found.kept else found.first_revision
+        return first_revision > found.header.revision // 2
 
     wait_for(is_mostly_pruned, "half of the history is pruned")  # dead letters may have held it until the final check
     return []

@@ -15,6 +15,7 @@ from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members import admission, auto_join, static_join
 from kvstore.server.members.leader_calls import JOIN, MEMBERS
 from kvstore.settings.config import ServerConfig
+from raft import timeouts
 from raft.testing.loop import Process
 from tests.sim.member.environment import Environment
 from tests.sim.member.member import Member
@@ -58,7 +59,8 @@ class PeerPorts:
             raise TIMEOUT_CONNECTION_LOST.fresh()
         answer = end.process.spawn(_answer(end.calls, method, request))
         try:
-            result: bytes | KvError = await asyncio.wait_for(asyncio.shield(answer), timeout)
+            async with timeouts.timeout(timeout):
+                result: bytes | KvError = await asyncio.shield(answer)
         except TimeoutError:
             raise TIMEOUT_CONNECTION_LOST.fresh() from None
         if isinstance(result, KvError):

@@ -5,7 +5,6 @@ each pair of processes verify each other's identity once, and a member that is r
 """
 
 import asyncio
-import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
@@ -13,6 +12,7 @@ from typing import Any, Final, final
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.server import KvServer
+from raft import timeouts
 from raft.errors import PeerRefused
 from raft.messages import Message
 from raft.snapshot import SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver, pieces
@@ -112,17 +112,13 @@ class Network:
         """
         answer: asyncio.Future[Any] = self.loop.create_future()
         self._at_root(self._delay(), self._begin, sender, to, work, answer)
-        task = asyncio.current_task()
-        cancellations = task.cancelling()
         try:
-            return await asyncio.wait_for(answer, timeout)
+            async with timeouts.timeout(timeout):
+                return await answer
         except TimeoutError:
             raise Lost("nothing was heard") from None
         finally:
             self._asked.pop(answer, None)
-            # Python 3.11's `wait_for` drops a cancellation that comes together with the answer.
-            if task.cancelling() > cancellations and not isinstance(sys.exception(), GeneratorExit):
-                raise asyncio.CancelledError
 
     def _at_root(self, delay: int, callback: Callable[..., object], *arguments: Any) -> None:
         self.loop.at(self.loop.now + delay, callback, *arguments, context=self.loop.root.context)
