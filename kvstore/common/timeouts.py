@@ -11,10 +11,10 @@ from typing import Any, cast
 
 
 def timeout(seconds: float | None) -> asyncio.Timeout:
-    return _Timeout(None if seconds is None else asyncio.get_running_loop().time() + seconds)
+    return CorrectedTimeout(None if seconds is None else asyncio.get_running_loop().time() + seconds)
 
 
-class _Timeout(asyncio.Timeout):  # type: ignore[misc]
+class CorrectedTimeout(asyncio.Timeout):  # type: ignore[misc]
     def __aenter__(self) -> Coroutine[Any, Any, Any]:
         """This is no coroutine, because its frame would change the call sites that workflows have recorded."""
         self._caller = cast("asyncio.Task[Any]", asyncio.current_task())

@@ -1,4 +1,4 @@
-"""Tests timeouts that expire while a cancelled task cleans up."""
+"""Tests what a task does after it has been cancelled, when `Task.cancelling` is no longer 0."""
 
 import asyncio
 from contextlib import suppress
@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 from kvstore.client import Client
+from kvstore.client.errors import Unavailable
 from kvstore.tasks import App, Worker
 from kvstore.tasks.workflows import step
 from tests.sim.scripted_cluster import simulate, start, until
@@ -32,11 +33,45 @@ def test_cancelled_task_fails_over_in_its_cleanup():
     simulate(script)
 
 
-@pytest.mark.parametrize("defaults", [None, "0.6"])
-def test_compensation_goes_on_after_a_timeout(defaults):
+def test_call_in_a_cleanup_is_told_that_its_client_was_closed():
     async def script(world):
         [member] = await start(world.members)
-        app = App(member.address, defaults=defaults)
+
+        async def work():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                with pytest.raises(Unavailable, match="closed"):
+                    await client.put("cleaned", "up")
+                told.set()
+
+        told = asyncio.Event()
+        async with Client(member.address) as client:
+            await client.put("connected")
+            member.process.pause()
+            working = asyncio.create_task(work())
+            await asyncio.sleep(0)
+            working.cancel()
+            await asyncio.sleep(0.1)
+        await until(told.is_set)
+
+    simulate(script, members=1)
+
+
+async def by_wait_for():
+    await asyncio.wait_for(asyncio.sleep(60), 1)
+
+
+async def by_timeout():
+    async with asyncio.timeout(1):
+        await asyncio.sleep(60)
+
+
+@pytest.mark.parametrize("time_out", [by_wait_for, by_timeout])
+def test_compensation_goes_on_after_a_timeout(time_out):
+    async def script(world):
+        [member] = await start(world.members)
+        app = App(member.address, defaults="0.6")
         done = []
 
         async def note(what: str) -> None:
@@ -49,7 +84,7 @@ def test_compensation_goes_on_after_a_timeout(defaults):
                 await asyncio.sleep(3600)
             finally:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(asyncio.sleep(60), 1)
+                    await time_out()
                 await step(note, "refunded")
 
         world.loop.root.spawn(Worker(app).run())
@@ -57,5 +92,44 @@ def test_compensation_goes_on_after_a_timeout(defaults):
         await asyncio.sleep(1)
         await run.cancel()
         await until(lambda: done == ["paid", "refunded"])
+
+    simulate(script, members=1)
+
+
+async def fail_in_a_task_group():
+    async def fail():
+        await asyncio.sleep(0.01)
+        raise ValueError("no stock")
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fail())
+
+
+async def cancel_itself():
+    asyncio.current_task().cancel()
+    await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("defaults", [None, "0.6"])
+@pytest.mark.parametrize("fail", [fail_in_a_task_group, cancel_itself])
+def test_step_that_its_own_code_has_cancelled_is_retried(fail, defaults):
+    async def script(world):
+        [member] = await start(world.members)
+        app = App(member.address, defaults=defaults)
+        tries = []
+
+        async def reserve() -> int:
+            tries.append(1)
+            if len(tries) == 1:
+                await fail()
+            return len(tries)
+
+        @app.workflow(name="order")
+        async def order() -> int:
+            return await step.using(retries=1)(reserve)
+
+        world.loop.root.spawn(Worker(app).run())
+        run = await app.submit(order)
+        assert await run.result(timeout=30) == 2
 
     simulate(script, members=1)

@@ -265,6 +265,9 @@ class Code:
         except cancellation:
             await self._step("undo", f"{label}/stop")
             await self._sleep(f"{label}/undo")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(TIMER_SECONDS / 4):
+                    await wf.wait_for("never")
             await self._step("undo", f"{label}/undo")
             raise
         return results
@@ -400,6 +403,9 @@ class Code:
             attempt.signal(attempt.id, "echo", number)
             attempt.submit(self.task, "plain", f"{label}/task")
         elif kind == "hopeless":
+            with suppress(ExceptionGroup):  # a group that fails cancels the step's task, which is no interruption
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(asyncio.wait_for(asyncio.Event().wait(), 0.01))
             raise ConnectionError(attempt.number)
         elif kind == "broken" and self.workload.scripts[label.rpartition("/")[0]].root not in self.workload.repaired:
             raise NonRetryable("the step is broken")

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final, Generic, final
 
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint, LoginTimeout
-from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.endpoints import EndpointPool, cancellations
 from kvstore.client.calls.hedge import POLL_SECONDS, Hedge, hedge_delay
 from kvstore.client.calls.in_flight import give_up_place
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
@@ -110,6 +110,7 @@ class Call(Generic[Q, R]):
 
         Each hedge runs this method too, concurrently and on the same object, so all runs share one deadline.
         """
+        earlier_cancellations = cancellations()
         while True:
             endpoint = first_attempt.endpoint if first_attempt else self._pool.pick(avoid=self.busy_endpoints)
             try:
@@ -119,7 +120,7 @@ class Call(Generic[Q, R]):
                     await self._connect(endpoint)
                 return await self._attempt(endpoint)
             except asyncio.CancelledError:
-                if not self._pool.was_cancelled_by_close():
+                if not self._pool.was_cancelled_by_close(earlier_cancellations):
                     raise
                 raise Unavailable(CLIENT_CLOSED, outcome_unknown=self.is_write and self._was_sent) from None
             except ClientError as error:

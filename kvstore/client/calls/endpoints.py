@@ -36,6 +36,12 @@ FAILURES_MAX: Final = 16  # the count of failures is an exponent, so it must not
 STAY_SECONDS: Final = 10.0  # how long the client accepts an unhealthy member after failing to reach a healthy one
 
 
+def cancellations() -> int:
+    """Return how often the current task has been cancelled. A call in a task's cleanup does not begin with 0."""
+    task = asyncio.current_task()
+    return 0 if task is None else task.cancelling()
+
+
 class EndpointPool:
     """The endpoints among which a call may choose.
 
@@ -63,10 +69,9 @@ class EndpointPool:
         """The timers after which slow attempts are hedged."""
         return Deadlines(asyncio.get_running_loop())
 
-    def was_cancelled_by_close(self) -> bool:
+    def was_cancelled_by_close(self, earlier_cancellations: int) -> bool:
         """Return whether a `CancelledError` comes from closing the channels, rather than from cancelling this task."""
-        task = asyncio.current_task()
-        return self.is_closed and task is not None and not task.cancelling()
+        return self.is_closed and cancellations() <= earlier_cancellations
 
     # Which endpoints the pool has
 

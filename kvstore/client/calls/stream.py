@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator
 from typing import Any, Final
 
 from kvstore.client.calls.endpoint import Endpoint
-from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.endpoints import EndpointPool, cancellations
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import CLIENT_CLOSED, DeadlineExceeded, Unavailable
 from kvstore.common import timeouts
@@ -27,11 +27,12 @@ class Stream:
 
     async def fetch(self, timeout: float) -> None:
         """Read the next message into `message`."""
+        earlier_cancellations = cancellations()
         try:
             async with timeouts.timeout(timeout):
                 self.message = await self._call.read()
         except asyncio.CancelledError:
-            if not self._pool.was_cancelled_by_close():
+            if not self._pool.was_cancelled_by_close(earlier_cancellations):
                 raise
             raise Unavailable(CLIENT_CLOSED) from None
         except TimeoutError:

@@ -75,6 +75,7 @@ class Run(ABC):
         self.causes = Causes()
 
         # What the scheduler works with
+        self.host: asyncio.Task[Any] | None = None  # the task that runs the scheduler
         self.changed = asyncio.Event()  # wakes the scheduler
         self.loop = self._new_loop()
         self.actions = Actions(self._action_ended)
@@ -257,6 +258,17 @@ class Run(ABC):
 
         self.actions.interrupt(request, write_interruption)
 
+    def is_step_interrupted(self) -> bool:
+        """Whether the calling step was cancelled by this run, or together with it, as when the event loop ends.
+
+        A step's own code can cancel its task too. Before Python 3.13, a `TaskGroup` that fails may leave it cancelled.
+        """
+        task = asyncio.current_task()
+        if task is None or not task.cancelling():
+            return False
+        is_host_cancelled = self.host is not None and self.host.cancelling() > 0
+        return task in self.actions.interrupted or self.is_closed or is_host_cancelled
+
     def stop(self, reason: Failure | BaseException) -> BaseException:
         """End the attempt, and return a `CancelledError` for the caller to raise. The function never sees `reason`."""
         if not self.is_closed:
@@ -315,4 +327,4 @@ class Run(ABC):
 
     def _delete_parts(self) -> None:
         self.loop.branches.root = None
-        del self.journal, self.replay, self.loop, self.deliveries, self.root, self.actions
+        del self.journal, self.replay, self.loop, self.deliveries, self.root, self.actions, self.host

@@ -101,8 +101,7 @@ class StepCall:
         except RunStopped:
             raise
         except BaseException as error:
-            task = asyncio.current_task()
-            if task is not None and task.cancelling():  # the step was interrupted, which is not a failure
+            if self.run.is_step_interrupted():  # which is not a failure
                 raise asyncio.CancelledError from error
             failure_entry = self._report_failure(error, try_number, started)
         await journal.write(failure_entry)
