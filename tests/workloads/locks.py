@@ -13,7 +13,7 @@ from typing import Any, final
 
 from grpc.aio import AioRpcError
 
-from kvstore.client import Client, Lock, Session
+from kvstore.client import Client, Election, Lock, Session
 from kvstore.client.errors import Compacted, LockTimeout, NotLeader, SessionExpired
 from kvstore.client.recipes.session import SessionLeaseNotFound
 from kvstore.pb import v3election_pb2 as election_pb
@@ -25,6 +25,8 @@ from kvstore.pb.v3lock_pb2_grpc import LockStub
 from kvstore.rpc import make_channel
 from tests.workloads.base import OUTAGES, Workload, persistently
 
+Holder = Session | Lock | Election
+
 
 @final
 class Locks(Workload):
@@ -34,7 +36,7 @@ class Locks(Workload):
     async def run(self) -> None:
         self.tokens = Counter[str]()  # the highest fencing token of each lock
         self.arrivals: dict[bytes, int] = {}  # the create revision with which each key was first seen in its queue
-        self.ways = self.rng.sample([Contender.lock, Contender.lock_alone, Contender.elect], 2)
+        self.ways = self.rng.sample([Contender.lock, Contender.lock_alone, Contender.elect, Contender.elect_alone], 2)
         self.ways += [Contender.lock_by_rpc, Contender.campaign_by_rpc] * self.rng.choice([1, 1, 3])
         self._names = ["locks/a", "locks/a1"]  # one name is a prefix of the other
         self._observed = (0, 0)  # the create and mod revisions of the first lock's holder
@@ -103,7 +105,7 @@ class Contender:
             except OUTAGES:
                 await asyncio.sleep(0.5)
 
-    async def _hold(self, holder: Session | Lock, key: bytes, token: int = 0, acquired_at: int = 0) -> None:
+    async def _hold(self, holder: Holder, key: bytes, token: int = 0, acquired_at: int = 0) -> None:
         """Hold the lock for a while. Not every call returns its fencing token, and the revision of its acquisition."""
         tokens = self._workload.tokens
         self._testbed.note(f"{key!r} holds with the token {token}")
@@ -118,7 +120,7 @@ class Contender:
         await self._check_queue(holder, key, token)
         self._testbed.note(f"{key!r} releases")
 
-    async def _check_queue(self, holder: Session | Lock, key: bytes, token: int, revision: int = 0) -> int:
+    async def _check_queue(self, holder: Holder, key: bytes, token: int, revision: int = 0) -> int:
         """Check that the holder's key is the oldest, and return its fencing token."""
         read = partial(self._client.get, f"{self._name}/", prefix=True, revision=revision)
         reading = asyncio.ensure_future(persistently(read))
@@ -138,7 +140,7 @@ class Contender:
             await self._expect_loss(holder, f"{key!r} has expired")
         return token
 
-    async def _expect_loss(self, holder: Session | Lock, event: str) -> None:
+    async def _expect_loss(self, holder: Holder, event: str) -> None:
         await asyncio.sleep(0.01)  # after a pause, the client's timers must have their turn
         self._expect(holder.is_lost or "drift" in self._testbed.faults, f"{event}, but `is_lost` is false")
         self._expect(not self._testbed.is_gentle, f"{event} without a cause")
@@ -153,6 +155,14 @@ class Contender:
             arrival = self._workload.arrivals.get(lock.key, lock.revision)
             self._expect(arrival == lock.revision, f"{lock.key!r} has lost its position {arrival} in the queue")
             await self._hold(lock, lock.key, lock.revision, lock.header.revision)
+
+    async def elect_alone(self, _: Session) -> None:
+        """The candidate may be cancelled while it resigns."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit, self._client.election(self._name, ttl=self._ttl) as election:
+                await election.campaign("candidate")
+                await self._hold(election, election.key, election.revision)
+                limit.reschedule(asyncio.get_running_loop().time() + self._rng.choice([0, 0.002, 0.5]))
 
     # These recipes use their session twice, so that the cleanup after one call can meet the next call's key.
 

@@ -45,10 +45,12 @@ class Election(LockBase):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        with suppress(ClientError):  # if resigning fails, the key is deleted with the session
-            await self.resign()
-        if self._own_session:
-            await self._session.__aexit__(kind, error, traceback)
+        try:
+            with suppress(ClientError):  # if resigning fails, the key is deleted with the session
+                await self.resign()
+        finally:
+            if self._own_session:
+                await self._session.__aexit__(kind, error, traceback)
 
     async def campaign(self, value: Bytes) -> None:
         """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""
@@ -85,7 +87,8 @@ class Election(LockBase):
         has_lost_leadership = was_elected and self._session.is_lost
         if has_lost_leadership and not self._has_told_loss:
             log.warning("the leadership was lost before resigning; another client may lead", election=self._name)
-        await contender.delete()
+        if error := await lock_queue.release(contender):
+            raise error
 
     async def leader(self) -> KeyValue | None:
         """Return the leader's key and proclaimed value, or None if there is no leader."""

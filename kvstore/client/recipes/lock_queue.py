@@ -142,6 +142,19 @@ class Contender:
         return own.kvs[0].create_revision if own.kvs else 0
 
 
+async def release(contender: Contender) -> ClientError | None:
+    """Leave the queue, even if the caller is cancelled. An error is returned, since the caller may be gone."""
+
+    async def delete() -> ClientError | None:
+        try:
+            await contender.delete()
+        except ClientError as error:
+            return error
+        return None
+
+    return await asyncio.shield(delete())
+
+
 class LockBase(ABC):
     """The base class of Lock and Election. It holds a contender, and a session that is private or shared."""
 
