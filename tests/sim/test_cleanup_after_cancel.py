@@ -58,6 +58,29 @@ def test_call_in_a_cleanup_is_told_that_its_client_was_closed():
     simulate(script, members=1)
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_leader_that_is_cancelled_while_it_resigns_leaves_nothing(is_shared):
+    async def script(world):
+        [member] = await start(world.members)
+        async with Client(member.address) as client, client.session() as session:
+
+            async def lead():
+                async with client.election("jobs", session=session if is_shared else None) as election:
+                    await election.campaign("first")
+                    world.tcp.reset(member.process)  # so that the resignation is not sent at once
+                    await asyncio.sleep(0.1)
+                    world.loop.call_soon(leading.cancel)
+
+            leading = asyncio.create_task(lead())
+            await asyncio.wait([leading])
+            assert leading.cancelled()
+            await asyncio.sleep(1)
+            assert await client.election("jobs").leader() is None
+            assert list((await client.leases()).ids) == [session.lease]
+
+    simulate(script, members=1)
+
+
 async def by_wait_for():
     await asyncio.wait_for(asyncio.sleep(60), 1)
 
@@ -110,8 +133,13 @@ async def cancel_itself():
     await asyncio.sleep(1)
 
 
+async def cancel_itself_and_raise():
+    asyncio.current_task().cancel()
+    raise ValueError("no stock")
+
+
 @pytest.mark.parametrize("defaults", [None, "0.6"])
-@pytest.mark.parametrize("fail", [fail_in_a_task_group, cancel_itself])
+@pytest.mark.parametrize("fail", [fail_in_a_task_group, cancel_itself, cancel_itself_and_raise])
 def test_step_that_its_own_code_has_cancelled_is_retried(fail, defaults):
     async def script(world):
         [member] = await start(world.members)
@@ -131,5 +159,38 @@ def test_step_that_its_own_code_has_cancelled_is_retried(fail, defaults):
         world.loop.root.spawn(Worker(app).run())
         run = await app.submit(order)
         assert await run.result(timeout=30) == 2
+
+    simulate(script, members=1)
+
+
+def test_step_that_is_cancelled_together_with_its_worker_has_not_failed():
+    async def script(world):
+        [member] = await start(world.members)
+        app = App(member.address, defaults="0.6")
+        steps = []
+
+        async def reserve() -> None:
+            steps.append(asyncio.current_task())
+            await asyncio.sleep(60 if len(steps) == 1 else 0)
+
+        @app.workflow(name="order")
+        async def order() -> None:
+            await step.using(retries=0)(reserve)
+
+        @app.around_task
+        async def note_task(function, attempt):
+            runs.append(asyncio.current_task())
+            yield
+
+        runs = []
+        worker = world.loop.root.spawn(Worker(app).run())
+        run = await app.submit(order)
+        await until(lambda: steps)
+        for task in (*steps, *runs, worker):  # as `asyncio.run` does at its end
+            task.cancel()
+        await asyncio.sleep(1)
+        world.loop.root.spawn(Worker(app).run())
+        await run.result(timeout=60)
+        assert len(steps) == 2
 
     simulate(script, members=1)

@@ -15,6 +15,7 @@ journal.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
@@ -75,7 +76,6 @@ class Run(ABC):
         self.causes = Causes()
 
         # What the scheduler works with
-        self.host: asyncio.Task[Any] | None = None  # the task that runs the scheduler
         self.changed = asyncio.Event()  # wakes the scheduler
         self.loop = self._new_loop()
         self.actions = Actions(self._action_ended)
@@ -258,7 +258,7 @@ class Run(ABC):
 
         self.actions.interrupt(request, write_interruption)
 
-    def is_step_interrupted(self) -> bool:
+    async def is_step_interrupted(self) -> bool:
         """Whether the calling step was cancelled by this run, or together with it, as when the event loop ends.
 
         A step's own code can cancel its task too. Before Python 3.13, a `TaskGroup` that fails may leave it cancelled.
@@ -266,8 +266,10 @@ class Run(ABC):
         task = asyncio.current_task()
         if task is None or not task.cancelling():
             return False
-        is_host_cancelled = self.host is not None and self.host.cancelling() > 0
-        return task in self.actions.interrupted or self.is_closed or is_host_cancelled
+        if task not in self.actions.interrupted and not self.is_closed:
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)  # a run that was cancelled in the same turn of the loop closes meanwhile
+        return task in self.actions.interrupted or self.is_closed
 
     def stop(self, reason: Failure | BaseException) -> BaseException:
         """End the attempt, and return a `CancelledError` for the caller to raise. The function never sees `reason`."""
@@ -327,4 +329,4 @@ class Run(ABC):
 
     def _delete_parts(self) -> None:
         self.loop.branches.root = None
-        del self.journal, self.replay, self.loop, self.deliveries, self.root, self.actions, self.host
+        del self.journal, self.replay, self.loop, self.deliveries, self.root, self.actions

@@ -18,6 +18,7 @@ from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members.autopilot import Plan
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
+from raft import timeouts
 from raft.errors import PeerRefused
 from raft.node import Status
 from raft.testing.loop import SECOND
@@ -272,7 +273,8 @@ class World(Environment):
     async def wait(self, seconds: float) -> None:
         """Sleep, but only until the faults are over."""
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._healed.wait(), seconds)
+            async with timeouts.timeout(seconds):
+                await self._healed.wait()
 
     def heal(self) -> None:
         self.calm = True

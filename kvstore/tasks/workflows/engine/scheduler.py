@@ -45,7 +45,6 @@ class Scheduler(ABC):
 
     async def advance(self) -> Suspension | None:
         """Run the function until it has finished (None), or can be suspended. Raises `RunStopped`."""
-        self.run.host = asyncio.current_task()
         while True:
             await self.deliver_all()
             if not self.is_finished:

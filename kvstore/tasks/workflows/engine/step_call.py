@@ -101,7 +101,7 @@ class StepCall:
         except RunStopped:
             raise
         except BaseException as error:
-            if self.run.is_step_interrupted():  # which is not a failure
+            if await self.run.is_step_interrupted():  # which is not a failure
                 raise asyncio.CancelledError from error
             failure_entry = self._report_failure(error, try_number, started)
         await journal.write(failure_entry)
