@@ -11,6 +11,7 @@
 As with locks, a partitioned leader may not know yet that it has been replaced.
 """
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from types import TracebackType
@@ -76,7 +77,10 @@ class Election(LockBase):
             raise self._not_held()
 
     async def resign(self) -> None:
-        """Give up leadership to the next candidate. Does nothing if this candidate is not the leader."""
+        """Give up leadership to the next candidate. Does nothing if this candidate is not the leader.
+
+        If this call is cancelled, the resignation goes on in the background.
+        """
         contender = self._contender
         if contender is None:
             return
@@ -87,8 +91,11 @@ class Election(LockBase):
         has_lost_leadership = was_elected and self._session.is_lost
         if has_lost_leadership and not self._has_told_loss:
             log.warning("the leadership was lost before resigning; another client may lead", election=self._name)
-        if error := await lock_queue.release(contender):
-            raise error
+        try:
+            await contender.delete()
+        except asyncio.CancelledError:
+            self._late_release = asyncio.create_task(lock_queue.release(contender))  # the loop's reference is weak
+            raise
 
     async def leader(self) -> KeyValue | None:
         """Return the leader's key and proclaimed value, or None if there is no leader."""

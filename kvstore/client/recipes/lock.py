@@ -57,7 +57,7 @@ class Lock(LockBase):
             if self._own_session:
                 await stack.enter_async_context(self._session)
             contender = self._contender = Contender(self._session, self._name)
-            stack.push_async_callback(release, contender)  # if that fails, the key is deleted with the session
+            stack.push_async_callback(release, contender)
             await contender.win(timeout=self._timeout)
             self._stack = stack.pop_all()  # the lock is held, so leave the cleanup to `__aexit__`
         return self

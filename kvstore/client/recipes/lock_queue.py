@@ -142,17 +142,14 @@ class Contender:
         return own.kvs[0].create_revision if own.kvs else 0
 
 
-async def release(contender: Contender) -> ClientError | None:
-    """Leave the queue, even if the caller is cancelled. An error is returned, since the caller may be gone."""
+async def release(contender: Contender) -> None:
+    """Leave the queue even if the caller is cancelled. Errors are ignored, since the caller may be gone."""
 
-    async def delete() -> ClientError | None:
-        try:
+    async def delete() -> None:
+        with suppress(ClientError):  # if the delete fails, the key is deleted with the session
             await contender.delete()
-        except ClientError as error:
-            return error
-        return None
 
-    return await asyncio.shield(delete())
+    await asyncio.shield(delete())
 
 
 class LockBase(ABC):
