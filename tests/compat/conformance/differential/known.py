@@ -1,4 +1,4 @@
-"""The complete table of allowed differences from etcd 3.5.1 and 3.4.23. kvstore mostly follows newer versions.
+"""The complete table of allowed differences from etcd. Where its versions differ, kvstore mostly follows the newest.
 
 A row with `fits` accepts an observed difference. A row without it describes a request that the runner does not compare,
 or sends only to kvstore. `Coverage.excused` counts both kinds.
@@ -16,9 +16,12 @@ from kvstore.pb.v3election_pb2 import CampaignRequest, ProclaimRequest
 from kvstore.pb.v3lock_pb2 import LockRequest
 from tests.compat.conformance.differential.cases import MEMBER, OWN_PEER_URL, PEER_URLS
 from tests.compat.conformance.differential.sides import is_late
+from tests.compat.suites.modules import ETCD
 
 OLD: Final = ("3.4.23",)
 BOTH: Final = ("3.4.23", "3.5.1")
+NEW: Final = (ETCD,)
+ALL: Final = (*BOTH, *NEW)
 COMPACTED: Final = "OUT_OF_RANGE: etcdserver: mvcc: required revision has been compacted"
 NO_SPACE: Final = "RESOURCE_EXHAUSTED: etcdserver: mvcc: database space exceeded"
 FUTURE: Final = "OUT_OF_RANGE: etcdserver: mvcc: required revision is a future revision"
@@ -54,6 +57,10 @@ class Known:
 
 def _txn_refused_otherwise(seen: Seen) -> bool:
     return isinstance(seen.message, pb.TxnRequest) and {seen.etcd, seen.ours} <= REFUSALS_OF_TXN
+
+
+def _same_without(pattern: str, seen: Seen) -> bool:
+    return re.sub(pattern, "", seen.etcd) == re.sub(pattern, "", seen.ours)
 
 
 def _hash_at_compact_revision(seen: Seen) -> bool:
@@ -150,6 +157,20 @@ KNOWN: Final = {
         "Returns the hash, like etcd 3.6",
         fits=_hash_at_compact_revision,
     ),
+    "stored hash": Known(
+        "HashKV at the compact revision",
+        "Returns the hash that it computed during the compaction, with the compact revision before that",
+        "Computes the hash now, and reports the present compact revision",
+        references=NEW,
+        fits=lambda seen: _hash_at_compact_revision(seen) and _same_without(r"compact_revision: -?\d+", seen),
+    ),
+    "alarm text": Known(
+        "An alarm among the errors of Status",
+        "Has no space at its end",
+        "Ends with a space, like etcd 3.5",
+        references=NEW,
+        fits=lambda seen: seen.call == "Status" and _same_without(r' (?="\n)', seen),
+    ),
     "hash": Known(
         "The hash and hash_revision of HashKV, and the hash of Hash",
         "Hashes its own storage format",
@@ -164,6 +185,12 @@ KNOWN: Final = {
         "A progress request while a watch waits for a future revision",
         "Responds",
         "Does not respond before that revision (etcd#20221)",
+    ),
+    "empty progress": Known(
+        "A progress request on a stream without watches",
+        "Does not respond",
+        "Responds, like etcd 3.5.1",
+        references=NEW,
     ),
     "compact 0": Known(
         "Compact(0) before any other compaction",
@@ -246,6 +273,13 @@ KNOWN: Final = {
         ),
         ends=True,
     ),
+    "empty txn": Known(
+        "An empty txn with authentication enabled",
+        "Allows anonymous callers",
+        "Requires a user, since every RPC is denied by default",
+        references=NEW,
+        fits=lambda seen: seen.call == "Txn" and not seen.message.ByteSize() and by_auth(seen.ours),
+    ),
     "auth of leases": Known(
         "LeaseGrant, LeaseRevoke and Compact with authentication enabled",
         "Allows anonymous callers",
@@ -265,6 +299,7 @@ KNOWN: Final = {
         "A range that ends before its key, from a user with several permissions",
         "Allows or denies it, depending on the shape of its interval tree",
         "Allows it if one of the permissions covers the key",
+        references=ALL,
         fits=lambda seen: by_auth(seen.etcd) and _has_reversed(seen.message),
         ends=True,
     ),
@@ -273,6 +308,13 @@ KNOWN: Final = {
         "Denies it",
         "Allows it, like etcd 3.7",
         fits=lambda seen: seen.call == "AuthStatus" and by_auth(seen.etcd),
+    ),
+    "token of auth status": Known(
+        "AuthStatus with an invalid token",
+        "Rejects the token",
+        "Ignores the token, since the call needs no user",
+        references=NEW,
+        fits=lambda seen: seen.call == "AuthStatus" and seen.etcd.endswith("invalid auth token"),
     ),
     "bad permission": Known(
         "Granting a permission with an invalid or missing range",
@@ -340,6 +382,7 @@ KNOWN: Final = {
         "Observe by a user who may not read the election",
         "Closes the stream without an error",
         "Returns the error",
+        references=ALL,
         fits=lambda seen: seen.call == "Observe" and by_auth(seen.ours) and seen.etcd == "LeaderResponse {\n}",
     ),
     "auth of txn": Known(
@@ -390,6 +433,7 @@ KNOWN: Final = {
         "A campaign whose key was deleted while it waited",
         "Reports that it won",
         "Returns `not leader`",
+        references=ALL,
         fits=lambda seen: seen.ours == "UNKNOWN: election: not leader" and seen.etcd.startswith("CampaignResponse"),
     ),
     "repeated lock": Known(
@@ -400,7 +444,7 @@ KNOWN: Final = {
     "rewritten lock": Known(
         "A lock or campaign whose key another call has written while it waited",
         "Writes nothing, so the cleanup of the other call can release the lock",
-        "Writes the key again before it returns (not sent)",
+        "Writes the key again before it returns (the case ends there)",
     ),
     "unix urls": Known(
         "A peer URL without a host, or with unix:// in a cluster on TCP",

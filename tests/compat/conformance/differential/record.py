@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.compat.conformance.differential.coverage import ERRORS, LACKS, Coverage
-from tests.compat.conformance.differential.known import BOTH, KNOWN
+from tests.compat.conformance.differential.known import KNOWN
 from tests.compat.conformance.rare.known import RARE
 from tests.compat.conformance.rpcs import RPCS
 
@@ -87,7 +87,7 @@ def _known(whole: dict[str, Coverage]) -> Iterator[str]:
     yield "| case | etcd | kvstore | reference | seen |\n|---|---|---|---|--:|"
     for name, known in {**KNOWN, **RARE}.items():
         met = sum(coverage.excused[name] for coverage in whole.values())
-        references = "both" if known.references == BOTH else ", ".join(known.references)
+        references = ", ".join(known.references)
         yield f"| {known.what} | {known.etcd} | {known.we} | {references} | {met or 'not counted'} |"
 
 

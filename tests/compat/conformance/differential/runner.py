@@ -79,7 +79,7 @@ class _Run:
         self._pair = pair
         sides = (pair.etcd, pair.ours)
         names = (pair.etcd.names(base), pair.ours.names(base))
-        self._play = Play(sides, names, pair.coverage, base, base)
+        self._play = Play(sides, names, pair.reference, pair.coverage, base, base)
         self._streams = Streams(self._play)
         self._waiting = Waiting(self._play, self._compare)
         self._parted = False
@@ -93,6 +93,10 @@ class _Run:
     def step(self, step: Step) -> bool:
         """Run one step. Return False if a known difference has made the servers' states diverge."""
         self._do(step)
+        if self._waiting.has_rewritten_key():
+            self._play.coverage.excused["rewritten lock"] += 1
+            self._parted = True
+            return False
         self._waiting.settle()
         return not self._parted
 

@@ -71,6 +71,7 @@ PROBES: dict[str, tuple[str, Message]] = {
     "Campaign": ("Leader", v3election_pb2.LeaderRequest()),
     "Observe": ("Leader", v3election_pb2.LeaderRequest()),
     "Alarm": ("Alarm", pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=1, alarm=pb.NOSPACE)),
+    "Compact": ("Compact", pb.CompactionRequest(revision=1 << 40)),
     "Watch": ("Range", pb.RangeRequest(key=b"a")),
     **dict.fromkeys(LOST, ("MemberList", pb.MemberListRequest())),
     "LeaseKeepAlive": ("LeaseLeases", pb.LeaseLeasesRequest()),

@@ -25,6 +25,7 @@ class _Pending:
     futures: list["Future[Answer]"]
     prefix: bytes
     revision: int  # the create revision of the call's key on etcd; the call waits for all older keys
+    own: KeyValue | None  # that key, as the call has written it
 
     @property
     def answered(self) -> bool:
@@ -50,7 +51,17 @@ class Waiting:
             for number, (side, names) in enumerate(zip(play.sides, play.names, strict=True)):
                 revisions[number] = self._own(side, names, step, futures[number], before[number])
                 self._learn(step, futures[number], names)
-        self._pending.append(_Pending(step, futures, prefix, revisions[0]))
+        own = next((pair for pair in play.sides[0].pairs(prefix) if pair.create_revision == revisions[0]), None)
+        self._pending.append(_Pending(step, futures, prefix, revisions[0], own))
+
+    def has_rewritten_key(self) -> bool:
+        """Return whether another call has written the key of a waiting one ("rewritten lock" in known.py)."""
+        return any(
+            pair.key == pending.own.key and pair != pending.own
+            for pending in self._pending
+            if pending.own is not None
+            for pair in self._play.sides[0].pairs(pending.prefix)
+        )
 
     def _learn(self, step: Step, future: "Future[Answer]", names: Names) -> None:
         """Record the lease ID of a finished call immediately, because another call's response may contain its key."""

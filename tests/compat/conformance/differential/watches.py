@@ -14,7 +14,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import Event
 from tests.compat.conformance.differential.cases import Names, Step
 from tests.compat.conformance.differential.coverage import Coverage
-from tests.compat.conformance.differential.known import COMPACTED
+from tests.compat.conformance.differential.known import COMPACTED, KNOWN
 from tests.compat.conformance.differential.sides import Answer, Metadata, Side, WatchSide, text
 
 REPLY_SECONDS = 10.0  # the timeout for an expected response, far longer than it normally takes
@@ -30,6 +30,7 @@ class Play:
 
     sides: tuple[Side, Side]  # etcd, kvstore
     names: tuple[Names, Names]
+    reference: str  # etcd's version
     coverage: Coverage
     revision: int
     compact_revision: int
@@ -115,7 +116,9 @@ class Stream:
             self._cancel(request)
         elif kind == "progress_request":
             self.sync()
-            if all(watcher.next_revision <= self._play.revision + 1 for watcher in self._live.values()):
+            if not self._live and self._play.reference in KNOWN["empty progress"].references:
+                self._play.coverage.excused["empty progress"] += 1
+            elif all(watcher.next_revision <= self._play.revision + 1 for watcher in self._live.values()):
                 self._exchange(request, 1)
             else:
                 self._play.coverage.excused["future progress"] += 1
