@@ -14,9 +14,6 @@ RENAMES = {
         "importing.dumps import decode_entry": "importing.entries import decode_entry",
         "kvctl.session import run_reporting": "kvctl.invocation import run_reporting",
     },
-    "kvstore/common/timeouts.py": {
-        "lock import Lock, _release": "lock import Lock, release as _release",
-    },
     "kvstore/mvcc/reads/search.py": {'setattr(log, "_CHUNK",': 'setattr("kvstore.mvcc.reads.search.ROWS_MAX",'},
     "kvstore/rpc/client/grpc_types.py": {"rpc.client.status import STATUS": "rpc.client.grpc_types import STATUS"},
     "kvstore/rpc/server/connection/reading.py": {

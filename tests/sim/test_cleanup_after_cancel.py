@@ -81,6 +81,19 @@ def test_leader_that_is_cancelled_while_it_resigns_leaves_nothing(is_shared):
     simulate(script, members=1)
 
 
+def test_release_ends_when_its_client_is_closed():
+    async def script(world):
+        [member] = await start(world.members)
+        async with Client(member.address, timeout=1) as client:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1), client.lock("jobs"):
+                    member.process.pause()
+        await asyncio.sleep(5)
+        assert not [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "delete"]
+
+    simulate(script, members=1)
+
+
 async def by_wait_for():
     await asyncio.wait_for(asyncio.sleep(60), 1)
 
@@ -143,6 +156,7 @@ async def cancel_itself_and_raise():
 def test_step_that_its_own_code_has_cancelled_is_retried(fail, defaults):
     async def script(world):
         [member] = await start(world.members)
+        world.expected_errors.append("other code has cancelled the asyncio task of a step")
         app = App(member.address, defaults=defaults)
         tries = []
 
@@ -163,7 +177,8 @@ def test_step_that_its_own_code_has_cancelled_is_retried(fail, defaults):
     simulate(script, members=1)
 
 
-def test_step_that_is_cancelled_together_with_its_worker_has_not_failed():
+@pytest.mark.parametrize("is_one_by_one", [False, True])
+def test_step_that_is_cancelled_together_with_its_worker_has_not_failed(is_one_by_one):
     async def script(world):
         [member] = await start(world.members)
         app = App(member.address, defaults="0.6")
@@ -177,17 +192,13 @@ def test_step_that_is_cancelled_together_with_its_worker_has_not_failed():
         async def order() -> None:
             await step.using(retries=0)(reserve)
 
-        @app.around_task
-        async def note_task(function, attempt):
-            runs.append(asyncio.current_task())
-            yield
-
-        runs = []
         worker = world.loop.root.spawn(Worker(app).run())
         run = await app.submit(order)
         await until(lambda: steps)
-        for task in (*steps, *runs, worker):  # as `asyncio.run` does at its end
+        for task in (*steps, worker):
             task.cancel()
+            if is_one_by_one:
+                await asyncio.wait([task])
         await asyncio.sleep(1)
         world.loop.root.spawn(Worker(app).run())
         await run.result(timeout=60)

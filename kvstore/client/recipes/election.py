@@ -94,7 +94,7 @@ class Election(LockBase):
         try:
             await contender.delete()
         except asyncio.CancelledError:
-            self._late_release = asyncio.create_task(lock_queue.release(contender))  # the loop's reference is weak
+            self._session._clean_up_later(contender.delete)
             raise
 
     async def leader(self) -> KeyValue | None:

@@ -8,14 +8,16 @@ the lock and may not know it yet. `lost()` notifies the holder, and `revision` i
 protected resource can reject a stale holder.
 """
 
-from contextlib import AsyncExitStack
+import asyncio
+from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Final, Self
 
 from kvstore.client.durations import Duration, duration_ms
+from kvstore.client.errors import ClientError
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger, warn
-from kvstore.client.recipes.lock_queue import Contender, LockBase, release
+from kvstore.client.recipes.lock_queue import Contender, LockBase
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, Header, to_bytes
 
@@ -57,7 +59,7 @@ class Lock(LockBase):
             if self._own_session:
                 await stack.enter_async_context(self._session)
             contender = self._contender = Contender(self._session, self._name)
-            stack.push_async_callback(release, contender)
+            stack.push_async_callback(_release, contender)
             await contender.win(timeout=self._timeout)
             self._stack = stack.pop_all()  # the lock is held, so leave the cleanup to `__aexit__`
         return self
@@ -77,3 +79,13 @@ class Lock(LockBase):
 
     def _not_held(self) -> Exception:
         return RuntimeError("the lock has not been entered")
+
+
+async def _release(contender: Contender) -> None:
+    """Release the lock even if the caller is cancelled. Errors are ignored, since the caller may be gone."""
+
+    async def delete() -> None:
+        with suppress(ClientError):  # if the delete fails, the key is deleted with the session
+            await contender.delete()
+
+    await asyncio.shield(delete())

@@ -142,16 +142,6 @@ class Contender:
         return own.kvs[0].create_revision if own.kvs else 0
 
 
-async def release(contender: Contender) -> None:
-    """Leave the queue even if the caller is cancelled. Errors are ignored, since the caller may be gone."""
-
-    async def delete() -> None:
-        with suppress(ClientError):  # if the delete fails, the key is deleted with the session
-            await contender.delete()
-
-    await asyncio.shield(delete())
-
-
 class LockBase(ABC):
     """The base class of Lock and Election. It holds a contender, and a session that is private or shared."""
 

@@ -96,6 +96,15 @@ class Session:
         )
         return response.ID
 
+    def _clean_up_later(self, delete: Callable[[], Awaitable[None]]) -> None:
+        """Delete a key in the background, until the session ends. Its end deletes the key anyway."""
+
+        async def clean_up() -> None:
+            with suppress(ClientError):
+                await delete()
+
+        self._stack.callback(asyncio.create_task(clean_up()).cancel)
+
     async def _revoke(self) -> None:
         with suppress(ClientError):  # the lease has expired already, or will after its TTL
             await self.client.lease_revoke(self.lease)
@@ -156,7 +165,7 @@ class Session:
             try:
                 return await call()
             except OUTAGE_ERRORS:
-                if self.is_lost:
+                if self.is_lost or self._is_client_closed:
                     raise SessionExpired("the session expired while the cluster was unreachable") from None
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -15,7 +15,6 @@ journal.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
@@ -257,19 +256,6 @@ class Run(ABC):
             await self.journal.write(entry)
 
         self.actions.interrupt(request, write_interruption)
-
-    async def is_step_interrupted(self) -> bool:
-        """Whether the calling step was cancelled by this run, or together with it, as when the event loop ends.
-
-        A step's own code can cancel its task too. Before Python 3.13, a `TaskGroup` that fails may leave it cancelled.
-        """
-        task = asyncio.current_task()
-        if task is None or not task.cancelling():
-            return False
-        if task not in self.actions.interrupted and not self.is_closed:
-            with suppress(asyncio.CancelledError):
-                await asyncio.sleep(0)  # a run that was cancelled in the same turn of the loop closes meanwhile
-        return task in self.actions.interrupted or self.is_closed
 
     def stop(self, reason: Failure | BaseException) -> BaseException:
         """End the attempt, and return a `CancelledError` for the caller to raise. The function never sees `reason`."""

@@ -10,8 +10,7 @@ import pytest
 
 from kvstore.client import Client, GetResult, errors, txn
 from kvstore.client.recipes.election import Election
-from kvstore.client.recipes.lock import Lock
-from kvstore.client.recipes.lock_queue import release
+from kvstore.client.recipes.lock import Lock, _release
 from kvstore.pb.v3election_pb2 import CampaignRequest, ResignRequest
 from kvstore.pb.v3election_pb2_grpc import ElectionStub
 from kvstore.pb.v3lock_pb2 import LockRequest, UnlockRequest
@@ -97,7 +96,7 @@ async def test_failed_release_is_not_logged_after_its_caller_was_cancelled() -> 
             await over.wait()
             raise errors.SessionExpired("the session ended while no member answered")
 
-    task = asyncio.create_task(release(Cut()))  # type: ignore[arg-type]
+    task = asyncio.create_task(_release(Cut()))  # type: ignore[arg-type]
     await leaving.wait()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):

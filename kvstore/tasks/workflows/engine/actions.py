@@ -137,8 +137,13 @@ class Actions:
 
         def finished(task: "asyncio.Task[object]") -> None:
             lane.running.discard(task)
+            if not task.cancelled():
+                self._on_end(task.exception())
+            elif task in self.interrupted:
+                self._on_end(None)
+            else:  # unless the run is closing, it would wait for this action's entry forever
+                self._on_end(RuntimeError("other code has cancelled the asyncio task of a step"))
             self.interrupted.discard(task)
-            self._on_end(None if task.cancelled() else task.exception())
 
         # An action is not part of the workflow's function, so `in_workflow()` must be false in it.
         context.run(active.set, None)

@@ -101,10 +101,17 @@ class StepCall:
         except RunStopped:
             raise
         except BaseException as error:
-            if await self.run.is_step_interrupted():  # which is not a failure
+            if self._is_interrupted(error):  # an interruption is not a failure
                 raise asyncio.CancelledError from error
             failure_entry = self._report_failure(error, try_number, started)
         await journal.write(failure_entry)
+
+    def _is_interrupted(self, error: BaseException) -> bool:
+        """`cancelling` alone does not tell: before Python 3.13, a `TaskGroup` that fails may leave it at 1."""
+        task = asyncio.current_task()
+        if task is None or not task.cancelling():
+            return False
+        return isinstance(error, asyncio.CancelledError) or task in self.run.actions.interrupted or self.run.is_closed
 
     def _report_failure(self, error: BaseException, try_number: int, started: float) -> JournalEntry:
         """Log a failed try, and return its entry: RETRY if another try follows, or else STEP with the exception."""
