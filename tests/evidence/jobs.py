@@ -28,7 +28,7 @@ TESTS = {
     "jepsen": (3, 8, ["jepsen"]),
     "kvstore": (5, 8, ["kvstore"]),
     "sim": (6, 8, ["sim", "properties", "spec"]),
-    "levels": (2, 15, ["e2e/upgrades/test_same_state.py"]),
+    "levels": (1, 15, ["e2e/upgrades/test_same_state.py"]),
     "rollback": (1, 5, ["e2e/upgrades/test_rollback.py"]),
     "turnover": (1, 45, ["kvstore/server/space/test_turnover.py"]),  # one test, which mostly waits
 }
