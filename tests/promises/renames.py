@@ -14,6 +14,9 @@ RENAMES = {
         "importing.dumps import decode_entry": "importing.entries import decode_entry",
         "kvctl.session import run_reporting": "kvctl.invocation import run_reporting",
     },
+    "kvstore/common/timeouts.py": {
+        "Session(cast(Client, None))\n    kept": 'Session(Client("127.0.0.1:1"))\n    kept',
+    },
     "kvstore/mvcc/reads/search.py": {'setattr(log, "_CHUNK",': 'setattr("kvstore.mvcc.reads.search.ROWS_MAX",'},
     "kvstore/rpc/client/grpc_types.py": {"rpc.client.status import STATUS": "rpc.client.grpc_types import STATUS"},
     "kvstore/rpc/server/connection/reading.py": {

@@ -83,7 +83,7 @@ class Kept:
 
 
 async def test_a_call_is_retried_until_the_session_is_lost() -> None:
-    session = Session(cast(Client, None))
+    session = Session(Client("127.0.0.1:1"))  # it never connects
     kept = session._kept = cast(Any, Kept())
     answers: list[Any] = [errors.Unavailable("one"), errors.DeadlineExceeded("two"), 5]
 
