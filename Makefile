@@ -149,7 +149,7 @@ fuzz: MINUTES = 20
 fuzz: $(DEV_READY) build/atheris ## fuzz each parser for MINUTES (TARGET="hpack http2")
 	PYTHONPATH=build/atheris $(BIN)/python -m tests.fuzz.guided $(TARGET) --minutes $(MINUTES) $(ARGS)
 
-suite: $(call chosen,suite,$(WHAT)) ## run an outside suite or client, such as WHAT=h2spec
+suite: $(call chosen,suite,$(WHAT)) ## test with an outside program, such as WHAT=chart
 
 bench: $(call chosen,bench,$(or $(WHAT),rows)) ## compare with etcd (ROW=put-50); other benchmarks with WHAT=name
 
@@ -180,8 +180,6 @@ more: list-more ## list the targets that are rarely needed
 
 sim-seeds: $(DEV_READY) ## sim: (default) seeds FIRST..FIRST+N-1, or SEED=n (LEVEL=member or gossip; ARGS=--shrink)
 	$(BIN)/python -m tests.sim$(SIM_LEVEL) $(SEEDS) $(ARGS)
-sim-long: $(DEV_READY) ## sim: the whole product with new seeds, on all cores for MINUTES in all
-	$(BIN)/python -m tests.sim.member.long_run $(MINUTES) $(ARGS)
 sim-backups: N = 50
 sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)
 	$(BIN)/python -m tests.sim.backups $(SEEDS) $(ARGS)
@@ -215,42 +213,17 @@ spec-mutants: $(DEV_READY) ## spec: count the mutants of raft/core that trace va
 jepsen-run: $(DEV_READY) ## jepsen: (default) one run in containers or namespaces (TIME, SEED, WORKLOAD, NEMESIS, BACKEND, SERVER)
 	$(BIN)/python -m tests.jepsen --backend $(BACKEND) --workload $(WORKLOAD) --nemesis $(NEMESIS) --time $(TIME) \
 		--seed $(or $(SEED),$(FIRST)) --server $(SERVER) $(ARGS)
-jepsen-matrix: $(DEV_READY) ## jepsen: every nemesis and workload, on three members and five, in an hour (ARGS=--long)
-	COMPILE_KVSTORE=$(COMPILE_KVSTORE) $(BIN)/python -m tests.jepsen.matrix --backend $(BACKEND) $(ARGS)
-jepsen-availability: $(DEV_READY) ## jepsen: how long writes stop when the leader is lost, for kvstore and etcd (ARGS="--rounds 5")
-	$(BIN)/python -m tests.jepsen.availability --backend $(BACKEND) $(ARGS)
 jepsen-sick: $(DEV_READY) build/proxies/.ready ## jepsen: every client's longest pause while one member is sick, in 15 minutes (Go, SERVER)
 	$(BIN)/python -m tests.jepsen.sick --server $(SERVER) $(ARGS)
 jepsen-harm: $(DEV_READY) build/proxies/.ready ## jepsen: leader changes and failed calls while all members have trouble (ARGS=overload)
 	$(BIN)/python -m tests.jepsen.sick.harm $(ARGS)
-jepsen-mutants: $(DEV_READY) ## jepsen: known bugs in real members, each of which must be detected
-	$(BIN)/python -m tests.jepsen.mutants $(ARGS)
 
-# -- make suite WHAT=name (docs/internals/compatibility-suites.md)
+# -- make suite WHAT=name (docs/internals/deployment-tests.md; the outside suites are jobs of `make evidence`)
 
 clients: $(DEV_READY) ## suite: etcdctl and Go, grpcio and Node clients on kvstore and etcd (ARGS="--etcd PATH --etcdctl PATH")
 	$(BIN)/python -m tests.compat.clients $(ARGS)
-etcd-tests: $(DEV_READY) ## suite: etcd's end-to-end tests on kvstore, 90 minutes (Go; ARGS="--only TestAuth")
-	$(BIN)/python -m tests.compat.suites.etcd_tests $(ARGS)
-robustness: $(DEV_READY) ## suite: etcd's robustness test on etcd, kvstore and known bugs (Go; ARGS="--first 46")
-	$(BIN)/python -m tests.compat.suites.robustness $(ARGS)
-h2spec: $(DEV_READY) ## suite: HTTP/2 conformance of kvstore and etcd (Go)
-	$(BIN)/python -m tests.compat.suites.h2spec $(ARGS)
-kubernetes: $(DEV_READY) ## suite: a Kubernetes API server on kvstore and on etcd, 15 minutes (Go)
-	$(BIN)/python -m tests.compat.suites.kubernetes $(ARGS)
-kubernetes-storage: $(DEV_READY) ## suite: Kubernetes' storage tests on kvstore and etcd (Go; ARGS="--only etcd3/TestWatch")
-	$(BIN)/python -m tests.compat.suites.kubernetes_storage $(ARGS)
-backend-tests: $(DEV_READY) ## suite: other frameworks' tests on our backends and on theirs (micromamba; ARGS="--suite django")
-	$(BIN)/python -m tests.compat.backends $(ARGS)
-celery-tests: $(DEV_READY) ## suite: Celery's integration tests on kvstore, and once on Redis (micromamba, unshare; ARGS="-k chord")
-	$(SCRATCH) $(BIN)/python -m tests.compat.celery $(ARGS)
-celery-faults: $(DEV_READY) ## suite: 10,000 tasks on Celery workers with Flower, through killed members and workers and partitions
-	$(SCRATCH) $(BIN)/uv run --no-project --python $(BIN)/python --with flower==2.2.0,celery==5.7.0 python -m tests.compat.celery.faults $(ARGS)
 floors: $(DEV_READY) ## suite: the tests of each extra on the oldest versions that it allows (ARGS=celery)
 	$(SCRATCH) $(BIN)/python -m tests.compat.floors $(ARGS)
-pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with the MCP case that CI leaves out
-	$(BIN)/uv run --no-project --python $(BIN)/python --with 'fastmcp-slim[client,server]==4.2.11' \
-		python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py $(ARGS)
 chart: $(DEV_READY) build/kubernetes/.ready ## suite: the Helm chart on a real control plane, ten minutes (root, micromamba)
 	PATH="$(CURDIR)/build/kubernetes/bin:$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart $(ARGS)
 alerts: MINUTES = 10
@@ -271,9 +244,6 @@ bench-compiled: $(DEV_READY) ## bench: the same rows for the compiled build, whi
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row "$(ROW)" $(ARGS)
 bench-both: $(DEV_READY) ## bench: the same rows for both builds, in turns
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build both --row "$(ROW)" $(ARGS)
-bench-publish: JOBS = bench
-bench-publish: evidence ## bench: `make evidence JOBS=bench`, and then the manual's tables
-	$(BIN)/python -m tests.evidence --tables
 bench-objects: $(DEV_READY) ## bench: 150,000 pods on one compiled member, beside etcd; 45 minutes (ARGS=--no-history)
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row objects- $(ARGS)
 bench-growth: $(DEV_READY) ## bench: puts/s and p99 by the number of keys, members and connections, beside etcd (ARGS=--quick)
@@ -282,8 +252,6 @@ bench-aged: $(DEV_READY) ## bench: the CPU time of each kind of read in a fresh 
 	ETCD="$(ETCD)" $(BIN)/python -m bench.aged $(ARGS)
 bench-large: $(DEV_READY) ## bench: one member with 30 GB of data and 2 GiB of memory (ARGS="--gigabytes 15")
 	$(BIN)/python -m bench.large $(ARGS)
-bench-against: $(DEV_READY) ## bench: rows beside etcd or another checkout, in short turns with intervals (ARGS="etcd --row go-put-1")
-	ETCD="$(ETCD)" $(BIN)/python -m bench.against $(ARGS)
 bench-failover: $(DEV_READY) ## bench: how long writes stop when the leader changes, beside etcd (ARGS="--rounds 20")
 	ETCD="$(ETCD)" $(BIN)/python -m bench.failover $(ARGS)
 bench-backup: $(DEV_READY) ## bench: backup and restore of 2 GB, beside etcd (ETCD=PROGRAM; ARGS="--gigabytes 0.2 --values text")
@@ -310,18 +278,10 @@ bench-python: $(DEV_READY) ## bench: Client and SyncClient beside the etcd clien
 	$(BIN)/python -m bench.python_clients $(or $(ARGS),others)
 bench-fairness: $(DEV_READY) ## bench: a quiet user's p99 and lease beside a flooding user (ARGS="--calls 4000 --seconds 5")
 	$(BIN)/python -m bench.fairness $(ARGS)
-bench-storms: $(DEV_READY) ## bench: a bystander in eight storms, and goodput in overload, beside etcd (root; ETCD=PROGRAM; ARGS=--users)
-	ETCD="$(ETCD)" $(BIN)/python -m bench.storms $(ARGS)
 bench-library: $(DEV_READY) ## bench: raft.Member beside PySyncObj: commands per second, failover, and lost commands
 	$(BIN)/python -m bench.library $(ARGS)
 bench-audit: $(DEV_READY) ## bench: the cost of the audit stream to put-50
 	$(BIN)/python -m bench.audit $(ARGS)
-
-bench-relays: $(DEV_READY) ## bench: the CPU time that --relays takes off the leader
-	$(BIN)/python -m bench.relays
-bench-soak: MINUTES = 60
-bench-soak: $(DEV_READY) ## bench: whether memory, disk and descriptors level off under a mixed load for MINUTES (60)
-	$(BIN)/python -m bench.soak --minutes $(MINUTES) $(ARGS)
 first-hour: $(DEV_READY) ## bench: a new user's steps from a wheel: the web UI with 100,000 keys, the pytest fixtures (Chromium)
 	$(BIN)/python -m bench.first_hour $(ARGS)
 

@@ -1,4 +1,4 @@
-"""`make bench WHAT=against ARGS=OTHER`: this checkout beside etcd or another checkout, in alternating turns."""
+"""`python -m bench.against OTHER`: this checkout beside etcd or another checkout, in alternating turns."""
 
 import argparse
 from collections.abc import Sequence

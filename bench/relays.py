@@ -1,4 +1,4 @@
-"""`make bench WHAT=relays`: measures how much CPU time --relays takes off the leader's event loop."""
+"""`python -m bench.relays`: measures how much CPU time --relays takes off the leader's event loop."""
 
 import statistics
 from typing import Final

@@ -1,4 +1,4 @@
-"""`make bench WHAT=soak`: do memory, disk and descriptors level off under a long load, with default settings?
+"""`python -m bench.soak`: do memory, disk and descriptors level off under a long load, with default settings?
 
     python -m bench.soak [--minutes N] [--rate CALLS] [--megabytes MIB_PER_SECOND] [--quota MIB]
 

@@ -1,4 +1,4 @@
-"""`make bench WHAT=storms`: a greedy client beside a bystander, on three members with a quarter of a core each.
+"""`python -m bench.storms`: a greedy client beside a bystander, on three members with a quarter of a core each.
 
 Prints the tables of docs/internals/storms.md, and exits with 1 if kvstore misses a condition. It needs root and Go.
 The logs of the members and the clients go to build/bench/storms.

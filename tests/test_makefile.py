@@ -36,7 +36,7 @@ def test_help_fits_on_one_screen() -> None:
 
 @pytest.mark.parametrize(
     ("family", "name", "target"),
-    [("bench", "backup", "bench-backup"), ("suite", "h2spec", "h2spec"), ("jepsen", "mutants", "jepsen-mutants")],
+    [("bench", "backup", "bench-backup"), ("suite", "floors", "floors"), ("jepsen", "harm", "jepsen-harm")],
 )
 def test_a_name_runs_the_same_commands_as_its_unlisted_target(family: str, name: str, target: str) -> None:
     commands = make("-n", family, f"WHAT={name}", "ARGS=--some-flag").stdout
@@ -53,7 +53,8 @@ def test_an_unknown_name_fails_and_lists_the_names(family: str) -> None:
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_manual_cites_only_names_that_exist(family: str) -> None:
-    text = "\n".join(page.read_text() for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *HARNESS_PAGES))
+    pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *HARNESS_PAGES} - {ROOT / "CHANGELOG.md"}
+    text = "\n".join(page.read_text() for page in pages)
     assert set(re.findall(rf"make {family} WHAT=([a-z0-9-]+)", text)) <= {*names(family), "list", "name"}
 
 

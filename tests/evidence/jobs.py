@@ -108,6 +108,12 @@ SICK = "python -m tests.jepsen.sick --faults={} --seed={seed}"
 FUZZ = "make fuzz TARGET={} MINUTES=3 ARGS=--seed={seed}"
 SNAPSHOTS = f"ETCD_NEWER=$(dirname $(make -s etcd)) {PYTEST} {ON_NEW_ETCD}"
 SIGN_ON = f"PATH=$PWD/build/kubernetes/bin:$PATH {PYTEST} {ON_KUBERNETES}"
+WITH_PACKAGES = "env $SCRATCH uv run --no-project --python .venv/bin/python --with"  # those that no lock file has
+CELERY_FAULTS = f"{WITH_PACKAGES} flower==2.2.0,celery==5.7.0 python -m tests.compat.celery.faults"
+PYDANTIC_AI = (
+    f"{WITH_PACKAGES} 'fastmcp-slim[client,server]==4.2.11'"
+    " python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py"
+)
 CASES = """"$CASES/run" $(cd "$CASES" && ls -d */ | tr -d / | awk 'NR % 5 + 1 == {}')"""
 
 JOBS = [
@@ -146,9 +152,9 @@ JOBS = [
     suite("kubernetes", 15, "kubernetes"),
     suite("h2spec", 2, "h2spec"),
     *each(BACKENDS, alone("suite-backends", 3, "python -m tests.compat.backends --suite={}", "micromamba")),
-    alone("suite-celery-tests", 12, "make celery-tests", "micromamba", "unshare", "ip"),
-    alone("suite-celery-faults", 6, "make celery-faults", "root"),
-    Job("suite-pydantic-ai", 3, "make pydantic-ai"),
+    alone("suite-celery-tests", 12, f"{PYTHON} tests.compat.celery", "micromamba", "unshare", "ip"),
+    alone("suite-celery-faults", 6, CELERY_FAULTS, "root"),
+    Job("suite-pydantic-ai", 3, PYDANTIC_AI),
     # Speed
     *(job for number in range(1, Stage.rounds + 1) for job in bench_round(number)),
     *times(Stage.rounds, alone("against", 7, AGAINST, "go", setup=f"make {PREVIOUS}")),

@@ -1,4 +1,4 @@
-"""Tests that the mutants still apply to the code. `make jepsen WHAT=mutants` checks that they are detected."""
+"""Tests that the mutants still apply to the code. `make evidence JOBS=planted` checks that they are detected."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""`make suite WHAT=backend-tests`: run outside suites, and print how many tests each backend passes.
+"""`python -m tests.compat.backends`: run outside suites, and print how many tests each backend passes.
 
 A suite is an item of SUITES in a module NAME_suite.py of this package. The run fails if kvstore does not pass a test
 that applies to it. A skipped test is not a passed one.

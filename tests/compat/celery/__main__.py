@@ -1,4 +1,4 @@
-"""`make suite WHAT=celery-tests`: run Celery's own integration tests on Redis and on kvstore, and compare the outcomes.
+"""`python -m tests.compat.celery`: run Celery's own integration tests on Redis and on kvstore, and compare them.
 
 The run fails unless kvstore passes 95 % of the tests that Redis passes, and each other one has a reason.
 """

@@ -1,4 +1,4 @@
-"""`make suite WHAT=celery-faults`: real Celery workers and Flower on three members, through a series of faults.
+"""The job `suite-celery-faults`: real Celery workers and Flower on three members, through a series of faults.
 
 The run fails if an accepted task is lost or missing in Flower, or if a task runs again although the worker of its other
 run was neither killed nor frozen around that time. One task runs from before the first fault until after the last.

@@ -1,1 +1,1 @@
-"""Known bugs that are injected into the server, and that the harness must detect: `make jepsen WHAT=mutants`."""
+"""Known bugs that are injected into the server, and that the harness must detect: `python -m tests.jepsen.mutants`."""

@@ -92,7 +92,7 @@ def member():
 class TestKvstore(DurableEngineSuite):
     """Declares no exceptions, so every cell must pass as `supported`."""
 
-    # The case MCP needs a large package that is not in the lock file. `make suite WHAT=pydantic-ai` adds it.
+    # The case MCP needs a large package that is not in the lock file. The job `suite-pydantic-ai` adds it.
     cases: ClassVar = {
         name: calls for name, calls in DurableEngineSuite.cases.items() if name != "MCP" or find_spec("fastmcp")
     }

@@ -1,4 +1,4 @@
-"""Tests the LangGraph and py-key-value backends beyond those libraries' suites (`make suite WHAT=backend-tests`)."""
+"""Tests the LangGraph and py-key-value backends beyond those libraries' suites (tests/compat/backends)."""
 
 import asyncio
 import itertools

@@ -4,7 +4,7 @@ Only clocks, random numbers, threads, processes, the network and the disks are s
 
 Running a seed:
     cli.py          the command line (`make sim LEVEL=member`)
-    long_run.py     long runs on all cores (`make sim WHAT=long`)
+    long_run.py     long runs on all cores (`make evidence JOBS=sim`)
     plan.py         the workloads and faults that a seed draws
     options.py      the settings that it draws, with knobs.py for sizes that have no setting
     phases.py       the phases of a run, and the comparison of the members
