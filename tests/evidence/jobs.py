@@ -6,6 +6,7 @@ from dataclasses import replace
 from bench.rows import HEADLINES, PUBLISHED, Stage
 from bench.storms import GOODPUTS, STORMS
 from tests.compat.backends.__main__ import NAMES as BACKENDS
+from tests.compat.conformance.differential.servers import REFERENCES
 from tests.compat.suites.modules import ETCD
 from tests.evidence.job import Job
 from tests.fuzz.guided.targets import NAMES as PARSERS
@@ -103,7 +104,7 @@ def suite(name: str, minutes: float, module: str) -> Job:
 PREVIOUS = f"build/release-{RELEASES[0]}"
 AGAINST = f"python -m bench.against {PREVIOUS} --turns=8 --seconds=2 --row={','.join(row.measure for row in HEADLINES)}"
 RANDOM_CASES = f"{PYTHON} tests.compat.conformance.differential --seconds=180 --seed={{seed}} --members={{}}"
-SCENARIOS = f"{PYTHON} tests.compat.conformance.rare"
+SCENARIOS = f"{PYTHON} tests.compat.conformance.rare --reference={{}}"
 SICK = "python -m tests.jepsen.sick --faults={} --seed={seed}"
 FUZZ = "make fuzz TARGET={} MINUTES=3 ARGS=--seed={seed}"
 SNAPSHOTS = f"ETCD_NEWER=$(dirname $(make -s etcd)) {PYTEST} {ON_NEW_ETCD}"
@@ -145,7 +146,7 @@ JOBS = [
     # Compatibility
     *each((1, 3), Job(f"differential-{ETCD}", 3, f"{RANDOM_CASES} --reference={ETCD}", ("go",), "make etcd")),
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
-    alone("differential-failures", 3, SCENARIOS),
+    *each(REFERENCES, alone("differential-failures", 4, SCENARIOS)),
     *parts(10, suite("etcd", 9, "etcd_tests")),
     *parts(14, suite("robustness", 9, "robustness")),
     *parts(2, suite("storage", 8, "kubernetes_storage")),
