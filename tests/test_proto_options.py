@@ -16,6 +16,9 @@ ETCD = {
     "etcdserverpb/rpc.proto": ("go.etcd.io/etcd/api/v3/etcdserverpb", "io.etcd.jetcd.api.JetcdProto"),
     "mvccpb/kv.proto": ("go.etcd.io/etcd/api/v3/mvccpb", "io.etcd.jetcd.api.Kv"),
 }
+# The files that the manual generates beside jetcd, and the first words of etcd's messages that jetcd 0.8.6 lacks.
+BESIDE_JETCD = [f"kvstore/v1/{name}.proto" for name in ("history", "keys", "quota", "tasks")]
+NOT_IN_JETCD = ("AuthStatus", "Downgrade", "LeaseCheckpoint", "LeaseLeases", "LeaseStatus", "RangeStream")
 
 
 @pytest.fixture(scope="module")
@@ -38,6 +41,17 @@ def test_imported_files_name_the_packages_of_etcds_clients(files: list[FileDescr
         for one in files
         if one.name in imported and one.package != "kvstore.v1"
     } == ETCD
+
+
+def test_only_the_rpc_that_the_manual_deletes_needs_messages_that_jetcd_lacks(files: list[FileDescriptorProto]) -> None:
+    uses = []
+    for file in files:
+        if file.name in BESIDE_JETCD:
+            uses += [(message.name, field.type_name) for message in file.message_type for field in message.field]
+            methods = [method for service in file.service for method in service.method]
+            uses += [(method.name, name) for method in methods for name in (method.input_type, method.output_type)]
+    lacking = tuple(f".etcdserverpb.{name}" for name in NOT_IN_JETCD)
+    assert {user for user, name in uses if name.startswith(lacking)} == {"Leases"}
 
 
 def test_java_accessors_do_not_collide(files: list[FileDescriptorProto]) -> None:
