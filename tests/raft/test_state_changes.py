@@ -13,6 +13,8 @@ from raft import ConfigError, Diverged, State
 from raft.member.attributes import Attributes, differences
 from raft.testing.members import SimulatedCluster
 
+pytestmark = pytest.mark.slow
+
 A, B, C = (f"node{number}:7000" for number in (1, 2, 3))
 
 

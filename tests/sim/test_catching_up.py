@@ -15,6 +15,8 @@ from tests.sim.member.member import Member
 from tests.sim.member.world import World
 from tests.sim.scripted_cluster import simulate, start, until
 
+pytestmark = pytest.mark.slow
+
 RATE = 64 << 10
 COPY_SECONDS = 8
 SETTINGS = {"snapshot_count": 5, "snapshot_catchup_entries": 0, "snapshot_bytes_per_second": RATE}

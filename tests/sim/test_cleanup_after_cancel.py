@@ -11,6 +11,8 @@ from kvstore.tasks import App, Worker
 from kvstore.tasks.workflows import step
 from tests.sim.scripted_cluster import simulate, start, until
 
+pytestmark = pytest.mark.slow
+
 
 def test_cancelled_task_fails_over_in_its_cleanup():
     async def script(world):

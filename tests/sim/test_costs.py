@@ -5,6 +5,8 @@ import pytest
 from tests.sim.costs.cluster import simulate
 from tests.sim.costs.counting import count_all
 
+pytestmark = pytest.mark.slow
+
 # The most calls, turns and rows. They leave about 3 % of room, since a change may shift the timers against each other.
 BOUNDS = {
     ("put", "client"): (81, 4.2, 0),

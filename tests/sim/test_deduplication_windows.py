@@ -9,6 +9,8 @@ from kvstore.client.errors import IdempotencyKeyExpired
 from raft.testing.loop import SECOND, Process
 from tests.sim.scripted_cluster import simulate, start, until
 
+pytestmark = pytest.mark.slow
+
 MINUTE = 60
 
 

@@ -9,6 +9,8 @@ from kvstore.tasks import App, Worker
 from kvstore.tasks import workflows as wf
 from tests.sim.scripted_cluster import simulate, start, until
 
+pytestmark = pytest.mark.slow
+
 THREAD_SECONDS = 14
 
 

@@ -9,6 +9,8 @@ from kvstore.client import Client
 from kvstore.server.data.identity import read_identity, write_identity
 from tests.sim.scripted_cluster import simulate, start
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("is_added_by_hand", [True, False])
 @pytest.mark.parametrize("seconds", [0, 0.005], ids=["before the flush", "during the flush"])

@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
+import pytest
+
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest, PutRequest
@@ -12,6 +14,8 @@ from raft.messages import AppendEntries
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
 from tests.sim.scripted_cluster import simulate, start, until
+
+pytestmark = pytest.mark.slow
 
 Script = Callable[[World, Member, Member], Awaitable[None]]
 

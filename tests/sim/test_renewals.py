@@ -13,6 +13,8 @@ from tests.sim.member.raw.records import LeaseLog
 from tests.sim.member.world import World
 from tests.sim.scripted_cluster import simulate, start
 
+pytestmark = pytest.mark.slow
+
 TTL = 60
 
 

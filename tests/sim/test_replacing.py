@@ -19,6 +19,8 @@ from tests.sim.scripted_cluster import simulate, start, until
 from tests.support.seed import seeds
 from tests.support.steady_load import LOGIN, add_users, steady_load
 
+pytestmark = pytest.mark.slow
+
 RANDOM_SEEDS = [first + number for first in seeds("REPLACING_SEED") for number in range(12)]
 
 

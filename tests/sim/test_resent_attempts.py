@@ -10,6 +10,8 @@ from kvstore.tasks import App, Worker
 from raft.testing.loop import SECOND
 from tests.sim.scripted_cluster import simulate, start
 
+pytestmark = pytest.mark.slow
+
 
 async def work(app, handle):
     await app.submit(app.task(name="handle", retries=0)(handle))

@@ -16,6 +16,8 @@ from raft.testing.loop import SimLoop
 from tests.sim.costs.cluster import Cluster, simulate
 from tests.sim.costs.counting import count
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("changed_at", "quiet_interval", "next_step_at"),

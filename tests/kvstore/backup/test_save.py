@@ -36,6 +36,8 @@ from tests.kvstore.state.workload import a_write
 from tests.support.descriptors import open_files
 from tests.support.seed import tiered
 
+pytestmark = pytest.mark.slow
+
 BUCKETS = [
     *(b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"key", b"lease"),
     *(b"members", b"members_removed", b"meta"),

@@ -17,6 +17,8 @@ from tests.kvstore.kvctl import in_process
 from tests.kvstore.kvctl.workflow_family import ids, run_family
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 app = in_process.app  # a fixture
 kvctl = in_process.kvctl  # a fixture
 

@@ -29,6 +29,8 @@ from tests.kvstore.kvctl.workflow_family import SECONDS, ids, run_family
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 app = in_process.app  # a fixture
 kvctl = in_process.kvctl  # a fixture
 
@@ -137,7 +139,6 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
         await app.handle("top").delete()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), PermissionDenied("no longer root")])
 @pytest.mark.parametrize(
     ("django_ids", "calls", "remaining"),

@@ -13,6 +13,8 @@ from kvstore.kvctl.main import build
 from tests.kvstore.kvctl.in_process import Kvctl, Outcome
 from tests.kvstore.server.live import Live
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:

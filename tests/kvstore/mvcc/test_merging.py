@@ -9,6 +9,8 @@ import pytest
 from kvstore.mvcc.history.pruning import Compactor
 from tests.kvstore.state.support import State, state_hash
 
+pytestmark = pytest.mark.slow
+
 
 async def test_merged_files_hold_no_deleted_rows(tmp_path: Path) -> None:
     state = State(tmp_path / "s")

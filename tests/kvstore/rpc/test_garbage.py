@@ -5,8 +5,12 @@ import gc
 import subprocess
 import sys
 
+import pytest
+
 from kvstore.client import Client
 from kvstore.embedded import Member
+
+pytestmark = pytest.mark.slow
 
 
 def test_calls_create_no_reference_cycles():

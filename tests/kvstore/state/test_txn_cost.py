@@ -23,6 +23,8 @@ from kvstore.state.applier import AppliedResult
 from tests.kvstore.state.support import MEMBER, State, entry, state_hash
 from tests.support.seed import tiered
 
+pytestmark = pytest.mark.slow
+
 MB = b"x" * 1_000_000
 ALL = pb.RequestOp(request_range=pb.RangeRequest(key=b"k", range_end=b"l"))
 COUNT = pb.RequestOp(request_range=pb.RangeRequest(key=b"k", range_end=b"l", count_only=True))
@@ -59,7 +61,6 @@ def puts(count: int, value: bytes = b"v", lease: int = 0) -> list[Message]:
     return [pb.PutRequest(key=b"k%05d" % at, value=value, lease=lease) for at in range(count)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "request_",
     [

@@ -24,6 +24,8 @@ from tests.kvstore.tasks.unruly_app import (
 from tests.kvstore.tasks.workers import family, is_alive, working
 from tests.support.waiting import growing_timeouts, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
@@ -55,7 +57,6 @@ async def test_child_process_is_reused_until_a_timeout_kills_it_and_its_descenda
         await until(lambda: not any(map(is_alive, processes)))
 
 
-@pytest.mark.slow
 async def test_child_process_is_replaced_if_it_dies_or_reaches_a_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -72,7 +73,6 @@ async def test_child_process_is_replaced_if_it_dies_or_reaches_a_limit(
         await until((tmp_path / str(large)).exists, "the end of the process hook")
 
 
-@pytest.mark.slow
 async def test_child_warns_of_a_hook_that_is_not_registered_on_import(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

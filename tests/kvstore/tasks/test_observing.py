@@ -29,6 +29,8 @@ from tests.kvstore.tasks.workers import working
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
@@ -247,7 +249,6 @@ def test_invalid_headers_are_refused(headers: Any) -> None:
         where.using(headers=headers)
 
 
-@pytest.mark.slow
 async def test_hook_and_metrics_get_every_outcome(member: RunningMember, outcomes: list[AttemptOutcome]) -> None:
     kinds = ["completed", "raised", "refused", "cancelled"]
     address = f"127.0.0.1:{free_ports(1)[0]}"

@@ -17,6 +17,8 @@ from tests.kvstore.tasks import unruly_app
 from tests.kvstore.tasks.workers import family, is_alive, working
 from tests.support.waiting import WAIT_SECONDS, until
 
+pytestmark = pytest.mark.slow
+
 KEY = {"key": "acme"}
 DEBOUNCE = {"unique_key": "prices", "debounce": True}
 GRACE = "kvstore.tasks.workflows.threads.GRACE_SECONDS"

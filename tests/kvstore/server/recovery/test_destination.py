@@ -33,7 +33,7 @@ from tests.kvstore.server.recovery.support import (
 from tests.support.faulty_s3 import URL, faulty_s3
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.usefixtures("quick")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick")]
 
 SECOND = 10**9
 

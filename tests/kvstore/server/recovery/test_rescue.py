@@ -39,6 +39,8 @@ from raft.varint import varint
 from tests.kvstore.server.recovery.support import as_after_a_crash, files_of, flip_byte, restore, running
 from tests.kvstore.state.support import state_hash
 
+pytestmark = pytest.mark.slow
+
 SMALL_SEGMENTS = {"log_segment_bytes": "4096"}
 
 

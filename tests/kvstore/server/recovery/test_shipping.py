@@ -39,7 +39,7 @@ from tests.support.waiting import wait_for
 QUICK_COMPACTION = {"snapshot_count": "5", "log_segment_bytes": "4096"}
 
 
-pytestmark = pytest.mark.usefixtures("quick")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick")]
 
 
 def at(time_ns: int) -> str:
@@ -183,7 +183,6 @@ def test_restore_rejects_a_log_part_from_a_copy_of_the_cluster(
     assert f"{foreign.name} does not continue the part before it" in restore(tmp_path, folder).refusal()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_long", [False, True])
 def test_shipping_recovers_after_an_outage_of_the_destination(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_long: bool

@@ -28,7 +28,7 @@ from tests.kvstore.server.recovery.support import (
 from tests.support.faulty_s3 import URL, FaultyS3, faulty_s3
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.usefixtures("quick")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick")]
 
 
 @pytest.fixture
@@ -40,7 +40,6 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
         yield server
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["all vanish", "a part vanishes", "a corrupt part", "a corrupt base backup"])
 def test_lost_backup_files_raise_the_shipping_lag_until_a_new_base_backup(
     s3: FaultyS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str

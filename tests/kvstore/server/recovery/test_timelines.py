@@ -17,7 +17,7 @@ from kvstore.server.recovery.shipper import LogShipper
 from tests.kvstore.server.recovery.support import files_of, kvctl, put_shipped, restore, running, timelines
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.usefixtures("quick")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick")]
 
 ASKS = "lacks writes that another one has"
 

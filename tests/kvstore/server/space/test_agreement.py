@@ -13,6 +13,8 @@ from tests.kvstore.server.live import Live
 from tests.kvstore.server.space.clusters import join, restart, restored, run_retention
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ORDERS = 20
 SMALL = 1_100_000  # the orders nearly fill this quota
 LARGE = 8 * SMALL

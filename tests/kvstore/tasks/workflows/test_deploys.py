@@ -29,6 +29,8 @@ from tests.kvstore.tasks.workflows.deploys import (
 from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, suspended
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("code", "verdict", "more"),
@@ -123,7 +125,7 @@ async def mailing():
         await wf.step(send, number)
 
 
-@pytest.mark.parametrize("is_isolated", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_isolated", [False, True])
 async def test_stopping_worker_hands_its_run_over_at_the_next_step(member, app, is_isolated):
     isolated_app.endpoints = member.address
     own = isolated_app if is_isolated else app

@@ -16,6 +16,8 @@ from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, kinds, once, suspended
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 isolated_app = App()
 
 

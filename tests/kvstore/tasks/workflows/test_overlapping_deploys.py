@@ -13,6 +13,8 @@ from tests.kvstore.tasks.workflows.deploys import counts, verdicts
 from tests.kvstore.tasks.workflows.support import SECONDS, count, suspended
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("runs", [12, pytest.param(100, marks=pytest.mark.long)])
 async def test_runs_finish_while_both_versions_run(member, runs):

@@ -14,6 +14,8 @@ from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import SECONDS, suspended
 from tests.support.waiting import until, wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def apps(member):
