@@ -7,7 +7,7 @@ from tests.compat.conformance.rpcs import RPCS
 from tests.kvstore.rpc import raw
 
 CONNECTIONS = 4
-PUTS_OF_CONNECTION = 3_000  # etcd rejects puts once 5,000 are waiting, kvstore once 10,000 are
+PUTS_OF_CONNECTION = 3_000  # etcd rejects puts once 5,000 are waiting
 HEADERS = [
     *((b":method", b"POST"), (b":scheme", b"http"), (b":path", RPCS["Put"].path.encode())),
     *((b":authority", b"localhost"), (b"te", b"trailers"), (b"content-type", b"application/grpc")),

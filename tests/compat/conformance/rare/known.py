@@ -81,11 +81,11 @@ RARE: Final = {
         "Returns `invalid client api version`, like newer etcd",
         fits=_said("closed", "invalid client api version"),
     ),
-    "overload code": Known(
-        "The status of `too many requests`",
-        "Unknown",
-        "ResourceExhausted, as in etcd's error table, for a call that cannot wait for its turn",
-        fits=_said("UNKNOWN: etcdserver: too many requests", "RESOURCE_EXHAUSTED: etcdserver: too many requests"),
+    "overload": Known(
+        "A put while thousands of other connections' puts wait",
+        "Returns `too many requests`, with the status Unknown",
+        "Waits for its turn. Only the busiest connections get that error, as ResourceExhausted",
+        fits=_said("UNKNOWN: etcdserver: too many requests", "PutResponse {\n}"),
     ),
     "lease behind": Known(
         "TimeToLive and KeepAlive on a leader whose apply lags by more than a second",
