@@ -109,6 +109,8 @@ SICK = "python -m tests.jepsen.sick --faults={} --seed={seed}"
 FUZZ = "make fuzz TARGET={} MINUTES=3 ARGS=--seed={seed}"
 SNAPSHOTS = f"ETCD_NEWER=$(dirname $(make -s etcd)) {PYTEST} {ON_NEW_ETCD}"
 SIGN_ON = f"PATH=$PWD/build/kubernetes/bin:$PATH {PYTEST} {ON_KUBERNETES}"
+ALL_CASES = f"{PYTEST} --hypothesis-profile=thorough"  # for tests that otherwise take a sample of a finite table
+CRASH_POINTS = "tests/e2e/storage/test_crash_points.py tests/e2e/storage/test_snapshot_crash.py"
 WITH_PACKAGES = "env $SCRATCH uv run --no-project --python .venv/bin/python --with"  # those that no lock file has
 CELERY_FAULTS = f"{WITH_PACKAGES} flower==2.2.0,celery==5.7.0 python -m tests.compat.celery.faults"
 PYDANTIC_AI = (
@@ -129,6 +131,8 @@ JOBS = [
     Job("extra-windows", 3, f"make windows TESTS={ON_WINDOWS}", ("micromamba", "wine"), "make build/windows/.ready"),
     Job("extra-sign-on", 3, SIGN_ON, ("micromamba",), "make build/kubernetes/.ready"),
     Job("extra-snapshots", 1, SNAPSHOTS, ("go",), "make etcd"),
+    Job("extra-crash-points", 10, f"{ALL_CASES} {CRASH_POINTS}"),
+    Job("extra-interruptions", 15, f"{ALL_CASES} tests/e2e/network/test_interruptions.py"),
     *(job for release in RELEASES for job in promises(release)),
     *times(5, alone("cases", 9, f"python -m tests.evidence.cases {CASES}", "$CASES/run")),
     # Searches for bugs; the simulation has an hour of CPU time in all

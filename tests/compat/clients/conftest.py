@@ -1,4 +1,4 @@
-"""Fixtures of the client tests: three members of kvstore or, in `make test-all`, also of etcd."""
+"""Fixtures of the client tests: three members of kvstore or, in `make evidence`, also of etcd."""
 
 import json
 import os

@@ -1,6 +1,6 @@
 """The shared cluster of the kvctl tests, which runs either etcd or kvstore.
 
-Only `make test-all` runs kvctl against a real etcd, because each command starts a process, and because kvctl's output
+Only `make evidence` runs kvctl against a real etcd, because each command starts a process, and because kvctl's output
 is compared with etcdctl's on kvstore members anyway.
 """
 

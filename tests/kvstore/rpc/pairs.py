@@ -1,7 +1,7 @@
 """The pairs of server and client that the conformance suite runs with.
 
 `make test` runs those with a native server, on uvloop and without TLS; tests marked `also_tls` run with TLS too. The
-others have the marker `long` and run in `make test-all`. A pair whose implementation cannot be loaded is skipped.
+others have the marker `long` and run in `make evidence`. A pair whose implementation cannot be loaded is skipped.
 """
 
 import asyncio
