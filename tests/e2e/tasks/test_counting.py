@@ -12,6 +12,7 @@ from tests.e2e.tasks.tally import COUNTERS, add
 from tests.support.cluster import clean_environment
 from tests.support.waiting import until
 
+CATCH_UP_SECONDS = 300  # the member applies its log again, while the others commit as fast as they can
 COMMANDS = {
     "messages": ["tests.e2e.tasks.tally"],
     "tasks": ["kvstore", "worker", "tests.e2e.tasks.tally:app", "--concurrency=50", "--endpoints"],
@@ -49,11 +50,12 @@ async def test_sums_are_exact_although_workers_and_leaders_are_killed(make_clust
 
         def kill():
             assert running[0].poll() is None, (tmp_path / "counters.log").read_text()[-3000:]
-            cluster.kill_leader()
+            leader = cluster.kill_leader()
             running[0].kill()
             running.pop(0).wait()
             running.append(start())
-            cluster.start()
+            leader.start()
+            leader.wait_ready(CATCH_UP_SECONDS)
 
         async with Client(cluster.endpoints, timeout=60, dial_timeout=60) as client:
             await client.set_subscription("tally", topic="numbers", retries=1000, backoff=0.1)
