@@ -68,6 +68,12 @@ def _hash_at_compact_revision(seen: Seen) -> bool:
     return isinstance(message, pb.HashKVRequest) and message.revision == seen.compact_revision
 
 
+def _hash_of_earlier_compaction(seen: Seen) -> bool:
+    message = seen.message
+    is_compacted = isinstance(message, pb.HashKVRequest) and message.revision < seen.compact_revision
+    return is_compacted and seen.ours == COMPACTED and seen.etcd.startswith("HashKVResponse")
+
+
 REFUSED_BY_AUTH: Final = (
     *("permission denied", "user name is empty", "invalid auth token"),
     "revision of auth store is old",
@@ -164,6 +170,20 @@ KNOWN: Final = {
         references=NEW,
         fits=lambda seen: _hash_at_compact_revision(seen) and _same_without(r"compact_revision: -?\d+", seen),
     ),
+    "remembered hash": Known(
+        "HashKV at the revision of an earlier compaction",
+        "Returns the hash that it computed then, for its last ten compactions",
+        "Rejects it as compacted, like etcd 3.5.1",
+        references=NEW,
+        fits=_hash_of_earlier_compaction,
+    ),
+    "lease of a key": Known(
+        "A range with `keys_only`",
+        "Leaves out the keys' leases, unless it sorts by value",
+        "Returns the leases, like etcd 3.5",
+        references=NEW,
+        fits=lambda seen: "keys_only: true" in str(seen.message) and _same_without(r"\n *lease: -?\d+", seen),
+    ),
     "alarm text": Known(
         "An alarm among the errors of Status",
         "Has no space at its end",
@@ -256,6 +276,7 @@ KNOWN: Final = {
         "A well-formed request that is unauthorized, and also fails for another reason",
         "Returns the other error",
         "Denies it, so that unauthorized callers learn nothing about the state",
+        references=ALL,
         fits=lambda seen: by_auth(seen.ours) and "\n" not in seen.etcd and not by_auth(seen.etcd),
     ),
     "auth of reads": Known(
@@ -358,9 +379,10 @@ KNOWN: Final = {
         "Serves it, like etcd 3.6 (not generated)",
     ),
     "revoked watch": Known(
-        "An open watch whose user is deleted, gets a new password or loses a permission",
+        "An open watch whose user is deleted, gets a new password or loses a permission, or that predates AuthEnable",
         "Keeps delivering events",
         "Closes the stream or cancels the watch (the test closes such streams on both sides)",
+        references=ALL,
     ),
     "ties": Known(
         "The order of seven or more keys with equal sort values",

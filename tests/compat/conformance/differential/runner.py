@@ -176,7 +176,7 @@ class _Run:
             play.compact_revision = self._based(step.message).revision  # type: ignore[attr-defined]
         if isinstance(step.message, REVOKING_FROM_USER):
             self._streams.close_those_of(step.message.name)
-        elif isinstance(step.message, REVOKING_FROM_ROLE):
+        elif isinstance(step.message, REVOKING_FROM_ROLE) or step.call == "AuthEnable":
             self._streams.close_those_of(None)
         if step.call in ("AuthEnable", "AuthDisable"):
             for names in play.names:

@@ -249,8 +249,8 @@ class Streams:
             stream.sync()
 
     def close_those_of(self, user: str | None) -> None:
-        """Close the streams of one user, or of every user for None. See "revoked watch" in known.py."""
-        for who in [who for who in self._streams if who[1] and user in (who[1], None)]:
+        """Close the streams of one user, or all streams for None. See "revoked watch" in known.py."""
+        for who in [who for who in self._streams if user in (who[1], None)]:
             self._streams.pop(who).close()
             self._play.coverage.excused["revoked watch"] += 1
 
