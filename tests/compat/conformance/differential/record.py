@@ -46,7 +46,8 @@ of the random cases. The longer runs of this page come from `make evidence JOBS=
 ## Results
 
 These are the totals of the recorded runs, on the plain build. The [known differences](#known-differences) are not
-counted as differences.
+counted as differences. The totals include the attempts that failed, which the
+[release's records](../../tests/evidence/README.md#records) explain.
 """
 RANDOM = "random cases"
 SCENARIOS = "failure scenarios"
