@@ -95,7 +95,7 @@ NOT_SAID: Final[dict[str, tuple[str, ...]]] = {
     ),
 }
 # Why an RPC is not sent to a reference server, or why that server never returns a text.
-NOT_IN_PROGRAM: Final = "not in that etcd's binary"
+NOT_IN_PROGRAM: Final = "not in an older etcd's binary"
 NO_RPC: Final = "etcd 3.4 has no such RPC"
 LACKS: Final[dict[str, dict[str, str]]] = {
     reference: dict.fromkeys(texts, NOT_IN_PROGRAM) for reference, texts in NOT_SAID.items()
