@@ -227,8 +227,6 @@ def test_command_imports_only_its_own_module_and_no_slow_libraries() -> None:
 
 @pytest.mark.parametrize("arguments", [("put", "modules", "few"), ("get", "modules")], ids=["put", "get"])
 def test_get_and_put_load_no_slow_libraries(cluster: Cluster, arguments: tuple[str, ...]) -> None:
-    if cluster.kind == "etcd" and arguments[0] == "put":
-        pytest.skip("not applicable: etcd refuses a call of kvstore's before the put, and an error imports grpcio")
     code = (
         "import os, sys; from kvstore.kvctl.main import main\n"
         "os._exit = lambda code: print(int(code), *sys.modules, flush=True)\n"
@@ -241,6 +239,8 @@ def test_get_and_put_load_no_slow_libraries(cluster: Cluster, arguments: tuple[s
     assert exit_code == "0"
     assert "kvstore.client.kv" in modules
     slow = {"rich", "structlog", "grpc", "yaml", "tenacity", "pydantic", "kvstore.tasks", "kvstore.client.sync"}
+    if cluster.kind == "etcd" and arguments[0] == "put":
+        slow.remove("grpc")  # etcd refuses a call that precedes the put, and the class of that error is grpcio's
     assert not slow.intersection(modules)
 
 
