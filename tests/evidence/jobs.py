@@ -117,7 +117,11 @@ PYDANTIC_AI = (
     f"{WITH_PACKAGES} 'fastmcp-slim[client,server]==4.2.11'"
     " python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py"
 )
-CASES = """"$CASES/run" $(cd "$CASES" && ls -d */ | tr -d / | awk 'NR % 5 + 1 == {}')"""
+NEWEST = "build/python-3.14"
+CASES = (
+    f'python -m tests.evidence.cases "$PWD/{NEWEST}/bin" "$CASES/run"'
+    """ $(cd "$CASES" && ls -d */ | tr -d / | awk 'NR % 5 + 1 == {}')"""
+)
 
 JOBS = [
     # A new user's and a new developer's first commands
@@ -134,7 +138,7 @@ JOBS = [
     Job("extra-crash-points", 10, f"{ALL_CASES} {CRASH_POINTS}"),
     Job("extra-interruptions", 15, f"{ALL_CASES} tests/e2e/network/test_interruptions.py"),
     *(job for release in RELEASES for job in promises(release)),
-    *times(5, alone("cases", 9, f"python -m tests.evidence.cases {CASES}", "$CASES/run")),
+    *times(5, alone("cases", 9, CASES, "$CASES/run", "micromamba", "nginx", setup=f"make {NEWEST}/.ready")),
     # Searches for bugs; the simulation has an hour of CPU time in all
     *times(12, Job("sim", 7.5, f"{PYTHON} tests.sim.member.long_run 5 --jobs=1 --first={{seed}}")),
     *parts(12, Job("mutants", 8, f"{PYTHON} tests.sim.mutants")),

@@ -1,7 +1,6 @@
 """Tests that the jobs' programs report what has failed, and what they have left out."""
 
 import json
-import sys
 
 import pytest
 
@@ -15,6 +14,7 @@ from tests.support.figures import FILE_VARIABLE
 @pytest.fixture
 def noted(tmp_path, monkeypatch):
     path = tmp_path / "figures"
+    path.touch()
     monkeypatch.setenv(FILE_VARIABLE, str(path))
     return lambda name: [figure[name] for figure in map(json.loads, path.read_text().splitlines()) if name in figure]
 
@@ -39,8 +39,22 @@ def test_skipped_promise_is_missing_unless_it_does_not_apply(noted):
     assert noted("missing") == ["b"]
 
 
-def test_skipped_and_wrong_cases_are_noted_by_name(noted):
-    output = "right a/b: fine\nskipped a/c: needs nginx\nWRONG a/d: an error\n1 right, 1 wrong, 1 skipped"
-    assert cases.main([sys.executable, "-c", f"print({output!r}); raise SystemExit(1)"]) == 1
-    assert noted("missing") == ["a/c"]
-    assert noted("failures") == [["a/d"]]
+@pytest.mark.parametrize(
+    ("here", "there", "code", "wrong", "missing"),
+    [
+        ("WRONG", "right", 1, [["a/b"]], []),
+        ("skipped", "right", 0, [], []),
+        ("skipped", "WRONG", 1, [["a/b"]], []),
+        ("skipped", "skipped", 0, [], ["a/b"]),
+    ],
+)
+def test_only_skipped_cases_run_in_the_other_environment(tmp_path, noted, here, there, code, wrong, missing):
+    program = tmp_path / "run"
+    program.write_text(f"""#!/bin/sh
+        if [ "$BIN $1" = "other a/b" ]; then echo "{there} a/b: why"; [ {there} = right ]
+        else echo "right a/a: why"; echo "{here} a/b: why"; [ {here} != WRONG ]; fi
+    """)
+    program.chmod(0o755)
+    assert cases.main("other", str(program), "a") == code
+    assert noted("failures") == wrong
+    assert noted("missing") == missing
