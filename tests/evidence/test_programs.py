@@ -39,6 +39,7 @@ def test_skipped_promise_is_missing_unless_it_does_not_apply(noted):
     assert noted("missing") == ["b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("here", "there", "code", "wrong", "missing"),
     [
