@@ -23,6 +23,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.server.data.folders import StateFolders
 from kvstore.state.origins import encode_author, encode_plain_origin, encode_record
+from tests.support.figures import note_row
 
 MEMORY_BYTES: Final = 2 << 30
 QUOTA_BYTES: Final = 64 << 30
@@ -155,6 +156,8 @@ def show(columns: dict[str, Figures]) -> None:
     rows = [
         [name, *[f"{column[name]:,.1f}" if name in column else "" for column in columns.values()]] for name in names
     ]
+    for name, *cells in rows:
+        note_row("large", [name], cells)
     print(f"{commit()} on {MACHINE}\n\n{markdown(['', *columns], rows)}")
 
 

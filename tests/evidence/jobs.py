@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from bench.rows import HEADLINES, PUBLISHED, Stage
 from bench.storms import GOODPUTS, STORMS
+from tests.compat.apps.patroni import BINARIES as POSTGRESQL
 from tests.compat.backends.__main__ import NAMES as BACKENDS
 from tests.compat.conformance.differential.servers import REFERENCES
 from tests.compat.suites.modules import ETCD
@@ -117,6 +118,7 @@ PYDANTIC_AI = (
     f"{WITH_PACKAGES} 'fastmcp-slim[client,server]==4.2.11'"
     " python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py"
 )
+LARGE = "trap 'rm -rf build/large' EXIT; python -m bench.large --gigabytes=15 --no-tenth --folder=build/large"
 NEWEST = "build/python-3.14"
 CASES = (
     f'python -m tests.evidence.cases "$PWD/{NEWEST}/bin" "$CASES/run"'
@@ -151,6 +153,7 @@ JOBS = [
     *each(STORMS + GOODPUTS, with_etcd("storms-plain", 1.5, "bench.storms --storms={}", "root")),
     *each(STORMS + GOODPUTS, with_etcd("storms-users", 1.5, "bench.storms --users --storms={}", "root")),
     alone("soak", 70, "make build; cd build/compiled; python -m bench.soak", "gcc"),  # the members must run throughout
+    alone("large", 8, LARGE, "prlimit"),
     # Compatibility
     *each((1, 3), Job(f"differential-{ETCD}", 3, f"{RANDOM_CASES} --reference={ETCD}", ("go",), "make etcd")),
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
@@ -164,6 +167,7 @@ JOBS = [
     alone("suite-celery-tests", 12, f"{PYTHON} tests.compat.celery", "micromamba", "unshare", "ip"),
     alone("suite-celery-faults", 6, CELERY_FAULTS, "root"),
     Job("suite-pydantic-ai", 3, PYDANTIC_AI),
+    alone("suite-patroni", 3, "python -m tests.compat.apps.patroni", "root", f"{POSTGRESQL}/postgres"),
     # Speed
     *(job for number in range(1, Stage.rounds + 1) for job in bench_round(number)),
     *times(Stage.rounds, alone("against", 7, AGAINST, "go", setup=f"make {PREVIOUS}")),
