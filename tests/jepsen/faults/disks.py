@@ -16,8 +16,13 @@ from tests.support.waiting import wait_for
 
 PUSH_SECONDS = (0.05, 0.1)
 SLOW_SECONDS = (0.05, 0.3)
-# Log messages about a failed disk. A member logs one of them as it exits, or just before that if a snapshot fails.
-LAST_WORDS = ("member is exiting after a fatal error", " dies", "free or replace the disk")
+# Log messages about a failed disk. A member logs one of them as it exits, or when it cannot store a snapshot.
+LAST_WORDS = (
+    "member is exiting after a fatal error",
+    " dies",
+    "free or replace the disk",
+    "cannot receive a snapshot: [Errno",
+)
 REFUSED = "must not rejoin"  # what a member logs about a corrupt log
 BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # the number and size of the log batches that are written before a bit flips
 LAST_BATCH_BYTES = 80 << 10  # the largest size of a log's last batch: another fault's `push` plus client writes
