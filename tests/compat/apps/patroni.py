@@ -136,6 +136,13 @@ class Node:
         return self._log.read_text(errors="replace")
 
 
+def reap_servers() -> None:
+    """Reap the adopted PostgreSQL servers that have exited. Before a rewind, Patroni waits until its server is gone."""
+    for child in psutil.Process().children():
+        if child.name() == "postgres":
+            os.waitpid(child.pid, os.WNOHANG)
+
+
 class Watcher:
     """Polls both nodes to find the primary, and keeps inserting rows into any node that accepts writes."""
 
@@ -295,7 +302,11 @@ class Run:
         def logs() -> str:
             return "".join(f"\n\nThe log of {node.name} ends with:\n{node.log()[-3000:]}" for node in self._nodes)
 
-        return wait_for(condition, lambda: what + logs(), FAILOVER_SECONDS)
+        def poll() -> T | None:
+            reap_servers()
+            return condition()
+
+        return wait_for(poll, lambda: what + logs(), FAILOVER_SECONDS)
 
     def _wait_primary(self) -> Node:
         return self._wait(self._watcher.primary, "a primary")
