@@ -130,15 +130,15 @@ JOBS = [
     alone("clone-run", 1, "python -m tests.evidence.clone make run"),
     alone("clone-test", 5, "python -m tests.evidence.clone make test"),
     alone("clone-ci", 15, "python -m tests.evidence.clone .ci/run", "apt-get", "micromamba"),
-    alone("packages", 10, "make dist", "gcc", "curl", setup="make build/dist-tools/.ready"),
+    alone("packages", 4, "make dist", "gcc", "curl", setup="make build/dist-tools/.ready"),
     # Tests
     *(job for name in TESTS for job in pytest_jobs(name)),
     Job("extra-python", 5, "make test-newest-python", ("micromamba",)),
     Job("extra-windows", 3, f"make windows TESTS={ON_WINDOWS}", ("micromamba", "wine"), "make build/windows/.ready"),
     Job("extra-sign-on", 3, SIGN_ON, ("micromamba",), "make build/kubernetes/.ready"),
     Job("extra-snapshots", 1, SNAPSHOTS, ("go",), "make etcd"),
-    Job("extra-crash-points", 10, f"{ALL_CASES} {CRASH_POINTS}"),
-    Job("extra-interruptions", 15, f"{ALL_CASES} tests/e2e/network/test_interruptions.py"),
+    Job("extra-crash-points", 3, f"{ALL_CASES} {CRASH_POINTS}"),
+    Job("extra-interruptions", 3, f"{ALL_CASES} tests/e2e/network/test_interruptions.py"),
     *(job for release in RELEASES for job in promises(release)),
     *times(5, alone("cases", 9, CASES, "$CASES/run", "micromamba", "nginx", setup=f"make {NEWEST}/.ready")),
     # Searches for bugs; the simulation has an hour of CPU time in all
