@@ -153,7 +153,7 @@ JOBS = [
     *each(STORMS + GOODPUTS, with_etcd("storms-plain", 1.5, "bench.storms --storms={}", "root")),
     *each(STORMS + GOODPUTS, with_etcd("storms-users", 1.5, "bench.storms --users --storms={}", "root")),
     alone("soak", 70, "make build; cd build/compiled; python -m bench.soak", "gcc"),  # the members must run throughout
-    alone("large", 8, LARGE, "prlimit"),
+    alone("large", 3, LARGE, "prlimit"),
     # Compatibility
     *each((1, 3), Job(f"differential-{ETCD}", 3, f"{RANDOM_CASES} --reference={ETCD}", ("go",), "make etcd")),
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
