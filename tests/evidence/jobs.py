@@ -98,8 +98,11 @@ def bench_round(number: int) -> list[Job]:
     ]
 
 
-def suite(name: str, minutes: float, module: str) -> Job:
-    return alone(f"suite-{name}", minutes, f"python -m tests.compat.suites.{module}", "go", "curl", setup="make etcd")
+def suite(name: str, minutes: float, module: str, build: str) -> Job:
+    setup = f"python -c 'from tests.compat.suites.modules import *; programs(ETCD); {build}'"
+    return Job(
+        f"suite-{name}", minutes, f"python -m tests.compat.suites.{module}", ("go", "curl", "unshare", "ip"), setup
+    )
 
 
 PREVIOUS = f"build/release-{RELEASES[0]}"
@@ -158,11 +161,11 @@ JOBS = [
     *each((1, 3), Job(f"differential-{ETCD}", 3, f"{RANDOM_CASES} --reference={ETCD}", ("go",), "make etcd")),
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
     *each(REFERENCES, alone("differential-failures", 4, SCENARIOS)),
-    *parts(10, suite("etcd", 9, "etcd_tests")),
-    *parts(14, suite("robustness", 9, "robustness")),
-    *parts(2, suite("storage", 8, "kubernetes_storage")),
-    suite("kubernetes", 15, "kubernetes"),
-    suite("h2spec", 2, "h2spec"),
+    *parts(10, suite("etcd", 9, "etcd_tests", "etcd(ETCD)")),
+    *parts(14, suite("robustness", 9, "robustness", "robustness(ETCD)")),
+    *parts(2, suite("storage", 8, "kubernetes_storage", "storage_tests(KUBERNETES)")),
+    suite("kubernetes", 15, "kubernetes", "apiserver(KUBERNETES)"),
+    replace(suite("h2spec", 2, "h2spec", "h2spec()"), is_alone=True),
     *each(BACKENDS, alone("suite-backends", 3, "python -m tests.compat.backends --suite={}", "micromamba")),
     alone("suite-celery-tests", 12, f"{PYTHON} tests.compat.celery", "micromamba", "unshare", "ip"),
     alone("suite-celery-faults", 6, CELERY_FAULTS, "root"),

@@ -14,12 +14,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tests.compat.backends.suite import ROOT, Source, Suite, conda, prepare
+from tests.compat.suites.go_tests import ISOLATED
 from tests.support.figures import note_row
 
 OUTPUT = ROOT / "build/celery-tests"
 TARGET = 0.95
-# The tests' defaults name standard ports. In namespaces, a shard reaches only its own servers and leaves no process.
-ISOLATED = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
 INSPECTS_REDIS = "looks for the backend's keys or subscriptions in Redis"
 SUITE = Suite(
     title="Celery 5.7.0",

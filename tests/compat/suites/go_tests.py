@@ -1,26 +1,23 @@
 """Runs one test of a compiled Go suite, and keeps its output."""
 
-import contextlib
-import ctypes
 import os
 import re
 import subprocess
 from pathlib import Path
 
-from tests.compat.suites.etcd_tests import PR_SET_CHILD_SUBREAPER, end_children
-
+# The tests have fixed ports. In namespaces, a test reaches only its own servers and leaves no process.
+ISOLATED = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
+# The shell stays as process 1, which a test's own signals could not kill.
+WITH_LOOPBACK = ["sh", "-c", 'ip link set lo up && "$@"; exit', "sh"]
 VERDICT = re.compile(r"^ *--- (PASS|FAIL|SKIP): (\S+) \(", re.MULTILINE)
 
 
 def run(command: list[str | Path], test: str, log: Path, *, cwd: Path, seconds: int, **variables: str | Path) -> str:
     """Return the test's output, which is also in `log`. The variables are added to the test's environment."""
     log.parent.mkdir(parents=True, exist_ok=True)
-    # An aborted test leaves its servers running. Adopt such orphans, so that they can be killed.
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    with log.open("w") as output, contextlib.ExitStack() as stack:
-        stack.callback(end_children)
+    with log.open("w") as output:
         subprocess.run(
-            [*command, "-test.v", f"-test.run=^{test}$", f"-test.timeout={seconds}s"],
+            [*ISOLATED, *WITH_LOOPBACK, *command, "-test.v", f"-test.run=^{test}$", f"-test.timeout={seconds}s"],
             cwd=cwd,
             env=os.environ | variables,
             stdin=subprocess.DEVNULL,

@@ -310,7 +310,7 @@ def main() -> int:
     if options.objects <= PAGE:
         parser.error(f"--objects: more than a page of {PAGE} is needed")
     program = modules.apiserver(options.release)
-    etcd = modules.etcd(options.etcd_release) / "etcd"
+    etcd = modules.programs(options.etcd_release)[0] / "etcd"
     good = True
     with contextlib.ExitStack() as stack:
         trials = {}

@@ -68,7 +68,7 @@ def run(built: Path, scenario: str, results: Path, code: Path | None) -> str:
     programs = built
     ours = {}
     if code is not None:
-        programs = results / "bin"
+        programs = results / "bin" / name  # other parts of the suite may be running
         script(programs / "etcd", code, "robustness_member")
         (programs / "etcdctl").unlink(missing_ok=True)
         (programs / "etcdctl").symlink_to(built / "etcdctl")
