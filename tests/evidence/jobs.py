@@ -19,6 +19,7 @@ RELEASES = ("446ef5fa", "786f80fd", "2dfad5a9", "62fce67")  # the newest comes f
 PYTHON = "env $SCRATCH python -m"  # for programs that need no real disk; the Makefile sets SCRATCH
 WITH_ETCD = "ETCD=$(make -s etcd) python -m"
 NETNS = "backend netns"
+POSTGRES = f"{POSTGRESQL}/postgres"
 
 # The tests that CI leaves out: name, parts, minutes of each part, and paths below tests/. The longest path that has a
 # test decides its job.
@@ -93,7 +94,7 @@ def bench_round(number: int) -> list[Job]:
     command = f"bench --build=both --rounds=1 --first-round={number} --row="
     return [
         with_etcd(f"bench-keys-{number}", 6, command + ",".join(keys), "gcc"),
-        with_etcd(f"bench-tasks-{number}", 4, command + ",".join(tasks), "gcc", "redis-server"),
+        with_etcd(f"bench-tasks-{number}", 4, command + ",".join(tasks), "gcc", "redis-server", POSTGRES),
         with_etcd(f"bench-topics-{number}", 7, command + ",".join(topics), "gcc"),
     ]
 
@@ -170,7 +171,7 @@ JOBS = [
     alone("suite-celery-tests", 12, f"{PYTHON} tests.compat.celery", "micromamba", "unshare", "ip"),
     alone("suite-celery-faults", 6, CELERY_FAULTS, "root"),
     Job("suite-pydantic-ai", 3, PYDANTIC_AI),
-    alone("suite-patroni", 3, "python -m tests.compat.apps.patroni", "root", f"{POSTGRESQL}/postgres"),
+    alone("suite-patroni", 3, "python -m tests.compat.apps.patroni", "root", POSTGRES),
     # Speed
     *(job for number in range(1, Stage.rounds + 1) for job in bench_round(number)),
     *times(Stage.rounds, alone("against", 7, AGAINST, "go", setup=f"make {PREVIOUS}")),
