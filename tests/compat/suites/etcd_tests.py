@@ -17,13 +17,15 @@ import time
 from pathlib import Path
 
 from tests.compat.suites import go_tests, modules
-from tests.support.figures import note_failure, note_row
+from tests.support.figures import note_failure, note_missing, note_row
 from tests.support.parts import add_part_option
 
 HERE = Path(__file__).parent
 KVSTORE_ETCD = Path(sys.executable).with_name("kvstore-etcd")
 SUITES = ("common", "e2e")
 TEST_SECONDS = 300
+# These need a file that the module lacks, and a route to the internet.
+UNRUNNABLE = ("TestEtcdExampleConfig", "TestEtcdPeerLocalAddr")
 
 
 def main() -> int:
@@ -37,15 +39,22 @@ def main() -> int:
     options = parser.parse_args()
     built = modules.etcd(options.release)
     results = options.results / options.release
-    explained = {test for tests, _ in differences() for test in tests.split()}
     verdicts = {}
     for suite in SUITES:
         for test in tests_of(built, suite):
             if re.search(options.only, test) and options.part.has(test):
                 theirs, ours = verdicts[suite, test] = run_on_both(built, suite, test, results)
-                if theirs == "PASS" and ours != "PASS" and test not in explained:
-                    note_failure(test)
+                note_verdicts(suite, test, theirs, ours)
     return report(options.release, verdicts)
+
+
+def note_verdicts(suite: str, test: str, theirs: str, ours: str) -> None:
+    if theirs == "PASS":
+        note_row("etcd-tests", [f"tests/{suite}"], [1, int(ours == "PASS")])
+        if ours != "PASS" and not any(test in tests.split() for tests, _ in differences()):
+            note_failure(test)
+    elif theirs == "FAIL" and test not in UNRUNNABLE:
+        note_missing(test)  # or else a test that etcd fails by chance would leave the count unnoticed
 
 
 def differences() -> list[list[str]]:
@@ -84,7 +93,6 @@ def report(release: str, verdicts: dict[tuple[str, str], tuple[str, str]]) -> in
     print(f"\n| etcd {release}'s tests | etcd passes | of these kvstore passes |\n|---|---|---|")
     for suite in SUITES:
         measured = [ours for (place, _), (theirs, ours) in verdicts.items() if (place, theirs) == (suite, "PASS")]
-        note_row("etcd-tests", [f"tests/{suite}"], [len(measured), measured.count("PASS")])
         print(f"| tests/{suite} | {len(measured)} | {measured.count('PASS')} |")
     print("\n| kvstore does not pass | reason |\n|---|---|")
     failed = [test for (_, test), (theirs, ours) in verdicts.items() if theirs == "PASS" and ours != "PASS"]

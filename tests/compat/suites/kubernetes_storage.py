@@ -2,7 +2,7 @@
 
     python -m tests.compat.suites.kubernetes_storage [--release 0.37.2] [--only REGEX] [--results FOLDER]
 
-Each test runs alone, first against etcd. It is run against kvstore if it has started a server and etcd has passed it or
+Each test runs first against etcd. It is run against kvstore if it has started a server and etcd has passed it or
 one of its subtests. The exit code is 1 if either server fails a test.
 """
 
@@ -44,14 +44,9 @@ def main() -> int:
                 theirs |= found
                 if "PASS" in found.values():
                     ours |= run(built, KVSTORE_ETCD, package, test, results / "kvstore")
-                for name, word in found.items():
-                    if word == "PASS" and ours.get(name) != "PASS":
-                        note_failure(f"{package}/{name}")
+                note_verdicts(package, found, ours)
         passed = [name for name, word in theirs.items() if word == "PASS"]
         both = [name for name in passed if ours.get(name) == "PASS"]
-        for kind, is_subtest in ("tests", False), ("subtests", True):
-            counts = [sum(("/" in name) == is_subtest for name in names) for names in (theirs, passed, both)]
-            note_row("kubernetes-storage", [f"pkg/storage/{package}, {kind}"], counts)
         compared += len(passed)
         rows.append(f"| pkg/storage/{package} | {count(list(theirs))} | {count(passed)} | {count(both)} |")
         theirs_failed += [f"{package}/{name} ({word})" for name, word in theirs.items() if word != "PASS"]
@@ -61,6 +56,18 @@ def main() -> int:
     print("\netcd does not pass:", ", ".join(theirs_failed) or "none")
     print("kvstore does not pass:", ", ".join(ours_failed) or "none")
     return 1 if ours_failed or not compared or any(name.endswith("(FAIL)") for name in theirs_failed) else 0
+
+
+def note_verdicts(package: str, theirs: dict[str, str], ours: dict[str, str]) -> None:
+    passed = [name for name, word in theirs.items() if word == "PASS"]
+    both = [name for name in passed if ours.get(name) == "PASS"]
+    for kind, is_subtest in ("tests", False), ("subtests", True):
+        counts = [sum(("/" in name) == is_subtest for name in names) for names in (theirs, passed, both)]
+        if any(counts):
+            note_row("kubernetes-storage", [f"pkg/storage/{package}, {kind}"], counts)
+    for name in passed:
+        if name not in both:
+            note_failure(f"{package}/{name}")
 
 
 def tests_of(built: Path, package: str) -> list[str]:

@@ -23,6 +23,7 @@ TEST_SECONDS = 480
 OBJECTION = re.compile(r"^\s+((?:linearization|watch|serializable): Failure.*)", re.MULTILINE)
 # Known bugs in transactions, watches and historical reads
 MUTANTS = ("transaction_in_parts", "watch_skips_at_resume", "compaction_eats_a_tombstone")
+KINDS = {"regressions": "^Issue", "three members": "Size3$", "one member": "Size1$"}
 HUNTED_IN = 10  # known bugs are sought only in the regression scenarios, of which there are this many
 
 
@@ -43,6 +44,7 @@ def main() -> int:
             theirs = run(built, name, results / "etcd", None)
             ours = run(built, name, results / "kvstore", ROOT)
             outcomes[name] = (theirs, ours)
+            note_row("robustness", [kind_of(name)], [1, int(theirs == "PASS"), int(ours == "PASS")])
             if ours != "PASS":
                 note_failure(name)
     bugs = {}
@@ -60,6 +62,10 @@ def scenarios(built: Path) -> list[str]:
     command = [built / "robustness.test", f"-bin-dir={built}", "-test.run=^TestNames$"]
     listed = subprocess.run(command, cwd=built / "tests/robustness", capture_output=True, text=True, check=True)
     return re.findall(r"^scenario (.+)", listed.stdout, re.MULTILINE)
+
+
+def kind_of(scenario: str) -> str:
+    return next(kind for kind, pattern in KINDS.items() if re.search(pattern, scenario))
 
 
 def run(built: Path, scenario: str, results: Path, code: Path | None) -> str:
@@ -106,10 +112,9 @@ def hunt(built: Path, bug: str, names: list[str], results: Path) -> tuple[str, s
 
 def report(release: str, outcomes: dict[str, tuple[str, str]], bugs: dict[str, tuple[str, str] | None]) -> int:
     print(f"\n| scenarios | run | etcd {release} passes | kvstore passes |\n|---|---|---|---|")
-    for title, pattern in ("regressions", "^Issue"), ("three members", "Size3$"), ("one member", "Size1$"):
-        pairs = [pair for name, pair in outcomes.items() if re.search(pattern, name)]
+    for title in KINDS:
+        pairs = [pair for name, pair in outcomes.items() if kind_of(name) == title]
         passes = [sum(pair[side] == "PASS" for pair in pairs) for side in (0, 1)]
-        note_row("robustness", [title], [len(pairs), *passes])
         print(f"| {title} | {len(pairs)} | {passes[0]} | {passes[1]} |")
     failed = {name: pair for name, pair in outcomes.items() if pair != ("PASS", "PASS")}
     if failed:
