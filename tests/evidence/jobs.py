@@ -19,6 +19,7 @@ RELEASES = ("446ef5fa", "786f80fd", "2dfad5a9", "62fce67")  # the newest comes f
 PYTHON = "env $SCRATCH python -m"  # for programs that need no real disk; the Makefile sets SCRATCH
 WITH_ETCD = "ETCD=$(make -s etcd) python -m"
 NETNS = "backend netns"
+IN_DOCKER = ("docker engine", NETNS)
 POSTGRES = f"{POSTGRESQL}/postgres"
 
 # The tests that CI leaves out: name, parts, minutes of each part, and paths below tests/. The longest path that has a
@@ -68,7 +69,7 @@ def pytest_jobs(name: str) -> list[Job]:
     words += [f"--deselect={test}" for test in APART if test.startswith(own)]
     job = Job(f"tests-{name}", minutes, f"{PYTEST} {' '.join(words)}", setup="make build/schemas")
     if name == "jepsen":  # its verdicts include the length of outages
-        job = replace(job, command=f"JEPSEN_SEED={{seed}} {job.command}", is_alone=True)
+        job = alone(job.name, minutes, f"JEPSEN_SEED={{seed}} {job.command}", *IN_DOCKER, setup="make docker-base")
     return parts(count, job)
 
 
@@ -80,7 +81,7 @@ def promises(release: str) -> list[Job]:
 def matrix(members: int) -> list[Job]:
     command = f"COMPILE_KVSTORE=1 python -m tests.jepsen.matrix --backend=docker --members={members}"
     command += " --workloads={} --seed={seed}"
-    return each(WORKLOADS, alone(f"matrix-{members}", 3, command, "docker engine", NETNS, setup="make docker-base"))
+    return each(WORKLOADS, alone(f"matrix-{members}", 3, command, *IN_DOCKER, setup="make docker-base"))
 
 
 def with_etcd(name: str, minutes: float, command: str, *needs: str) -> Job:
@@ -106,10 +107,12 @@ def suite(name: str, minutes: float, module: str, build: str) -> Job:
     )
 
 
+TIMED = "TestWatchDelay"  # these tests of etcd measure time
 PREVIOUS = f"build/release-{RELEASES[0]}"
 AGAINST = f"python -m bench.against {PREVIOUS} --turns=8 --seconds=2 --row={','.join(row.measure for row in HEADLINES)}"
 RANDOM_CASES = f"{PYTHON} tests.compat.conformance.differential --seconds=180 --seed={{seed}} --members={{}}"
 SCENARIOS = f"{PYTHON} tests.compat.conformance.rare --reference={{}}"
+AVAILABILITY = "python -m tests.jepsen.availability --backend=netns --rounds=1 --seed={seed}"
 SICK = "python -m tests.jepsen.sick --faults={} --seed={seed}"
 FUZZ = "make fuzz TARGET={} MINUTES=3 ARGS=--seed={seed}"
 SNAPSHOTS = f"ETCD_NEWER=$(dirname $(make -s etcd)) {PYTEST} {ON_NEW_ETCD}"
@@ -152,7 +155,7 @@ JOBS = [
     # Real members under faults and load
     *(job for members in SIZES for job in matrix(members)),
     *parts(3, alone("planted", 5, "python -m tests.jepsen.mutants", NETNS)),
-    *times(3, alone("availability", 8, "python -m tests.jepsen.availability --rounds=1 --seed={seed}", NETNS)),
+    *times(3, alone("availability", 8, AVAILABILITY, NETNS)),
     *each(SICKNESSES, alone("sick", 2, SICK, NETNS, "strace", "micromamba", setup="make build/proxies/.ready")),
     *each(STORMS + GOODPUTS, with_etcd("storms-plain", 1.5, "bench.storms --storms={}", "root")),
     *each(STORMS + GOODPUTS, with_etcd("storms-users", 1.5, "bench.storms --users --storms={}", "root")),
@@ -162,7 +165,8 @@ JOBS = [
     *each((1, 3), Job(f"differential-{ETCD}", 3, f"{RANDOM_CASES} --reference={ETCD}", ("go",), "make etcd")),
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
     *each(REFERENCES, alone("differential-failures", 4, SCENARIOS)),
-    *parts(10, suite("etcd", 9, "etcd_tests", "etcd(ETCD)")),
+    *parts(10, suite("etcd", 9, f"etcd_tests --only='^(?!{TIMED})'", "etcd(ETCD)")),
+    replace(suite("etcd-timed", 3, f"etcd_tests --only=^{TIMED}", "etcd(ETCD)"), is_alone=True),
     *parts(14, suite("robustness", 9, "robustness", "robustness(ETCD)")),
     *parts(2, suite("storage", 8, "kubernetes_storage", "storage_tests(KUBERNETES)")),
     suite("kubernetes", 15, "kubernetes", "apiserver(KUBERNETES)"),
