@@ -105,7 +105,8 @@ class Records:
         current = [attempt for attempt in attempts if attempt.code == code]
         if any(map(self.is_open, current)):
             return FAILED
-        if any(attempt.result == PASSED for attempt in current):
+        verdicts = [attempt.result for attempt in current if attempt.has_verdict]
+        if verdicts[-1:] == [PASSED]:
             return PASSED
         finished = [attempt for attempt in current if attempt.detail != INTERRUPTED]
         if any(attempt.result == FAILED and attempt.id in self._accepted for attempt in finished):

@@ -118,6 +118,18 @@ def test_neither_a_later_pass_nor_new_code_hides_a_failure(root, capsys):
     assert f"failed: {failure.id}" in capsys.readouterr().out
 
 
+def test_earlier_pass_does_not_count_after_a_failure(root):
+    jobs = [Job("flaky", 1, "test ! -e fault")]
+    assert evidence(root, jobs) == 0
+    (root / "fault").touch()
+    assert evidence(root, jobs, "--again") == 1
+    (root / "records/failures.toml").write_text(f'resolved."{attempts(root)[-1].id}" = "The test was wrong."')
+    assert evidence(root, jobs, "--check") == 1
+
+    (root / "fault").unlink()
+    assert evidence(root, jobs) == 0
+
+
 def test_job_that_hangs_fails_and_needs_a_pass_unless_that_is_accepted(root, monkeypatch):
     monkeypatch.setattr(Job, "seconds_max", 0)
     monkeypatch.setattr("tests.evidence.runner.GRACE_SECONDS", 0)
