@@ -1,4 +1,4 @@
-"""Tests the runner: how the systems take turns, how a run resumes, and that a row with errors is refused."""
+"""Tests the runner: how the systems take turns, and that a row with errors is refused."""
 
 import contextlib
 import io

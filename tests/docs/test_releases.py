@@ -2,11 +2,8 @@
 
 import re
 
-import pytest
-
 from tests.docs.pages import HARNESS_PAGES, ROOT
-from tests.support.builds import commit_of
-from tests.support.releases import PAGE, build_name, releases
+from tests.support.releases import PAGE, releases
 
 # Ids of members and tasks have 16 or 32 digits. An id without a letter cannot be told from a number.
 COMMIT = re.compile(r"\b(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,12}|[0-9a-f]{40})\b")
@@ -30,22 +27,3 @@ def test_pages_name_releases_instead_of_commits() -> None:
     pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *HARNESS_PAGES} - {PAGE}
     strays = [f"{page.relative_to(ROOT)}: {commit}" for page in pages for commit in stray_commits(page.read_text())]
     assert not strays, strays
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("commit", "name"),
-    [
-        ("786f80fd", "release 0.4.0"),
-        ("474163a1", "release 0.3.0"),  # has the release's code
-        ("dfadbdd0", "a development build of 0.4"),  # has only the release's version number
-        ("786f80fd+", "a development build of 0.4"),
-        ("5a148da5", "a development build of 0.5"),
-    ],
-)
-def test_a_commit_is_named_as_a_release_only_if_it_has_its_code(commit: str, name: str) -> None:
-    try:
-        commit_of(commit.removesuffix("+"))
-    except OSError as error:
-        pytest.skip(f"machine limit: {error}")
-    assert build_name(commit) == name

@@ -1,9 +1,9 @@
-"""Names a commit as the manual does, by the table in docs/reference/releases.md."""
+"""Finds the releases' commits in the table of docs/reference/releases.md."""
 
 import re
 
 from kvstore.version import VERSION
-from tests.support.builds import ROOT, commit_of, git
+from tests.support.builds import ROOT, commit_of
 
 PAGE = ROOT / "docs/reference/releases.md"
 # Two commits that agree in these paths give the same results.
@@ -18,17 +18,3 @@ def releases() -> dict[str, str]:
 def previous_release() -> str:
     """Return the full commit ID of the newest release before this version. Raises OSError in a shallow clone."""
     return commit_of(next(commit for release, commit in releases().items() if release != VERSION))
-
-
-def build_name(commit: str) -> str:
-    """Return "release 0.4.0" if the commit has that release's code, and otherwise "a development build of 0.4".
-
-    A "+" after the commit stands for uncommitted changes. Git knows no such commit, so it matches no release.
-    """
-    for release, released_commit in releases().items():
-        if git("diff", "--quiet", released_commit, commit, "--", *SERVER_CODE).returncode == 0:
-            return f"release {release}"
-
-    project = git("show", f"{commit.removesuffix('+')}:pyproject.toml").stdout
-    version = re.search(r'^version = "(\d+\.\d+)', project, re.MULTILINE)
-    return f"a development build of {version[1]}" if version else "an unknown build"
