@@ -235,8 +235,9 @@ def test_injected_difference_is_found_and_shrunk(pair: Pair, monkeypatch: pytest
     assert "limit" not in found.partition("step")[0], found
 
 
-def test_manual_page_matches_the_recorded_results() -> None:
-    assert record.PAGE.read_text() == record.page()
+def test_pages_match_the_recorded_results() -> None:
+    for path, text in record.pages().items():
+        assert path.read_text() == text
 
 
 def test_coverage_records_only_listed_error_texts() -> None:
