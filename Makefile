@@ -85,7 +85,7 @@ clean: ## remove .venv and all build output; data directories stay
 
 ##@ Edit
 
-test: $(DEV_READY) ## the tests that need only Python; 4 to 6 minutes on two cores
+test: $(DEV_READY) ## the tests that need only Python; under 5 minutes on two cores
 	$(PARALLEL) -m "not slow and not long" $(ARGS)
 
 test-slow: $(DEV_READY) ## the tests with real members and other programs; 20 to 25 min

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from bench import publish as bench
 from bench.report import markdown
+from bench.rows import HEADLINES
 from bench.turns import Ratio
 from kvstore.version import VERSION
 from tests.compat.conformance.differential import record as differential
@@ -73,8 +74,8 @@ def _against(runs: Runs) -> str:
     rounds = defaultdict(list)
     for figure in _figures(runs):
         rounds[figure["row"].partition(":")[0]].append(figure["ratio"])
-    rows = [[f"`{name}`", str(Ratio.of_rounds(ratios))] for name, ratios in rounds.items()]
-    return markdown(["measurement", "the plain build's rate, as a ratio to the previous release's"], rows)
+    rows = [[row.what, str(Ratio.of_rounds(rounds[row.measure]))] for row in HEADLINES]
+    return markdown(["", "rate, as a ratio to the previous release's"], rows)
 
 
 def _storms(runs: Runs) -> str:
