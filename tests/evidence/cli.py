@@ -59,12 +59,12 @@ def _due(jobs: list[Job], records: Records, code: str) -> list[Job]:
 def _plan(jobs: list[Job], slots: int) -> str:
     shared = [job.minutes for job in jobs if not job.is_alone]
     minutes = sum(job.minutes for job in jobs if job.is_alone) + max([sum(shared) / slots, *shared])
-    return f"{len(jobs)} jobs to run, in about {minutes:.0f} minutes"
+    return f"jobs to run: {len(jobs)}, in about {minutes:.0f} min"
 
 
 def _list(jobs: list[Job], records: Records, code: str, slots: int) -> None:
     for job in jobs:
-        took = [attempt.seconds for attempt in records.of(job.name) if attempt.has_verdict]
+        took = [attempt.seconds for attempt in records.of(job.name) if attempt.has_verdict and attempt.seconds]
         state = records.state(job.name, code) + (f", took {took[-1] / 60:.1f} min" if took else "")
         sharing = "alone" if job.is_alone else "shared"
         print(f"{job.name:<28} {job.minutes:>3g} min  {sharing:<7} {state:<28} {', '.join(job.needs)}".rstrip())
@@ -88,6 +88,10 @@ def _check(jobs: list[Job], left_out: set[str], records: Records, code: str) -> 
         for name in attempt.failures:
             print(f"    {name}")
     unexplained = sum(map(records.is_open, failures))
+    if unexplained:
+        print(
+            f"explain each failure in {records.folder.name}/failures.toml of the records; --again repeats a failed job"
+        )
     counts = ", ".join(f"{count} {state}" for state, count in Counter(states.values()).items())
     print(f"jobs on code {code}: {counts}; failed attempts: {len(failures)}, not explained: {unexplained}")
     return not unexplained and set(states.values()) <= {PASSED, ACCEPTED}

@@ -38,7 +38,7 @@ def main(grace_seconds: float, command: str) -> int:
         signal.signal(number, lambda number, _: signals.append(number))
     leader = os.posix_spawnp(
         "bash",
-        ["bash", "-ec", command],
+        ["bash", "-eo", "pipefail", "-c", command],
         os.environ,
         file_actions=[(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)],
         setpgroup=0,

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import sys
 import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -72,13 +73,19 @@ class Records:
         for path in folder.glob("*.jsonl"):
             self._read(path)
         path = folder / "failures.toml"
-        reasons = tomllib.loads(path.read_text()) if path.exists() else {}
+        try:
+            reasons = tomllib.loads(path.read_text()) if path.exists() else {}
+        except tomllib.TOMLDecodeError as error:
+            sys.exit(f"{path}: {error}")
         self._accepted: dict[str, str] = reasons.get("accepted", {})
         self.reasons: dict[str, str] = reasons.get("resolved", {}) | self._accepted
 
     def _read(self, path: Path) -> None:
-        for line in path.read_text().splitlines():
-            attempt = Attempt(**json.loads(line))
+        for number, line in enumerate(path.read_text().splitlines(), 1):
+            try:
+                attempt = Attempt(**json.loads(line))
+            except (ValueError, TypeError) as error:
+                sys.exit(f"{path}, line {number}: this is not a record: {error}")
             earlier = self._attempts.get(attempt.id)
             if earlier is None or earlier.seconds is None:  # the line of its end replaces that of its start
                 self._attempts[attempt.id] = attempt

@@ -8,7 +8,7 @@ import random
 import subprocess
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -36,6 +36,7 @@ class Running:
     attempt: Attempt
     keeper: subprocess.Popen[bytes]
     began: float
+    has_failed: bool = False
 
 
 class Runner:
@@ -78,8 +79,11 @@ class Runner:
                     elif time.monotonic() - running.began > running.job.seconds_max:
                         running.attempt.detail = TIMED_OUT
                         running.keeper.stdin.close()
+                    else:
+                        self._save_first_failure(running, records)
         finally:
             for running in self._running:
+                _say(f"{running.job.name}: stopping, with up to {GRACE_SECONDS:g} s to clean up")
                 running.keeper.stdin.close()
             for running in list(self._running):
                 running.keeper.wait()
@@ -122,6 +126,18 @@ class Runner:
                 pass_fds=[self._lock.fileno()],
             )
         self._running.append(Running(job, attempt, keeper, time.monotonic()))
+
+    def _save_first_failure(self, running: Running, records: Records) -> None:
+        """The record must have the failure even if the runner is killed, and its checkout is never used again."""
+        noted = self._figures_file(running.attempt)
+        if running.has_failed or not noted.exists() or b'"failures"' not in noted.read_bytes():
+            return
+        attempt = replace(running.attempt)
+        self._read_figures(attempt)
+        if attempt.failures:
+            running.has_failed = True
+            _conclude_interrupted(attempt)
+            records.save(attempt)
 
     def _finish(self, running: Running, records: Records) -> None:
         running.keeper.stdin.close()

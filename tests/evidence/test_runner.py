@@ -93,6 +93,31 @@ def test_interruption_does_not_hide_a_failure(root, number):
     assert evidence(root, jobs) == 0
 
 
+def test_failure_is_recorded_before_its_job_ends(root):
+    jobs = [Job("search", 1, """echo '{"failures": ["seed 7"]}' >$EVIDENCE_FIGURES; test -e go || sleep 600""")]
+    with subprocess.Popen([sys.executable, "-c", PROGRAM.format(jobs=jobs, grace=0), root], cwd=ROOT) as runner:
+        try:
+            wait_for(lambda: any(attempt.failures for attempt in attempts(root)), "the failure is recorded", 120)
+        finally:
+            runner.kill()
+    other = shutil.copytree(root, root.with_name("other"), ignore=shutil.ignore_patterns("build"))
+    assert evidence(other, jobs, "--list") == 0
+    assert evidence(other, [Job("search", 1, "true")], "--again") == 1
+    assert [attempt.result for attempt in attempts(other)] == ["failed", "passed"]
+
+
+def test_job_fails_with_any_command_of_its_pipe(root):
+    assert evidence(root, [Job("pipe", 1, "false | cat")]) == 1
+
+
+@pytest.mark.parametrize(("name", "text"), [("sim.jsonl", '{"job": "si'), ("failures.toml", "sim@1 = 2")])
+def test_corrupt_record_is_named(root, name, text):
+    (root / "records").mkdir()
+    (root / "records" / name).write_text(text)
+    with pytest.raises(SystemExit, match=f"{name}.*line 1"):
+        evidence(root, [], "--check")
+
+
 def has_exited(process):
     try:
         return process.status() == psutil.STATUS_ZOMBIE
