@@ -20,11 +20,11 @@ from tests.support.parts import add_part_option
 
 TEST = "TestScenario"
 TEST_SECONDS = 480
-OBJECTION = re.compile(r"^\s+((?:linearization|watch|serializable): Failure.*)", re.MULTILINE)
+OBJECTION = re.compile(r"^\s+(?:\w+\.go:\d+: )?((?:linearization|watch|serializable): Failure.*|hash mismatch)", re.M)
 # Known bugs in transactions, watches and historical reads
 MUTANTS = ("transaction_in_parts", "watch_skips_at_resume", "compaction_eats_a_tombstone")
 KINDS = {"regressions": "^Issue", "three members": "Size3$", "one member": "Size1$"}
-HUNTED_IN = 10  # known bugs are sought only in the regression scenarios, of which there are this many
+HUNTED_IN = 46  # a known bug is sought in these first scenarios, which have every fault
 
 
 def main() -> int:

@@ -16,6 +16,12 @@ def test_failpoints_and_mutants_that_the_runner_names_exist() -> None:
     assert set(robustness.MUTANTS) <= {case.name for case in read_cases()}
 
 
+def test_only_a_check_of_the_results_is_an_objection() -> None:
+    assert robustness.OBJECTION.search("    main_test.go:183: hash mismatch, node 1 has")[1] == "hash mismatch"
+    assert robustness.OBJECTION.search("  \twatch: Failure: broke")[1] == "watch: Failure: broke"
+    assert not robustness.OBJECTION.search("  \tlinearization: Timeout\n    traffic.go:179: Requiring minimal 100 qps")
+
+
 def entry(index: int, term: int, key: bytes, sequence: int) -> Entry:
     request = encode_request(Op.PUT, PutRequest(key=key).SerializeToString(), 1, 1, sequence)
     return Entry(index, term, encode_batch(1, [request]))
