@@ -17,7 +17,7 @@ STOPPED = 130
 def main(arguments: list[str], table: list[Job], root: Path, folder: Path, publish: Callable[[Records], None]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.evidence", description=__doc__)
     parser.add_argument("names", nargs="*", help="the names of jobs, or their first words; by default all jobs")
-    parser.add_argument("--slots", type=int, default=SLOTS, help="how many jobs may share the machine")
+    parser.add_argument("--slots", type=int, default=SLOTS, help="how many jobs of one slot may share the machine")
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--again", action="store_true", help="also run the jobs that have passed or failed")
     form.add_argument("--check", action="store_true", help="only print what is missing, failed or of other code")
@@ -57,8 +57,9 @@ def _due(jobs: list[Job], records: Records, code: str) -> list[Job]:
 
 
 def _plan(jobs: list[Job], slots: int) -> str:
-    shared = [job.minutes for job in jobs if not job.is_alone]
-    minutes = sum(job.minutes for job in jobs if job.is_alone) + max([sum(shared) / slots, *shared])
+    shared = [job for job in jobs if not job.is_alone]
+    side_by_side = sum(job.minutes * min(job.slots / slots, 1) for job in shared)
+    minutes = sum(job.minutes for job in jobs if job.is_alone) + max([side_by_side, *(job.minutes for job in shared)])
     return f"jobs to run: {len(jobs)}, in about {minutes:.0f} min"
 
 

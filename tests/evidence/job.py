@@ -15,6 +15,7 @@ class Job:
     needs: tuple[str, ...] = ()  # programs, or the capabilities that `_why_missing` knows
     setup: str = ""  # fetches or builds outside programs; if it fails, the job is not run
     is_alone: bool = False  # it measures time, has fixed ports, or uses all cores by itself
+    slots: float = 1  # how many of the machine's slots it takes, unless it is alone
 
     @property
     def seconds_max(self) -> float:

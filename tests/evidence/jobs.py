@@ -167,7 +167,7 @@ JOBS = [
     *each(REFERENCES, alone("differential-failures", 4, SCENARIOS)),
     *parts(10, suite("etcd", 9, f"etcd_tests --only='^(?!{TIMED})'", "etcd(ETCD)")),
     replace(suite("etcd-timed", 3, f"etcd_tests --only=^{TIMED}", "etcd(ETCD)"), is_alone=True),
-    *parts(14, suite("robustness", 9, "robustness", "robustness(ETCD)")),
+    *parts(14, replace(suite("robustness", 9, "robustness", "robustness(ETCD)"), slots=1.5)),
     *parts(2, suite("storage", 8, "kubernetes_storage", "storage_tests(KUBERNETES)")),
     suite("kubernetes", 15, "kubernetes", "apiserver(KUBERNETES)"),
     replace(suite("h2spec", 2, "h2spec", "h2spec()"), is_alone=True),

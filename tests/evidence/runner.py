@@ -91,8 +91,10 @@ class Runner:
             self._lock.close()
 
     def _has_room(self, job: Job) -> bool:
+        if not self._running:
+            return True
         jobs = [job, *(running.job for running in self._running)]
-        return len(jobs) <= (1 if any(job.is_alone for job in jobs) else self._slots)
+        return not any(job.is_alone for job in jobs) and sum(job.slots for job in jobs) <= self._slots
 
     def _start(self, job: Job, records: Records) -> None:
         began = datetime.now(UTC).strftime(TIME_FORMAT)[:-3]

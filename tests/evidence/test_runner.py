@@ -197,6 +197,14 @@ def test_jobs_share_the_machine_unless_they_need_it_alone(root):
     assert evidence(root, jobs, "--slots=3") == 0
 
 
+def test_heavy_jobs_take_turns_even_if_one_exceeds_the_slots(root):
+    jobs = [
+        Job(name, 1, "mkdir busy; sleep 0.3; rmdir busy", slots=slots)
+        for name, slots in [("a", 1.5), ("b", 1), ("c", 3)]
+    ]
+    assert evidence(root, jobs, "--slots=2") == 0
+
+
 def test_pages_and_the_step_to_the_release_keep_the_hash(root):
     before = code_hash(root)
     (root / "kvstore/README.md").touch()
