@@ -43,4 +43,4 @@ def _range(values: Sequence[object]) -> str:
     if len(texts) > 1 and all(re.fullmatch(r"[\d,]+(\.\d+)?", text) for text in texts):
         texts.sort(key=lambda text: float(text.replace(",", "")))
         return f"{texts[0]} to {texts[-1]}"
-    return "; ".join(texts)
+    return "; ".join(filter(None, texts))
