@@ -245,17 +245,16 @@ def main() -> int:
             finally:
                 print(f"the members' last warnings:\n{members.log_tail().strip() or 'none'}")
 
-    outcome = "This run stopped early, or failed a check."
     is_complete = False
     try:
         with tempfile.TemporaryDirectory(prefix="soak-") as folder, tempfile.TemporaryDirectory() as local:
             event_loop()(measure(Path(folder), Path(local)))
-        outcome = "No request failed in this run."
         is_complete = True
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("\ninterrupted; the results so far are kept")
     except (RefusedError, RuntimeError) as error:
         print(f"stopped: {error}", file=sys.stderr)
+    outcome = "No request failed in this run." if is_complete else "This run stopped early, or failed a check."
     text = f"{outcome}\n\n{table(samples)}"
     print(f"\n{text}\n")
     note(text=text)
