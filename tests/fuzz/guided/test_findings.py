@@ -6,9 +6,10 @@ from kvstore.backup.etcd import schema
 from kvstore.pb.tasks_pb2 import LedgerTotals
 from kvstore.rpc.http2.hpack import encode
 from kvstore.rpc.http2.key_header import IDEMPOTENCY_HEADER
+from raft.pb.peer_pb2 import MessageBatch
 from raft.storage.record import RecordType
 from tests.fuzz.guided.support import CUT
-from tests.fuzz.guided.targets import backup, gateway_json, hpack, http1, raft_log, snapshot
+from tests.fuzz.guided.targets import backup, gateway_json, hpack, http1, protobuf, raft_log, snapshot
 from tests.fuzz.guided.targets.http1 import UPGRADE, head
 from tests.fuzz.guided.targets.raft_log import NEW_FILE, PIECE
 
@@ -30,6 +31,11 @@ HTTP1 = {
 @pytest.mark.parametrize("name", HTTP1)
 def test_malformed_http1_request_causes_no_internal_error(name: str) -> None:
     http1.check(HTTP1[name])
+
+
+def test_vitals_of_release_0_4_are_no_finding() -> None:
+    message = {"to": 1, "sender": 2, "heartbeat_response": {"vitals": {"applied": 4, "save_ms": 5}}}
+    assert protobuf.check(MessageBatch(messages=[message]).SerializeToString())
 
 
 def test_json_error_can_quote_a_lone_surrogate() -> None:

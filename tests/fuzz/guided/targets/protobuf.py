@@ -179,5 +179,8 @@ def _check_frame(data: bytes) -> bool:
         return False
     expected = MessageBatch.FromString(data)
     expected.DiscardUnknownFields()
+    for response in (message.heartbeat_response for message in expected.messages):
+        if response.HasField("vitals") and not response.vitals.HasField("work_ms"):  # as release 0.4 sends them
+            response.vitals.work_ms = max(response.vitals.save_ms, response.vitals.apply_ms)
     assert MessageBatch.FromString(codec.encode_batch(decoded)) == expected
     return bool(decoded)
