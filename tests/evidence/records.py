@@ -107,17 +107,14 @@ class Records:
         return attempt.result == FAILED and not self.reasons.get(attempt.id)
 
     def state(self, job: str, code: str) -> str:
-        """Return what is known about the job on this code."""
+        """Return the result of the job's last attempt on this code, unless an earlier failure is not explained."""
         attempts = self.of(job)
         current = [attempt for attempt in attempts if attempt.code == code]
+        if not current:
+            return OTHER_CODE if any(attempt.has_verdict for attempt in attempts) else MISSING
         if any(map(self.is_open, current)):
             return FAILED
-        verdicts = [attempt.result for attempt in current if attempt.has_verdict]
-        if verdicts[-1:] == [PASSED]:
-            return PASSED
-        finished = [attempt for attempt in current if attempt.detail != INTERRUPTED]
-        if any(attempt.result == FAILED and attempt.id in self._accepted for attempt in finished):
-            return ACCEPTED
-        if current:
-            return MISSING if current[-1].has_verdict else current[-1].result
-        return OTHER_CODE if any(attempt.has_verdict for attempt in attempts) else MISSING
+        last = current[-1]
+        if last.result != FAILED:
+            return last.result
+        return ACCEPTED if last.id in self._accepted and last.detail != INTERRUPTED else MISSING

@@ -155,6 +155,23 @@ def test_earlier_pass_does_not_count_after_a_failure(root):
     assert evidence(root, jobs) == 0
 
 
+def test_earlier_pass_does_not_count_after_a_repeat_that_did_not_run(root):
+    jobs = [Job("image", 1, "true", setup="test ! -e offline")]
+    assert evidence(root, jobs) == 0
+    (root / "offline").touch()
+    assert evidence(root, jobs, "--again") == evidence(root, jobs, "--check") == 1
+
+
+def test_accepted_failure_does_not_excuse_a_later_one(root):
+    jobs = [Job("cases", 1, "false")]
+    assert evidence(root, jobs) == evidence(root, jobs, "--again") == 1
+    known, new = attempts(root)
+    (root / "records/failures.toml").write_text(
+        f'accepted."{known.id}" = "It is known."\nresolved."{new.id}" = "Fixed."'
+    )
+    assert evidence(root, jobs, "--check") == 1
+
+
 def test_job_that_hangs_fails_and_needs_a_pass_unless_that_is_accepted(root, monkeypatch):
     monkeypatch.setattr(Job, "seconds_max", 0)
     monkeypatch.setattr("tests.evidence.runner.GRACE_SECONDS", 0)
