@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 COLORS: Final = {"kvstore": "#1f6fb4", "plain": "#7fb2dd", "compiled": "#1f6fb4", "etcd": "#d9822b"}
 LATENCY_ROWS: Final = ("put-1", "put-50", "put-1000", "put-1m", "put-latency", "get-lin-50", "get-ser-50", "mix-50")
 CURVE_PERCENTS: Final = [*range(1, 100), 99.5, 99.9, 99.95, 99.99]
-DOTS_PER_INCH: Final = 80  # keeps the pictures of the manual small
+DOTS_PER_INCH: Final = 80
 
 
 def figure(width: float, height: float, *, rows: int = 1, columns: int = 1) -> tuple["Figure", list[Any]]:
@@ -30,10 +30,9 @@ def figure(width: float, height: float, *, rows: int = 1, columns: int = 1) -> t
     return made, list(made.subplots(rows, columns, squeeze=False).flat)
 
 
-def save(made: "Figure", name: str, folder: Path | None = None) -> list[Path]:
-    folder = folder or RESULTS
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{name}.png"
+def save(made: "Figure", name: str) -> list[Path]:
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    path = RESULTS / f"{name}.png"
     made.savefig(path, dpi=DOTS_PER_INCH)
     return [path]
 
@@ -102,7 +101,7 @@ class Panel:
     from_zero: bool = True  # whether the y axis starts at zero
 
 
-def panels(found: list[Panel], name: str, *, columns: int = 2, folder: Path | None = None) -> list[Path]:
+def panels(found: list[Panel], name: str, *, columns: int = 2) -> list[Path]:
     """Draws several diagrams into one picture."""
     rows = -(-len(found) // columns)
     made, axes = figure(4.6 * columns, 2.9 * rows, rows=rows, columns=columns)
@@ -120,4 +119,4 @@ def panels(found: list[Panel], name: str, *, columns: int = 2, folder: Path | No
             place.legend()
     for unused in axes[len(found) :]:
         unused.axis("off")
-    return save(made, name, folder)
+    return save(made, name)

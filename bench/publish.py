@@ -5,13 +5,12 @@ from pathlib import Path
 from typing import Final
 
 from bench import report
-from bench.builds import BUILDS, CHECKOUT
+from bench.builds import BUILDS
 from bench.measure import Effort
 from bench.report import Line, Result
 from bench.rows import HEADLINES, PUBLISHED, Row
 from tests.support.figures import note, note_missing
 
-FOLDER: Final = CHECKOUT / "bench/results"
 FULL: Final = Effort(seed=5000)  # each stage has its own length of a turn
 HEAD: Final = ["", "compared with", *[f"{build} build" for build in BUILDS]]
 METRICS: Final = {"p99_ms", "cpu_us", *[row.metric for row in PUBLISHED]}

@@ -8,7 +8,7 @@ The log is shipped, a schedule takes backups, and writes are audited.
 
 Nobody compacts, so the members must free space by themselves; the documents are written fast enough that they have to
 within a quarter of an hour. An hour needs about 30 GB of disk, most of it for the shipped log.
-A soak cannot be resumed.
+The load leaves two cores some room for that work, since calls miss their deadlines otherwise. A soak cannot be resumed.
 
 The exit code is 0 only if nothing failed and every resource that can level off has done so (soak_verdict.py).
 """
@@ -29,6 +29,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
 from bench import plots, report
@@ -39,7 +40,7 @@ from bench.load import Load, Operation, connect, disconnect
 from bench.measure import MIB, RefusedError, as_numbers
 from bench.messages import PUT, RANGE, TXN, VALUE_BYTES, field
 from bench.soak_programs import Programs, administer, count_backups
-from bench.soak_verdict import RESOURCES, Sample, has_passed, table
+from bench.soak_verdict import RESOURCES, Sample, has_passed, strain, table
 from bench.streams import GRANT, TTL_SECONDS, Keeper, Watcher
 from kvstore.pb import rpc_pb2 as pb
 from tests.support.figures import note
@@ -54,6 +55,7 @@ WATCHERS: Final = 20
 LEASES: Final = 50
 KEEP_ALIVE_SECONDS: Final = 0.5
 SETTLE_SECONDS: Final = 10.0  # after the clients have gone
+PRINTED: Final = (*RESOURCES, "first_revision", "cpu_percent", "p99_ms")
 EVER: Final = b"\x08\x01\x20" + b"\xff" * 9 + b"\x01"  # a comparison that is always true: version > -1
 
 
@@ -114,6 +116,7 @@ async def look(members: Members, backups: Path) -> Sample:
         "rss_mb": max(members.rss_each()) / MIB,
         "disk_mb": await asyncio.to_thread(members.disk_bytes) / MIB,
         "descriptors": max(len(list((process / "fd").iterdir())) for process in processes),
+        "cpu_percent": psutil.cpu_percent(),  # of the whole machine, since the previous sample
         "threads": max(len(list((process / "task").iterdir())) for process in processes),
         "tasks": max([await tasks(members, number) for number in range(members.size)]),
         "idempotency_mb": most("kvstore_idempotency_bytes") / MIB,
@@ -209,21 +212,21 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
         raise RefusedError(f"only {taken} of {BACKUPS} backups were taken")
 
 
-def draw(samples: list[Sample], folder: Path | None = None) -> list[Path]:
+def draw(samples: list[Sample]) -> list[Path]:
     loaded = [one for one in samples if one["phase"] == "load"]
     titles = {name: resource.title for name, resource in RESOURCES.items()} | {"p99_ms": "p99, ms"}
     found = []
     for name, title in titles.items():
         curve = {"kvstore": [(one["minute"], one[name]) for one in loaded]}
         found.append(plots.Panel(title, "minutes", title, curve, logarithmic=False))
-    return plots.panels(found, "soak", columns=3, folder=folder) if loaded else []
+    return plots.panels(found, "soak", columns=3) if loaded else []
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.soak", description="a long mixed load: do the resources level off?")
     parser.add_argument("--minutes", type=float, default=60.0)
-    parser.add_argument("--rate", type=float, default=300.0, help="calls per second to the small keys")
-    parser.add_argument("--megabytes", type=float, default=5.0, help="MiB of documents per second")
+    parser.add_argument("--rate", type=float, default=150.0, help="calls per second to the small keys")
+    parser.add_argument("--megabytes", type=float, default=4.0, help="MiB of documents per second")
     parser.add_argument("--quota", type=int, default=0, help="MiB, which also limits the history; 0: the default")
     options = parser.parse_args()
     commit = report.commit()
@@ -232,7 +235,7 @@ def main() -> int:
     def keep(sample: Sample) -> None:
         samples.append({"bench": "soak", "system": "kvstore", "commit": commit, **sample})
         report.append(samples[-1:], f"{commit}-soak")
-        shown = [f"{name} {sample[name]:,.0f}" for name in (*RESOURCES, "first_revision", "p99_ms") if name in sample]
+        shown = [f"{name} {sample[name]:,.0f}" for name in PRINTED if name in sample]
         print(f"{sample['phase']:6} {sample['minute']:6.1f} min  {'  '.join(shown)}", flush=True)
 
     async def measure(backups: Path, local: Path) -> None:
@@ -255,7 +258,7 @@ def main() -> int:
     except (RefusedError, RuntimeError) as error:
         print(f"stopped: {error}", file=sys.stderr)
     outcome = "No request failed in this run." if is_complete else "This run stopped early, or failed a check."
-    text = f"{outcome}\n\n{table(samples)}"
+    text = f"{outcome} {strain(samples)}\n\n{table(samples)}"
     print(f"\n{text}\n")
     note(text=text)
     for path in draw(samples):

@@ -21,8 +21,8 @@ from kvstore.tasks.workflows import child, sleep, step, wait_for
 
 DOCUMENTS: Final = 250
 DOCUMENT_BYTES: Final = 128 << 10
-RATE: Final = 25.0  # keys with a TTL, tasks and messages per second, each
-LOW_RATE: Final = 2.0  # workflow runs, locks and history queries per second, each
+RATE: Final = 12.5  # keys with a TTL, tasks and messages per second, each
+LOW_RATE: Final = 1.0  # workflow runs, locks and history queries per second, each
 WRITERS: Final = 20  # for each kind of program; enough that slow responses do not lower the rate
 TTL_SECONDS: Final = 10.0
 SESSIONS: Final = "sessions/"
@@ -95,8 +95,10 @@ class Programs:
             "history queries": (self._history, LOW_RATE),
         }
         for name, (write, rate) in kinds.items():
-            self._writers += [asyncio.create_task(self._repeat(name, write, rate / WRITERS)) for _ in range(WRITERS)]
-        self._readers = [asyncio.create_task(one) for one in (self._worker.run(), self._consume(), self._subscribe())]
+            for _ in range(WRITERS):
+                self._writers.append(asyncio.create_task(self._repeat(name, write, rate / WRITERS), name=name))
+        readers = {"worker": self._worker.run(), "group": self._consume(), "ordered": self._subscribe()}
+        self._readers = [asyncio.create_task(reader, name=name) for name, reader in readers.items()]
 
     async def _repeat(self, name: str, write: Callable[[int], Awaitable[None]], rate: float) -> None:
         loop = asyncio.get_running_loop()
@@ -158,7 +160,7 @@ class Programs:
         """Raise RefusedError if a program has failed or has fallen behind."""
         for task in (*self._writers, *self._readers):
             if task.done():
-                raise RefusedError(f"a program has stopped: {task.exception()!r}")
+                raise RefusedError(f"the program {task.get_name()!r} has stopped: {task.exception()!r}")
         for name, count in (await self._backlogs()).items():
             if count > BACKLOG_MAX:
                 raise RefusedError(f"{count} {name} are left")

@@ -69,6 +69,19 @@ def has_passed(samples: list[Sample]) -> bool:
     return all(verdict(samples, name) == LEVEL for name, resource in RESOURCES.items() if not resource.kept)
 
 
+def strain(samples: list[Sample]) -> str:
+    """Describe how busy the machine was, which tells an overloaded machine from a stalled member."""
+    loaded = [one for one in samples if one["phase"] == "load"]
+    if not loaded:
+        return ""
+    busy = statistics.fmean(one["cpu_percent"] for one in loaded)
+    latencies = [one["p99_ms"] / 1000 for one in loaded]
+    return (
+        f"The cores were {busy:.0f} % busy. The p99 latency of a sample of ten seconds was"
+        f" {statistics.median(latencies):.2f} s in the median, and {max(latencies):.2f} s at most."
+    )
+
+
 def table(samples: list[Sample]) -> str:
     edges = {one["phase"]: one for one in samples}
     lines = [

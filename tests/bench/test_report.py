@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from bench import __main__ as bench_main
-from bench import builds, pictures, plots, publish, report
+from bench import builds, plots, publish, report
 from bench.rows import MEASURES, PUBLISHED, STAGES, Row, chosen
 from bench.runner import wanted
 from bench.turns import Ratio
@@ -165,10 +165,3 @@ def test_table_shows_an_external_tools_own_verdict() -> None:
     found = results("etcd", "check-perf-l", {"rate": 8000.0, "passed": True})
     found += results("plain", "check-perf-l", {"rate": 7000.0, "passed": False})
     assert "| PASS / FAIL |" in report.table(found, [row])
-
-
-@pytest.mark.slow  # matplotlib starts fc-list
-def test_the_pictures_of_the_manual_can_be_drawn_from_the_published_results(tmp_path: Path) -> None:
-    names = [path.name for path in pictures.draw(tmp_path)]
-    assert names == ["soak.png"]
-    assert all((pictures.IMAGES / name).stat().st_size < 100_000 for name in names)

@@ -69,3 +69,10 @@ def test_no_plot_is_written_without_results(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(plots, "RESULTS", tmp_path)
     assert growth.draw([]) == soak.draw([]) == plots.ratios([]) == plots.latencies([], []) == []
     assert list(tmp_path.iterdir()) == []
+
+
+def test_soak_reports_the_strain_of_the_samples_under_load() -> None:
+    loaded = [{"phase": "load", "cpu_percent": 70 + 10 * at, "p99_ms": ms} for at, ms in enumerate((100, 2500, 50))]
+    text = soak_verdict.strain([{"phase": "before", "cpu_percent": 0}, *loaded])
+    assert "80 % busy" in text
+    assert "0.10 s in the median, and 2.50 s at most" in text
