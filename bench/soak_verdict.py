@@ -70,7 +70,7 @@ def has_passed(samples: list[Sample]) -> bool:
 
 
 def strain(samples: list[Sample]) -> str:
-    """Describe how busy the machine was, which tells an overloaded machine from a stalled member."""
+    """Describe how busy the machine was, and how slow the calls were, in the samples under load."""
     loaded = [one for one in samples if one["phase"] == "load"]
     if not loaded:
         return ""
