@@ -12,6 +12,7 @@ from tests.evidence import cli
 from tests.evidence.job import Job
 from tests.evidence.records import Records, code_hash
 from tests.support.builds import ROOT
+from tests.support.processes import has_exited
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -58,7 +59,7 @@ def test_killed_run_leaves_no_process_and_resumes_in_another_checkout(root, numb
         finally:
             runner.send_signal(number)
     assert int((root / "pid").read_text()) in [process.pid for process in processes]
-    wait_for(lambda: all(map(has_exited, processes)), "all processes have exited", 120)
+    wait_for(lambda: all(has_exited(process.pid) for process in processes), "all processes have exited", 120)
     assert evidence(root, jobs, "--check") == 1
 
     other = shutil.copytree(root, root.with_name("other"), ignore=shutil.ignore_patterns("build"))
@@ -116,13 +117,6 @@ def test_corrupt_record_is_named(root, name, text):
     (root / "records" / name).write_text(text)
     with pytest.raises(SystemExit, match=f"{name}.*line 1"):
         evidence(root, [], "--check")
-
-
-def has_exited(process):
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
 
 
 def test_neither_a_later_pass_nor_new_code_hides_a_failure(root, capsys):

@@ -35,6 +35,7 @@ from tests.jepsen.probe import BACKENDS as NEEDS
 from tests.jepsen.probe import missing, probe
 from tests.jepsen.run import flags_of, make_system, show
 from tests.support.cluster import Member
+from tests.support.processes import has_exited
 from tests.support.waiting import wait_for
 
 COUNT = 5
@@ -232,7 +233,7 @@ def left(prefix: str, pids: Collection[int]) -> list[str]:
     links = [path.name for path in Path("/sys/class/net").iterdir() if path.name == prefix]
     mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if prefix in line]
     named = [*guard.namespaces(prefix), *guard.cgroups(prefix), *guard.containers(prefix), *links, *mounts]
-    return [*map(str, named), *(str(pid) for pid in pids if Path(f"/proc/{pid}").exists())]
+    return [*map(str, named), *(str(pid) for pid in pids if not has_exited(pid))]
 
 
 def inodes(prefix: str) -> set[int]:

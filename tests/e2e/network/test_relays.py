@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2 as pb
 from tests.support.cluster import Cluster
+from tests.support.processes import has_exited
 from tests.support.waiting import wait_for
 
 
@@ -32,13 +33,6 @@ def has_value(cluster):
         return False
 
 
-def has_ended(process):
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
-
-
 def test_relays_serve_grpc_and_http_and_are_replaced_when_killed(cluster):
     [member] = cluster.members
     assert has_value(cluster)
@@ -55,7 +49,7 @@ def test_relays_exit_with_their_member(cluster, how):
     [member] = cluster.members
     relays = relays_of(member)
     getattr(member, how)()
-    wait_for(lambda: all(map(has_ended, relays)), "no relay is left")
+    wait_for(lambda: all(has_exited(relay.pid) for relay in relays), "no relay is left")
     assert "Traceback" not in member.log()
 
 
