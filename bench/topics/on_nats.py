@@ -8,6 +8,10 @@ from load import AT_ONCE, Note, Race
 from nats.aio.msg import Msg
 from nats.js import JetStreamContext
 from nats.js.api import AckPolicy, ConsumerConfig, StreamConfig
+from nats.js.errors import APIError
+
+# NATS acknowledges an append before it marks the subject as free, so it may refuse the next one. A conflict is 10071.
+SUBJECT_IN_PROCESS = 10164
 
 
 async def _connect() -> JetStreamContext:
@@ -29,7 +33,12 @@ class JetStream:
 
     async def append(self, client: int, stream: str, event: bytes, expected: int) -> int:
         headers = {"Nats-Expected-Last-Subject-Sequence": str(expected)}
-        return int((await self._clients[client].publish(stream, event, headers=headers)).seq)
+        while True:
+            try:
+                return int((await self._clients[client].publish(stream, event, headers=headers)).seq)
+            except APIError as error:
+                if error.err_code != SUBJECT_IN_PROCESS:
+                    raise
 
     async def listen(self, client: int, topic: str, note: Note) -> None:
         async def handle(message: Msg) -> None:
