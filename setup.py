@@ -1,4 +1,4 @@
-"""The build switch: with COMPILE_KVSTORE=1, mypyc compiles the request path. Everything else is in pyproject.toml.
+"""What pyproject.toml cannot express: packing proto/, and compiling the request path if COMPILE_KVSTORE=1.
 
 Compiling needs a C compiler and Python's headers. MYPYC_OPT_LEVEL=0 makes it quicker, and the result slower.
 
@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 
 STAGE: Final = Path("build/mypyc")
 PLAIN_BUILD: Final = "build/plain"
@@ -194,6 +195,17 @@ class BuildOnAllCores(build_ext):
             super().build_extensions()
 
 
+class BuildWithProtoFiles(build_py):
+    """Copies the .proto files into the package, where `kvstore proto` finds them."""
+
+    def run(self) -> None:
+        super().run()
+        for source in Path("proto").rglob("*.proto"):
+            target = self.build_lib / Path("kvstore") / source
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(source, target)
+
+
 def arguments() -> dict[str, Any]:
     if "bdist_wheel" in sys.argv:
         # setuptools packs all that its build folder holds, even the modules of another commit. Releases up to 0.4 never
@@ -201,14 +213,14 @@ def arguments() -> dict[str, Any]:
         for folder in (PLAIN_BUILD, "build/lib"):
             shutil.rmtree(folder, ignore_errors=True)
     if os.environ.get("COMPILE_KVSTORE") != "1":
-        return {"options": {"build": {"build_base": PLAIN_BUILD}}}
+        return {"cmdclass": {"build_py": BuildWithProtoFiles}, "options": {"build": {"build_base": PLAIN_BUILD}}}
     if "bdist_wheel" not in sys.argv:
         # An isolated build installs these before it builds the wheel. mypyc needs the types of the dependencies.
         project = tomllib.loads(Path("pyproject.toml").read_text())
         return {"setup_requires": [*project["dependency-groups"]["compile"], *project["project"]["dependencies"]]}
     return {
         "ext_modules": extensions(),
-        "cmdclass": {"build_ext": BuildOnAllCores},
+        "cmdclass": {"build_ext": BuildOnAllCores, "build_py": BuildWithProtoFiles},
         "options": {"build": {"build_base": str(STAGE / "build")}},  # which holds no module of an earlier build
     }
 

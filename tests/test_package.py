@@ -115,6 +115,14 @@ def test_full_distribution_serves_clients_metrics_and_the_web_ui(tmp_path: Path,
             assert run("curl", "-sf", f"{member.client_url}/{path}", folder=tmp_path)
         assert str(tmp_path) in Path(f"/proc/{member.pid}/maps").read_text()  # the member runs the installed copy
 
+    protos = Path(run(programs / "kvstore", "proto", folder=tmp_path).strip())
+    assert protos.is_relative_to(programs.parent)
+    assert proto_files(protos) == proto_files(ROOT / "proto")
+
+
+def proto_files(folder: Path) -> dict[Path, str]:
+    return {file.relative_to(folder): file.read_text() for file in folder.rglob("*.proto")}
+
 
 def client_modules() -> set[str]:
     """Return the modules of the client's public packages and everything that they import."""

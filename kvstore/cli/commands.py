@@ -19,7 +19,8 @@ from kvstore.settings.flags import SETTINGS
 app = typer.Typer(
     cls=Group,
     name="kvstore",
-    help="A replicated key-value store with etcd's v3 API.",
+    help="A Raft-replicated key-value store on gRPC and RocksDB that speaks etcd's v3 API. "
+    "Use it through gRPC calls, kvctl, and Jepsen-style partition tests in Docker.",
     rich_markup_mode="rich",
     pretty_exceptions_enable=False,
     epilog="Example: kvstore local --size 3",
@@ -97,6 +98,17 @@ def local(
     except LocalError as error:
         typer.echo(f"kvstore: {error}", err=True)
         raise typer.Exit(1) from None
+
+
+@app.command(cls=Command)
+def proto() -> None:
+    """Print the folder of the .proto files, from which protoc generates a gRPC client in any language.
+
+    [bold]kvstore proto[/bold]
+    """
+    package = Path(__file__).resolve().parents[1]
+    packaged = package / "proto"  # setup.py copies the checkout's folder to there
+    typer.echo(packaged if packaged.is_dir() else package.parent / "proto")
 
 
 @app.command(cls=Command)

@@ -63,6 +63,7 @@ class LocalMember:
             f"--initial-advertise-peer-urls={self.peer_url}",
             f"--initial-cluster={initial_cluster}",
             "--single-clock=true",
+            "--enable-grpc-reflection=true",
         ]
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(

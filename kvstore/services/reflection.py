@@ -1,10 +1,11 @@
-"""grpc.reflection.v1alpha: tells tools such as grpcurl which services there are, with their .proto files.
+"""gRPC reflection: tells tools such as grpcurl which services there are, with their .proto files.
 
-etcd does not have it, so it is off unless --enable-grpc-reflection is given.
+etcd does not have it, so it is off unless --enable-grpc-reflection is given, as `kvstore local` does.
 """
 
 from typing import Any, final
 
+import grpc
 from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha import _async, reflection_pb2, reflection_pb2_grpc
 
@@ -32,3 +33,17 @@ def register(rpc: RpcServer) -> None:
     names.add(reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"].full_name)
     servicer: Any = _async.ReflectionServicer(names, _Pools())
     rpc.add_servicer(reflection_pb2_grpc.add_ServerReflectionServicer_to_server, servicer)
+    rpc.add_servicer(_add_as_v1, servicer)
+
+
+def _add_as_v1(servicer: Any, server: Any) -> None:
+    """Serve v1, whose messages are encoded like those of v1alpha.
+
+    The list of services omits v1, because grpcio-reflection has no descriptor for it.
+    """
+    handler = grpc.stream_stream_rpc_method_handler(
+        servicer.ServerReflectionInfo,
+        request_deserializer=reflection_pb2.ServerReflectionRequest.FromString,
+        response_serializer=reflection_pb2.ServerReflectionResponse.SerializeToString,
+    )
+    server.add_registered_method_handlers("grpc.reflection.v1.ServerReflection", {"ServerReflectionInfo": handler})

@@ -48,7 +48,7 @@ def test_version_matches_the_package_version() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["serve", "local", "version"])
+@pytest.mark.parametrize("command", ["serve", "local", "proto", "version"])
 def test_every_command_has_help_with_an_example(command: str) -> None:
     result = kvstore(command, "--help")
     assert result.returncode == 0
@@ -78,7 +78,7 @@ def test_local_cluster_prints_how_many_members_serve_clients(size: int, text: st
     assert text in console.file.getvalue()  # type: ignore[attr-defined]
 
 
-def test_local_members_follow_the_clock_of_their_machine(tmp_path: Path) -> None:
+def test_local_members_share_a_clock_and_serve_reflection(tmp_path: Path) -> None:
     with patch("subprocess.Popen") as popen:
         LocalCluster(3, tmp_path, 2379).start()
     assert popen.call_count == 3
@@ -86,6 +86,7 @@ def test_local_members_follow_the_clock_of_their_machine(tmp_path: Path) -> None
         [command] = call.args
         flags = dict(word.removeprefix("--").split("=", 1) for word in command if word.startswith("--"))
         assert resolve(flags, {}).single_clock
+        assert resolve(flags, {}).enable_grpc_reflection
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import grpc
 import grpc.aio
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from grpc_reflection.v1alpha import reflection_pb2
 
 from kvstore.pb import rpc_pb2_grpc
 from kvstore.rpc import FRONTS, make_server
@@ -57,13 +57,18 @@ async def test_malformed_health_request_fails_with_internal(served: Any) -> None
     assert refused.value.code() is grpc.StatusCode.INTERNAL
 
 
-async def test_reflection_lists_services_and_returns_their_descriptors(served: Any) -> None:
-    stub = reflection_pb2_grpc.ServerReflectionStub(served.channel)
+@pytest.mark.parametrize("version", ["v1", "v1alpha"])
+async def test_reflection_lists_services_and_returns_their_descriptors(served: Any, version: str) -> None:
+    reflect = served.channel.stream_stream(
+        f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo",
+        request_serializer=reflection_pb2.ServerReflectionRequest.SerializeToString,
+        response_deserializer=reflection_pb2.ServerReflectionResponse.FromString,
+    )
     asked = [
         reflection_pb2.ServerReflectionRequest(list_services=""),
         reflection_pb2.ServerReflectionRequest(file_containing_symbol="etcdserverpb.Cluster"),
     ]
-    listed, file = [answer async for answer in stub.ServerReflectionInfo(iter(asked))]
+    listed, file = [answer async for answer in reflect(iter(asked))]
     names = [service.name for service in listed.list_services_response.service]
     assert names == ["etcdserverpb.Cluster", "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"]
     assert file.file_descriptor_response.file_descriptor_proto
