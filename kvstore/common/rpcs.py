@@ -66,6 +66,7 @@ class Trait(Flag):
     STARTS_JOBS = auto()  # It can start a backup job, which is audited as an administrative act.
     TASK_IDS = auto()  # It names tasks by their ids alone, so the audit log looks up their queues.
     HOT_TASK_IDS = auto()  # The same, but it is frequent, so the lookup is made only if an audit rule needs it.
+    STEPWISE = auto()  # It can be refused after its first change, so the member never repeats it.
 
 
 class Rpc(NamedTuple):
@@ -218,7 +219,7 @@ _SERVICES: Final = {
         "DeleteSchedule": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/schedule/delete"], _T.NONE),
         "Subscriptions": Rpc("keys", "read", _I.READ, ["/v3/subscriptions"], _T.NONE),
         "SetSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/set"], _T.NONE),
-        "DeleteSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/delete"], _T.NONE),
+        "DeleteSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/delete"], _T.STEPWISE),
         "SkipPruned": Rpc("keys", "write", _I.HARMLESS, ["/v3/subscriptions/skip-pruned"], _T.NONE),
         "SetOrderedSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/set/ordered"], _T.NONE),
         "AddDeadLetter": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/deadletter"], _T.NONE),
@@ -248,6 +249,8 @@ def with_trait(traits: Trait) -> frozenset[str]:
 
 # The methods whose calls take turns while a member is busy (rpc/server/waiting).
 TAKE_TURNS: Final = RPCS.keys() - with_trait(Trait.VITAL | Trait.WAITS | Trait.ENDLESS)
+# The methods whose calls a member repeats if a change of users or roles overtakes them (server/auth/guard.py).
+REPEATED: Final = frozenset(path for path in RPCS if path.startswith("/kvstore.v1.")) - with_trait(Trait.STEPWISE)
 # The writes of keys, messages and tasks, for which a connection has one line. Revoking a lease deletes its keys.
 SHARE_A_LINE: Final = frozenset(
     [path for path, rpc in RPCS.items() if (rpc.access, rpc.audit) == ("keys", "write")]

@@ -9,7 +9,7 @@ from typing import Final, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.common.transactions import PUTS_MAX
-from kvstore.errors import Code, KvError
+from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.mvcc.encoding import field
 from kvstore.pb.keys_pb2 import PutFailure, PutManyRequest, PutManyResponse
 from kvstore.pb.rpc_pb2 import PutResponse
@@ -78,14 +78,19 @@ class _Batch:
         self._revisions = [0] * count
         self._failures: list[PutFailure] = []
         self._pending_puts = count
+        self._overtaken_puts = 0  # those that a change of users or roles has made fail
 
     def end(self, position: int, revision: int, error: KvError | None) -> None:
         self._revisions[position] = revision
         if error is not None:
             self._failures.append(PutFailure(position=position, code=error.code, error=error.message))
             self._counts.ended(error.code)
+            if error == AUTH_OLD_REVISION:
+                self._overtaken_puts += 1
         self._pending_puts -= 1
-        if not self._pending_puts:
+        if self._overtaken_puts == len(self._revisions):
+            self.call.fail(AUTH_OLD_REVISION)  # no put was applied, so the member can repeat the whole call
+        elif not self._pending_puts:
             self._counts.codes[Code.OK] += len(self._revisions) - len(self._failures)
             response = PutManyResponse(revisions=self._revisions, failures=self._failures)
             # Results are delivered before their commit, so the store may not have reached these revisions yet.

@@ -8,7 +8,7 @@ call, so no request needs its own asyncio task. Other services are written again
 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Final, Protocol, final
+from typing import Final, Protocol
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, warn_of_empty_key
 from kvstore.errors import Code, KvError
@@ -106,7 +106,6 @@ class Call(Rpc, Protocol):
         return
 
 
-@final
 class WatchedCall(Call):
     """Wraps a call and runs a callback when it is answered."""
 

@@ -19,7 +19,7 @@ from kvstore.auth.table import AuthTable
 from kvstore.auth.tokens import SimpleTokens
 from kvstore.server.auth.authenticator import Authenticator
 from kvstore.server.auth.callers import Callers
-from kvstore.server.auth.guard import HELD_BYTES_MAX, PermissionGuard
+from kvstore.server.auth.guard import HELD_BYTES_MAX, REPEATS_MAX, PermissionGuard
 from kvstore.server.auth.jwt_keys import JwtKeys, jwt_tokens
 from kvstore.server.auth.login import LOGGED_OUT, Login
 from kvstore.server.passwords import Passwords
@@ -28,7 +28,7 @@ from kvstore.server.replica import Replica
 if TYPE_CHECKING:
     from kvstore.server.issuer import Issuers
 
-__all__ = ["HELD_BYTES_MAX", "LOGGED_OUT", "Auth", "Login", "jwt_tokens"]
+__all__ = ["HELD_BYTES_MAX", "LOGGED_OUT", "REPEATS_MAX", "Auth", "Login", "jwt_tokens"]
 
 EXPIRY_POLL_SECONDS: Final = 1.0  # how often the OIDC tokens of open streams are checked
 

@@ -4,6 +4,9 @@ This member may lag behind the one that issued a token or changed a permission. 
 
 - for its token, if that comes from a log entry or an OIDC key that this member does not have yet;
 - for the newest permissions, before it is refused, or admitted without any later check.
+
+Any change of users or roles can overtake an admitted call, which then fails with AUTH_OLD_REVISION and has no effect.
+etcd's clients know that error. A call to one of our own services is instead checked and handled again.
 """
 
 from collections.abc import Callable
@@ -12,11 +15,10 @@ from typing import Final, final
 from google.protobuf.message import DecodeError
 
 from kvstore.auth import methods
-from kvstore.errors import (
-    KvError,
-)
+from kvstore.common.rpcs import REPEATED
+from kvstore.errors import AUTH_OLD_REVISION, KvError
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, MemberAddRequest, PutRequest, RangeRequest, TxnRequest
-from kvstore.rpc.server.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory
+from kvstore.rpc.server.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory, WatchedCall
 from kvstore.rpc.server.gate import handle
 from kvstore.server.auth.callers import Callers
 from kvstore.server.background import Background
@@ -26,6 +28,7 @@ from kvstore.state.checks import check_delete_range, check_put, check_range, che
 
 HELD_BYTES_MAX: Final = 4 << 20  # how much a stream buffers while its member catches up
 AUTHORIZE_SECONDS: Final = 1.0  # short, because operators need the status of a member that lags or is cut off
+REPEATS_MAX: Final = 20  # how often a request is repeated while changes of users or roles keep overtaking it
 
 # By method: a function of the encoded request and --max-txn-ops that raises KvError if the request is invalid.
 _VALIDATORS: Final[dict[str, Callable[[bytes, int], object]]] = {
@@ -38,6 +41,28 @@ _VALIDATORS: Final[dict[str, Callable[[bytes, int], object]]] = {
         MemberAddRequest.FromString(request).peerURLs, allow_unix=True
     ),
 }
+
+
+@final
+class _RepeatableCall(WatchedCall):
+    """One try of a call. If a change of users or roles overtakes it, `repeat` takes the call over."""
+
+    __slots__ = ("_is_overtaken", "_repeat")
+
+    def __init__(self, call: Call, repeat: Callable[[], object]) -> None:
+        super().__init__(call, answered=None)
+        self._repeat = repeat
+        self._is_overtaken = False
+
+    def fail(self, error: KvError) -> None:
+        if self._is_overtaken:
+            return
+        if error != AUTH_OLD_REVISION:
+            super().fail(error)
+            return
+        self._is_overtaken = True
+        self.leave_place()  # the next try waits for a turn of its own
+        self._repeat()
 
 
 @final
@@ -60,16 +85,29 @@ class PermissionGuard:
             if self._callers.is_token_ahead(call) or self._refusal(method, call, call.request) is not None:
                 self._background.start(self._admit_later(method, call, handler))
             else:
-                admitted.append(call)
+                admitted.append(self._repeatable(method, call, handler, repeats=0))
         return admitted
 
-    async def _admit_later(self, method: str, call: Call, handler: CallHandler) -> None:
+    async def _admit_later(self, method: str, call: Call, handler: CallHandler, repeats: int = 0) -> None:
         try:
             await self.check(method, call, call.request)
         except KvError as error:
             call.fail(error.with_traceback(None))
         else:
-            handle([call], handler)
+            handle([self._repeatable(method, call, handler, repeats)], handler)
+
+    def _repeatable(self, method: str, call: Call, handler: CallHandler, repeats: int) -> Call:
+        """Return the call as its handler gets it. `repeats` counts its earlier tries."""
+        if method not in REPEATED or repeats == REPEATS_MAX:
+            return call
+        return _RepeatableCall(call, lambda: self._background.start(self._repeat(method, call, handler, repeats + 1)))
+
+    async def _repeat(self, method: str, call: Call, handler: CallHandler, repeats: int) -> None:
+        await self.wait_for_permissions()  # apply reports a refusal before the store shows the change behind it
+        if call.cancelled:
+            call.fail(AUTH_OLD_REVISION)
+        else:
+            await self._admit_later(method, call, handler, repeats)
 
     async def check(self, method: str, caller: Caller, request: bytes) -> None:
         """Raise KvError if the caller may not make this request."""

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED
-from kvstore.errors import TIMEOUT, Code, KvError
+from kvstore.errors import AUTH_OLD_REVISION, TIMEOUT, Code, KvError
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import TaskCompletion
 from kvstore.state.applier import AppliedResult, Result
@@ -33,6 +33,7 @@ class Completions:
     def __init__(self, count: int, done: Callable[[Result], None], *, has_key: bool) -> None:
         self._attempts = [_COMPLETED] * count  # the usual result; `answer` replaces those that differ
         self._pending = count
+        self._overtaken = 0  # how many attempts a change of users or roles has made fail
         self._revision = 0
         self._done = done
         self._has_key = has_key
@@ -44,13 +45,17 @@ class Completions:
             self._attempts[position] = field(_ATTEMPT_TAG, refusal.SerializeToString())
             if self._has_key:
                 self._note_call_error(result)
+            if result == AUTH_OLD_REVISION:
+                self._overtaken += 1
         else:
             self._revision = max(self._revision, result.revision)
             if result.body != COMPLETED:
                 self._attempts[position] = _encode_attempt(result.body)
 
         self._pending -= 1
-        if not self._pending:
+        if self._overtaken == len(self._attempts):
+            self._done(AUTH_OLD_REVISION)  # nothing was applied, so the member can repeat the whole call
+        elif not self._pending:
             self._done(self._call_error or AppliedResult(self._revision, b"".join(self._attempts)))
 
     def _note_call_error(self, error: KvError) -> None:

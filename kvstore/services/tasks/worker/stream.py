@@ -13,15 +13,17 @@ The stream records its progress in its `connection`:
     is_closed      can become true at any stage; `is_active` means confirmed and not closed
 """
 
+from functools import partial
 from typing import final
 
 from google.protobuf.message import DecodeError
 
 from kvstore.common import levels
 from kvstore.common.task_rules import CAPACITY_MAX
-from kvstore.errors import KvError
+from kvstore.errors import AUTH_OLD_REVISION, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.rpc.server.local import GATEWAY_ACCEPT
+from kvstore.server.auth import REPEATS_MAX
 from kvstore.server.members.features import TASKS
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
@@ -138,7 +140,7 @@ class WorkerStream:
         settings = [ledger.queues[name].row for name in names if name in ledger.queues]
         return any(queue.rate or queue.concurrency or queue.key_concurrency for queue in settings)
 
-    def _propose_registration(self, request: pb.TaskWorkRequest) -> None:
+    def _propose_registration(self, request: pb.TaskWorkRequest, repeats: int = 0) -> None:
         if self.connection.is_closed:
             return
         self._had_limited_queue = self._has_limited_queue(request)
@@ -151,9 +153,22 @@ class WorkerStream:
             self._on_registration_result(error)
             return
         self.connection.is_proposed = True
-        self._server.propose(
-            [Proposal(Op.TASK, command.SerializeToString(), self._on_registration_result, who.user, who.revision)]
-        )
+        done = partial(self._repeat_if_overtaken, request, repeats)
+        self._server.propose([Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision)])
+
+    def _repeat_if_overtaken(self, request: pb.TaskWorkRequest, repeats: int, result: Result) -> None:
+        """Propose a registration again that has failed only because users or roles changed meanwhile."""
+
+        def repeat(barrier_error: KvError | None) -> None:
+            if barrier_error is None and request is self._registration:  # it must not undo a later registration
+                self._propose_registration(request, repeats + 1)
+            else:
+                self._on_registration_result(result)
+
+        if result == AUTH_OLD_REVISION and repeats < REPEATS_MAX:
+            self._server.when_linearizable(repeat)
+        else:
+            self._on_registration_result(result)
 
     def _on_registration_result(self, result: Result) -> None:
         """Close the stream after an error. After the first success, send the worker its current attempts."""
