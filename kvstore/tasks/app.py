@@ -85,7 +85,7 @@ class App:
     """A registry of task functions and a connection to the cluster.
 
     endpoints, options: as for `kvstore.client.Client`. Setting `app.endpoints` moves later calls to another cluster.
-    defaults: the release whose defaults apply. New programs should give "0.6", which turns on the last four options
+    defaults: the release whose defaults apply. New programs should give "0.7", which turns on the last six options
         below. An option that is given explicitly wins.
     name: identifies the app as the owner of the schedules that it declares. It must be unique in the cluster.
     task_defaults: the `TaskOptions` of functions that do not give their own.
@@ -94,6 +94,9 @@ class App:
     wait_for_steps: a run waits for the thread of an interrupted step until that ends or reaches the step's
         `run_timeout`. Otherwise the wait also ends after ten seconds. A step's own `grace` wins.
     refuse_late_writes: a write through a transaction or an attempt that is over raises `LateWrite`, and not a warning.
+    declared_limits: the `retries`, `run_timeout` and `heartbeat_timeout` of a function also hold for a task that was
+        submitted without them, as by gRPC or kvctl.
+    strict_json: NaN and the infinities, which JSON lacks, are refused in the arguments and results of tasks.
 
     Any event loop, thread or forked process can use the app. Each loop connects on first use, and its connection is
     closed at the end of `async with` or of `asyncio.run`.
@@ -110,6 +113,8 @@ class App:
         must_commit: bool | None = None,
         wait_for_steps: bool | None = None,
         refuse_late_writes: bool | None = None,
+        declared_limits: bool | None = None,
+        strict_json: bool | None = None,
         **options: Unpack[ClientOptions],
     ) -> None:
         if not isinstance(name, str):
@@ -121,6 +126,8 @@ class App:
             must_commit=must_commit,
             wait_for_steps=wait_for_steps,
             refuse_late_writes=refuse_late_writes,
+            declared_limits=declared_limits,
+            strict_json=strict_json,
         )
         self.task_defaults = task_defaults or {}
         task_template("", self.task_defaults)  # validates the defaults now, instead of at the first `@app.task`
@@ -357,7 +364,7 @@ class App:
         - there are writes, and a task's unique key is taken.
 
         must_commit: raise `NotCommitted` in the last three cases. Without it, the program must read `succeeded`.
-            The default is the app's `must_commit`, which `defaults="0.6"` turns on.
+            The default is the app's `must_commit`, which `defaults` turns on.
         """
         if must_commit is None:
             must_commit = self._behaviour.must_commit

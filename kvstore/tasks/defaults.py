@@ -18,10 +18,14 @@ class Behaviour:
     must_commit: bool = False
     wait_for_steps: bool = False
     refuse_late_writes: bool = False
+    declared_limits: bool = False
+    strict_json: bool = False
 
 
+_TABLE_0_6: Final = Behaviour(strict_workflows=True, must_commit=True, wait_for_steps=True, refuse_late_writes=True)
 TABLES: Final = {
-    "0.6": Behaviour(strict_workflows=True, must_commit=True, wait_for_steps=True, refuse_late_writes=True),
+    "0.6": _TABLE_0_6,
+    "0.7": replace(_TABLE_0_6, declared_limits=True, strict_json=True),
 }
 
 

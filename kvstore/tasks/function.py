@@ -3,12 +3,13 @@
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from functools import cache, update_wrapper
+from functools import cache, partial, update_wrapper
 from typing import Any, Final, Generic, ParamSpec, TypeVar, Unpack
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import new_id
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.defaults import Behaviour
 from kvstore.tasks.options import TaskOptions as TaskOptions  # noqa: PLC0414 -- programs import it from here
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature, dump_arguments
@@ -43,10 +44,11 @@ class TaskFunction(Generic[P, R]):
         self.name = name
         self.isolated = isolated or in_process
         self.app = app  # the `App` that registered the function, or None
+        self._behaviour: Behaviour = getattr(app, "_behaviour", Behaviour())
         self._options = options
         self._template = self._new_template()
         # Annotations may name classes that are defined after the function, so they are evaluated on first use.
-        self._signature = cache(lambda: Signature(name, function))
+        self._signature = cache(partial(Signature, name, function, strict_json=self._behaviour.strict_json))
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         return self.function(*args, **kwargs)

@@ -25,6 +25,7 @@ log = Logger(__name__)
 USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
+_STRICT_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 
 
 class InvalidPayload(NonRetryable, ValueError):
@@ -33,10 +34,16 @@ class InvalidPayload(NonRetryable, ValueError):
 
 @final
 class Signature:
-    """Encodes and decodes the calls and results of one function. `name` and `kind` appear in error messages."""
+    """Encodes and decodes the calls and results of one function. `name` and `kind` appear in error messages.
 
-    def __init__(self, name: str, function: Callable[..., Any], kind: str = "task") -> None:
+    With `strict_json`, it refuses to encode NaN and the infinities. It still decodes them, for older submitters.
+    """
+
+    def __init__(
+        self, name: str, function: Callable[..., Any], kind: str = "task", *, strict_json: bool = False
+    ) -> None:
         self._name = name
+        self._encoder = _STRICT_ENCODER if strict_json else _ENCODER
         self._parameters = Parameters(function)
         self._numeric_parameters = self._parameters.numeric()
         self._are_arguments_plain = all(map(codec.is_plain, self._parameters.hints.values()))
@@ -57,11 +64,11 @@ class Signature:
             self._checked_shape = shape
 
         if self._are_arguments_plain:
-            return dump_arguments(self._name, args, kwargs)
+            return dump_arguments(self._name, args, kwargs, self._encoder)
 
         try:
             plain_args, plain_kwargs = self._convert_arguments(_encode_value, args, kwargs)
-            payload = dump_arguments(self._name, plain_args, plain_kwargs)
+            payload = dump_arguments(self._name, plain_args, plain_kwargs, self._encoder)
             self.decode_arguments(payload)  # refuse now what a worker could not decode
         except InvalidOption as error:
             if self._parameters.may_shift_positions() and args:  # an argument may have got another parameter's type
@@ -106,8 +113,8 @@ class Signature:
             return b""
         what = self._result_text
         if self._is_result_plain:
-            return _dump(what, result)
-        data = _dump(what, _encode_value(what, result, self._result_hint))
+            return _dump(what, result, self._encoder)
+        data = _dump(what, _encode_value(what, result, self._result_hint), self._encoder)
         self.decode_result(data)  # raises if the result cannot be decoded
         return data
 
@@ -145,9 +152,11 @@ class Signature:
         return converted_args, converted_kwargs
 
 
-def dump_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+def dump_arguments(
+    name: str, args: Sequence[Any], kwargs: Mapping[str, Any], encoder: json.JSONEncoder = _ENCODER
+) -> bytes:
     """Return the payload for arguments that are JSON data."""
-    return _dump(f"the arguments of the task {name}", [args, kwargs])
+    return _dump(f"the arguments of the task {name}", [args, kwargs], encoder)
 
 
 def load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
@@ -175,10 +184,10 @@ def _invalid_payload(name: str, payload: bytes, detail: str = "") -> InvalidPayl
     )
 
 
-def _dump(what: str, data: object) -> bytes:
+def _dump(what: str, data: object, encoder: json.JSONEncoder) -> bytes:
     """Encode JSON. Here and below, `what` names the data in messages, as in "the result of the task resize"."""
     try:
-        text = _ENCODER.encode(data)
+        text = encoder.encode(data)
         keys_became_text = codec.check_keys(text, data)
         if keys_became_text:
             warn(f"the keys of a dict in {what} arrive as text; annotate it, as dict[int, str]")

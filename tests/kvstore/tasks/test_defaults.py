@@ -3,14 +3,24 @@
 import asyncio
 import threading
 from contextlib import nullcontext, suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 
 import pytest
 
 from kvstore.client import txn
 from kvstore.client.errors import KvstoreWarning
 from kvstore.embedded import Member
-from kvstore.tasks import App, InvalidOption, LateWrite, NotCommitted, SyncApp, TaskCancelled, TaskFailed, current
+from kvstore.tasks import (
+    App,
+    InlineAttempt,
+    InvalidOption,
+    LateWrite,
+    NotCommitted,
+    SyncApp,
+    TaskCancelled,
+    TaskFailed,
+    current,
+)
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.defaults import TABLES
 from kvstore.tasks.workflows.testing import InlineRun
@@ -22,6 +32,8 @@ from tests.support.waiting import WAIT_SECONDS, until
 PINNED = {
     None: set(),
     "0.6": {"strict_workflows", "must_commit", "wait_for_steps", "refuse_late_writes"},
+    "0.7": {"strict_workflows", "must_commit", "wait_for_steps", "refuse_late_writes"}
+    | {"declared_limits", "strict_json"},
 }
 
 with_and_without_table = pytest.mark.parametrize("defaults", [None, "0.6"])
@@ -45,10 +57,10 @@ def test_tables_never_change():
     assert {name: turned_on(defaults=name) for name in (None, *TABLES)} == PINNED
 
 
-@pytest.mark.parametrize("option", sorted(PINNED["0.6"]))
+@pytest.mark.parametrize("option", sorted(PINNED["0.7"]))
 def test_option_exists_by_itself_and_wins_over_the_table(option):
     assert turned_on(**{option: True}) == {option}
-    assert turned_on(defaults="0.6", **{option: False}) == PINNED["0.6"] - {option}
+    assert turned_on(defaults="0.7", **{option: False}) == PINNED["0.7"] - {option}
     with pytest.raises(InvalidOption, match=f"{option} must be True or False"):
         App(defaults="0.6", **{option: "no"})
 
@@ -229,3 +241,32 @@ async def test_suspended_run_in_memory_may_still_write(address, is_dropped, monk
                 await handle.result(WAIT_SECONDS)
                 assert (await app.client.get("closed")).value == handle.id.encode()
         assert written == [handle.id]
+
+
+@pytest.mark.parametrize("defaults", ["0.6", "0.7"])
+@pytest.mark.parametrize("number", ["nan", "inf", "-inf"])
+def test_numbers_that_json_lacks_are_refused_where_they_are_given(defaults, number):
+    @dataclass
+    class Reading:
+        value: float
+
+    app = App(defaults=defaults)
+
+    @app.task
+    def plain(_values: list[float]) -> float:
+        return float(number)
+
+    @app.task
+    def typed(_reading: Reading) -> Reading:
+        return Reading(float(number))
+
+    uses = [
+        lambda: plain.task([float(number)]),
+        lambda: typed.task(_reading=Reading(float(number))),
+        lambda: InlineAttempt().run(plain, []),
+        lambda: InlineAttempt().run(typed, Reading(0)),
+    ]
+    for use in uses:
+        with pytest.raises(InvalidOption, match="Out of range float") if defaults == "0.7" else nullcontext():
+            use()
+    assert plain.decode_arguments(b"[[[Infinity]],{}]") == ([[float("inf")]], {})
