@@ -9,6 +9,7 @@
     DATA/oidc-keys.json, DATA/oidc-second-keys.json
                        the public keys that each OIDC issuer last published (server/issuer.py)
     DATA/forced        empty; the last start had --force-new-cluster (recovery/force.py)
+    DATA/full-store    the members whose NOSPACE alarms this one disarms once there is room (space/quota.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
                        the feature level (members/levels/first_level.py)
@@ -26,6 +27,7 @@ LOCK_FILE: Final = "LOCK"
 LOG_DIRECTORY: Final = "log"
 LOST_ENTRIES_FILE: Final = "lost-entries"
 FORCED_FILE: Final = "forced"
+FULL_STORE_FILE: Final = "full-store"
 RESTORED_DIRECTORY: Final = "restored"
 PART: Final = ".part"  # the suffix of a directory that a restore has not completed
 # This flag is a separate file, because older releases reject unknown fields in member.json.

@@ -7,16 +7,23 @@ the quota, since the rest goes away without help.
 The quota is a setting and may differ between members, so the applier does not use it. The applier refuses writes while
 the alarm is active, and the alarm goes through the log (state/cluster/alarms.py). Requests are also refused here,
 before they are proposed, so that they fail early and the alarm is already active when the first client sees the error.
+
+An alarm does not say who has raised it. So a member notes in its data directory the alarms during which its store was
+nearly full, and disarms these once there is room, even if they name a member that is down. An alarm that an operator
+has raised on a half-empty store is left to the operator.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar, final
 
+from kvstore.common.fsync import replace_durably
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import NO_SPACE
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType
 from kvstore.rpc.server.base import Call
+from kvstore.server.data.layout import FULL_STORE_FILE
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.members.own_limits import DEFAULT_BYTES
 from kvstore.server.replica import Replica
@@ -32,7 +39,7 @@ Calls = list[tuple[Call, Message]]
 
 @final
 class Quota:
-    """Tracks the size of this member's store, and raises and disarms its NOSPACE alarm."""
+    """Tracks the size of this member's store, raises its NOSPACE alarm, and disarms those of a full store."""
 
     def __init__(self, replica: Replica, alarms: Alarms) -> None:
         self._replica = replica
@@ -46,9 +53,9 @@ class Quota:
         self.tight = self._could_one_request_fill()  # nearly full; only then must calls pass through `admit`
 
         self._own_alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
-        # Whether the store has needed reclaiming while our alarm was active. Only such an alarm is disarmed once there
-        # is room. One that an operator has raised on a half-empty store is left to the operator.
-        self.has_full_store_alarm = self._own_alarm in alarms.active and self.needs_reclaiming
+        self._notes_path = replica.config.data_dir / FULL_STORE_FILE
+        self._noted = self._read_notes() if self.reclaims else set()  # the member ids of the noted alarms
+        self._note_alarms_if_full()
 
     # Sizes
 
@@ -103,12 +110,9 @@ class Quota:
         self.used_bytes = self._measure_used_bytes()
         self.tight = self._could_one_request_fill()
         if not self.tight:
-            if self.has_full_store_alarm:
-                self.has_full_store_alarm = self._own_alarm in self._alarms.active  # it may have been disarmed
             return
 
-        # An alarm can become active without `_raise_alarm`, as in the log's replay. Its cause must be noted too.
-        self._update_full_store_alarm(self.needs_reclaiming)
+        self._note_alarms_if_full()
 
         # A member with a larger quota may admit writes that exceed ours, so raise the alarm here as well. The size must
         # have grown, so that a disarmed alarm stays off until the next write.
@@ -138,28 +142,49 @@ class Quota:
     @property
     def has_alarm(self) -> bool:
         """Whether any member's NOSPACE alarm is active."""
-        return any(alarm.alarm == AlarmType.NOSPACE for alarm in self._alarms.active)
+        return bool(self._alarmed_members())
+
+    @property
+    def has_full_store_alarm(self) -> bool:
+        """Whether an alarm is active that this member will disarm once there is room."""
+        return not self._noted.isdisjoint(self._alarmed_members())
+
+    def _alarmed_members(self) -> set[int]:
+        return {alarm.memberID for alarm in self._alarms.active if alarm.alarm == AlarmType.NOSPACE}
 
     async def disarm_if_freed(self) -> None:
-        """Disarm the alarm that a full store has raised, if there is room again. Raises KvError."""
-        if self.has_full_store_alarm and not self.needs_reclaiming:
-            member = self._replica.member_id
-            request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.NOSPACE)
-            await self._replica.propose_one(Op.ALARM, request.SerializeToString())
+        """Disarm the noted alarms, if there is room again. Raises KvError."""
+        if not self._noted or self.needs_reclaiming:
+            return
+        await self._replica.linearizable()  # after a restart, the store may be as it was before it filled up
+        for member in sorted(self._noted):
+            # This member's own alarm may still be on its way to the log.
+            may_be_active = member == self._replica.member_id or member in self._alarmed_members()
+            if may_be_active and not self.needs_reclaiming:
+                request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.NOSPACE)
+                await self._replica.propose_one(Op.ALARM, request.SerializeToString())
+        if not self.needs_reclaiming:
+            self._set_notes(self._noted & self._alarmed_members())
 
     def _raise_alarm(self, done: Callable[[], None]) -> None:
-        # Read this now, since space may be reclaimed before the alarm becomes active.
-        needed_reclaiming = self.needs_reclaiming
+        own_id = self._replica.member_id
+        if self.needs_reclaiming:  # note it first, since space may be reclaimed before the alarm becomes active
+            self._set_notes(self._noted | {own_id})
+        self._alarms.raise_alarm(AlarmType.NOSPACE, own_id, done)
 
-        def raised() -> None:
-            self._update_full_store_alarm(needed_reclaiming)
-            done()
+    def _note_alarms_if_full(self) -> None:
+        if self._alarms.active and self.needs_reclaiming:
+            self._set_notes(self._noted | self._alarmed_members())
 
-        self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, raised)
+    def _read_notes(self) -> set[int]:
+        try:
+            return {int(member, 16) for member in self._notes_path.read_text(encoding="utf-8").split()}
+        except (OSError, ValueError):
+            return set()
 
-    def _update_full_store_alarm(self, needed_reclaiming: bool) -> None:
-        """`has_full_store_alarm` is set when our alarm meets a full store, and stays set until the alarm ends."""
-        if self._own_alarm not in self._alarms.active:
-            self.has_full_store_alarm = False
-        elif needed_reclaiming:
-            self.has_full_store_alarm = True
+    def _set_notes(self, members: set[int]) -> None:
+        if members == self._noted:
+            return
+        self._noted = members
+        with suppress(OSError):  # the disk may be full too, and only a restart needs the file
+            replace_durably(self._notes_path, "".join(f"{member:x}\n" for member in sorted(members)))

@@ -50,7 +50,7 @@ class Usage:
     live_bytes: int  # the current keys and all tasks, which no compaction reduces
     old_bytes: int = 0  # the revisions that a compaction would move to the history
     receipt_bytes: int = 0  # the responses that are kept for requests with an idempotency key
-    has_alarm: bool = False  # whether this member has raised NOSPACE because its store was full
+    has_alarm: bool = False  # whether NOSPACE is active because the store was full
     queues: Sequence[QueueUsage] = ()
     finished_bytes: Mapping[bytes, int] = field(default_factory=dict)  # by a prefix of queues
 
