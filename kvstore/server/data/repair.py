@@ -8,13 +8,14 @@ Only the state is replaced. The log, term and vote are kept, because a member th
 leader that lacks acknowledged writes. The copy has every entry that was committed when it was requested. So if the kept
 log ends before the copy or conflicts with it, the start can safely reset that log (log_and_store.py).
 
-The state comes from a member whose keys match those of a majority. Without such a majority the correct state is
-unknown, and nothing is replaced.
+The correct state is the one that a majority of the voters has, and at least two members. While it is unknown, nothing
+is replaced. A store that cannot be read is no copy that could be lost, so a sole voter's state may replace it.
 """
 
 import asyncio
 import json
-from contextlib import suppress
+from collections.abc import Collection
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -24,7 +25,7 @@ import structlog
 from kvstore.common.fsync import replace_durably, sync_directory
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.slices import in_thread
-from kvstore.mvcc.store import StoreOptions
+from kvstore.mvcc.store import MvccStore, StoreCorrupt, StoreOptions
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvstore.server.data.fetching import begin_in_folder, fetch
 from kvstore.server.data.folders import StateFolders
@@ -32,7 +33,7 @@ from kvstore.server.data.snapshot_writer import FolderWriter
 from kvstore.server.members.leader_calls import HASH_KV, Ask, ChannelFactory, MemberChannels, query
 from kvstore.server.members.static_join import query_member_list, reachable_urls
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster.members import Member
+from kvstore.state.cluster.members import ClusterTable, Member
 from raft.snapshot import SnapshotFailed
 from raft.transport.identity import PeerIdentity
 
@@ -43,6 +44,7 @@ SUSPECT: Final = "suspect"
 REPAIRED: Final = "repaired"
 HASH_SECONDS: Final = 600.0  # a member may need this long to read all of its data
 RETRY_SECONDS: Final = 2.0
+_SCAN_ROWS: Final = 4096  # rows that are read at once
 _CURRENT_REVISION: Final = 0  # as the revision of a HashKV request
 
 NO_MAJORITY: Final = KvError(
@@ -88,21 +90,36 @@ def finish_repair(path: Path) -> None:
 # Finding the healthy members
 
 
-async def majority_with_same_hash(ask: Ask, members: list[Member], own_id: int) -> list[int]:
-    """Return the largest group of other voters that report the same hash.
+def is_correct_group(agreeing: Collection[int], voters: Collection[int]) -> bool:
+    """Whether the data on which these members agree counts as correct.
 
-    `ask` calls an RPC of another member. Raises NO_MAJORITY unless that group is a majority of all voters.
+    A sole voter needs a witness, or a repair might overwrite the only good copy with its data.
     """
-    voters = [member.id for member in members if not member.is_learner]
-    hashes = await _hashes_at_one_revision(ask, [voter for voter in voters if voter != own_id])
+    is_majority = sum(voter in agreeing for voter in voters) > len(voters) // 2
+    return is_majority and len(agreeing) > 1
+
+
+async def majority_with_same_hash(ask: Ask, members: list[Member], own_id: int) -> list[int]:
+    """Return other members that have the correct data, the voters first. Raises NO_MAJORITY.
+
+    `ask` calls an RPC of another member.
+    """
+    voters = _voter_ids(members)
+    # Learners matter only as the witnesses of a sole voter, and one that hangs would delay the repair.
+    witnesses = [member.id for member in members if member.is_learner] if len(voters) == 1 else []
+    hashes = await _hashes_at_one_revision(ask, [member for member in voters + witnesses if member != own_id])
 
     groups: dict[tuple[int, int], list[int]] = {}  # the members, by (hash, compact revision)
     for member, response in hashes.items():
         groups.setdefault((response.hash, response.compact_revision), []).append(member)
     for group in groups.values():
-        if len(group) > len(voters) // 2:
+        if is_correct_group(group, voters):
             return group
     raise NO_MAJORITY.fresh()
+
+
+def _voter_ids(members: list[Member]) -> list[int]:
+    return [member.id for member in members if not member.is_learner]
 
 
 async def _hashes_at_one_revision(ask: Ask, members: list[int]) -> dict[int, HashKVResponse]:
@@ -164,13 +181,33 @@ class Repair:
         url_by_member = await reachable_urls(others, self.channel_factory)
         channels = MemberChannels(self.identity, self.channel_factory, url_by_member.get)
         try:
-            sources = await majority_with_same_hash(channels.ask, reported.members, self.identity.node_id)
+            sources = await self._find_sources(channels.ask, reported.members)
             return await self._copy_state(channels.ask, sources)
         except KvError as error:
             log.warning("this member cannot be repaired yet", reason=error.message)
         finally:
             await channels.close()
         return False
+
+    async def _find_sources(self, ask: Ask, members: list[Member]) -> list[int]:
+        """Return the members whose state may replace this member's. Raises NO_MAJORITY."""
+        own_id = self.identity.node_id
+        voters = _voter_ids(members)
+        if len(voters) == 1 and own_id not in voters and not await self._is_store_readable():
+            return list(await _hashes_at_one_revision(ask, voters))  # empty if the voter is corrupt too
+        return await majority_with_same_hash(ask, members, own_id)
+
+    async def _is_store_readable(self) -> bool:
+        """Read all rows. The marker file cannot tell, since the member may have served since it was written."""
+        try:
+            with closing(MvccStore.open(StateFolders(self.config.data_dir).open_current(), self.options)) as store:
+                for kind in range(255):  # a row's first byte; a scan covers rows of one kind
+                    scan = store.engine.scan(bytes([kind]), bytes([kind + 1]))
+                    while scan.rows(_SCAN_ROWS):  # noqa: ASYNC110
+                        await asyncio.sleep(0)
+                return bool(ClusterTable(store).cluster_id)  # a missing store opens as an empty one
+        except StoreCorrupt:
+            return False
 
     async def _copy_state(self, ask: Ask, members: list[int]) -> bool:
         """Replace this member's state by a copy from `members`. Returns whether that succeeded."""

@@ -15,6 +15,7 @@ from zlib import crc32
 
 from kvstore.errors import COMPACTED, KvError
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse, RangeHash
+from kvstore.server.data.repair import is_correct_group
 from kvstore.server.maintenance.range_hashes import FIRST_KEY, RangeHashes
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.peers import Peers
@@ -139,9 +140,7 @@ def dissenting_members(hashes: dict[int, int], voters: list[Member]) -> set[int]
         return set()
     for value in values:
         agreeing = {member for member in hashes if hashes[member] == value}
-        is_majority = sum(voter.id in agreeing for voter in voters) > len(voters) // 2
-        # A sole voter needs a witness, or a repair might overwrite the only good copies with its data.
-        if is_majority and len(agreeing) > 1:
+        if is_correct_group(agreeing, [voter.id for voter in voters]):
             return set(hashes) - agreeing
     return {NOBODY}
 

@@ -20,7 +20,7 @@ from kvstore.server.data.repair import NO_MAJORITY, finish_repair, is_repaired, 
 from kvstore.server.data.repair import mark as mark_corrupt
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.comparison import NOBODY, Comparison, dissenting_members
-from kvstore.server.maintenance.store_hashes import RESPONSE_SECONDS, StoreHashes
+from kvstore.server.maintenance.store_hashes import RESPONSE_SECONDS, StoreDisputed, StoreHashes
 from kvstore.server.maintenance.task_hashes import TaskHashes
 from kvstore.server.members.leader_calls import REPAIR, LeaderCalls
 from kvstore.server.members.peers import Peers
@@ -69,7 +69,7 @@ class CorruptionMonitor:
         try:
             await self._store_hashes.check_at_start()
         except StoreCorrupt as error:
-            if not may_repair:
+            if not may_repair or isinstance(error, StoreDisputed):
                 raise
             self._stop_for_repair(str(error))
             await asyncio.get_running_loop().create_future()  # block until this member stops, so it never serves

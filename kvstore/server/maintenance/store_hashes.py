@@ -29,6 +29,16 @@ RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of it
 START_SECONDS: Final = 60.0  # timeout for peers' responses at startup; the member does not serve meanwhile
 _CURRENT_REVISION: Final = 0  # as the revision to hash
 
+_CORRUPT_ADVICE: Final = "Start it with --repair-from-peers: it will copy its peers' data and keep its own log"
+_DISPUTED_ADVICE: Final = (
+    "No majority of at least two members agrees, so this may be the only correct copy. Start the members that are "
+    "down, or start this one without the initial corruption check and run `kvctl check`"
+)
+
+
+class StoreDisputed(StoreCorrupt):
+    """The store differs from another member's, and it is unknown which of them is correct."""
+
 
 @final
 class StoreHashes:
@@ -74,16 +84,18 @@ class StoreHashes:
         log.info("compared the store with other members", revision=own.hash_revision, members=len(hashes))
         own_id = self._replica.member_id
         corrupt = dissenting_members(hashes | {own_id: own.hash}, self._peers.voters())
-        if own_id in corrupt or NOBODY in corrupt:
-            dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
-            names = ", ".join(sorted(dissenters))
-            raise self._corruption_error(f"at revision {own.hash_revision} it differs from that of {names}")
+        dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
+        difference = f"at revision {own.hash_revision} it differs from that of {', '.join(sorted(dissenters))}"
+        if own_id in corrupt:
+            raise self._corruption_error(difference)
+        if NOBODY in corrupt:
+            raise StoreDisputed(self._describe(difference, _DISPUTED_ADVICE))
 
     def _corruption_error(self, what: str) -> StoreCorrupt:
-        return StoreCorrupt(
-            f"found data inconsistency with peers: the store in {self._replica.store.engine.path}: {what}. Start it "
-            "with --repair-from-peers: it will copy its peers' data and keep its own log"
-        )
+        return StoreCorrupt(self._describe(what, _CORRUPT_ADVICE))
+
+    def _describe(self, what: str, advice: str) -> str:
+        return f"found data inconsistency with peers: the store in {self._replica.store.engine.path}: {what}. {advice}"
 
     # Hashing
 

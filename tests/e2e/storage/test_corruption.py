@@ -114,6 +114,24 @@ def test_corrupt_member_fails_its_initial_check_and_exits(tmp_path: Path, kind: 
         assert alarms(cluster.members[0]) == []
 
 
+def test_member_that_is_not_outvoted_at_its_start_exits_and_keeps_its_store(tmp_path: Path) -> None:
+    with Cluster(2, tmp_path) as cluster:
+        filled(cluster)
+        damaged, healthy = cluster.members
+        for member in cluster.members:
+            cluster.kv(member).Range(pb.RangeRequest(key=b"k0"), timeout=5)  # waits until it has all keys
+        assert damaged.stop() == 0
+        flip(damaged, "el")
+        damaged.start()
+        damaged.wait_ready()
+        assert healthy.stop() == 0
+        healthy.arguments += ["--feature-gates=InitialCorruptCheck=true", "--repair-from-peers"]
+        healthy.start()
+        assert healthy.wait_exit() == 1
+        assert "this may be the only correct copy" in healthy.log()
+        assert not (healthy.data_dir / "damaged").exists()
+
+
 def test_a_corrupt_task_raises_the_alarm_and_kvctl_check_repairs_it(tmp_path: Path) -> None:
     with Cluster(3, tmp_path, flags=["--corrupt-check-time=300ms"]) as cluster:
         leader = cluster.wait_leader()
