@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ f83256b90492d7b8
+# Written by `make manifests` from chart/ ba86844e6626c914
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

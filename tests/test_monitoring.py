@@ -116,6 +116,8 @@ SCENARIOS = {
     "a voter is down": Scenario("MemberDown MembersDisconnected", down("m3")),
     "a voter and the learners are down": Scenario("MemberDown MembersDisconnected", down("m3", "l1", "l2")),
     "only Prometheus cannot reach a majority": Scenario("MemberDown", {"^up.*(m2|m3|l1)": 0}),
+    "a lost voter was removed and not replaced": Scenario("TooFewVoters", {"voters_wanted": 3, "kvstore_voters": 2}),
+    "a voter is replaced": Scenario("", {"voters_wanted": 3, "kvstore_voters": during(3, 8, 2, 3)}),
     "a link is broken": Scenario("MembersDisconnected", {'active_peers.*"m2".*Remote="m3"': None}),
     "a voter is cut off": Scenario(
         "MembersDisconnected MemberLags", {"active_peers.*m3": None, "(has_leader|applied_total).*m3": 0}

@@ -579,6 +579,7 @@ class MemberView(_message.Message):
     CHOSEN_TERM_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
+    IS_SUSPECT_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.int
     index: _builtins.int
@@ -623,6 +624,8 @@ class MemberView(_message.Message):
     """This member's id. Older members send 0."""
     lacks_majority: _builtins.bool
     """This member cannot reach a majority of the voters, so it cannot win an election."""
+    is_suspect: _builtins.bool
+    """This member has found its store corrupt, or has not finished the checks of its start."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberRow]: ...
     @_builtins.property
@@ -669,11 +672,12 @@ class MemberView(_message.Message):
         chosen_term: _builtins.int = ...,
         member: _builtins.int = ...,
         lacks_majority: _builtins.bool = ...,
+        is_suspect: _builtins.bool = ...,
         limits: _quota_pb2.ClusterLimits | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "founder", b"founder", "learner_forwards", b"learner_forwards", "limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_stopping", b"is_stopping", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "limits", b"limits", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_stopping", b"is_stopping", "is_suspect", b"is_suspect", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "limits", b"limits", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__learner_forwards: _TypeAlias = _typing.Literal["learner_forwards"]  # noqa: Y015
     _WhichOneofArgType__learner_forwards: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards"]  # noqa: Y015
@@ -874,6 +878,10 @@ class Standing(_message.Message):
     SHIPPING_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
     OVERLOAD_FIELD_NUMBER: _builtins.int
+    LAST_TERM_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
+    IS_PROMOTED_BY_HAND_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The member's release of kvstore."""
     term: _builtins.int
@@ -888,6 +896,12 @@ class Standing(_message.Message):
     """The member's --zone."""
     unfit: _builtins.str
     """Why the member is not fit, such as "slow: fsync takes 620 ms". Empty if it is."""
+    last_term: _builtins.int
+    """Term of the last entry in the member's log. Members up to 0.6 send no field from here on."""
+    last_index: _builtins.int
+    """Index of that entry."""
+    is_promoted_by_hand: _builtins.bool
+    """As a learner, the member gets a vote only by MemberPromote."""
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Link]:
         """Whether the member can reach each of the others."""
@@ -904,6 +918,10 @@ class Standing(_message.Message):
     def overload(self) -> Global___Overload:
         """Set if the member has been overloaded within the last 30 s."""
 
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Ids of the members whose votes count by that log, also during a change."""
+
     def __init__(
         self,
         *,
@@ -918,10 +936,14 @@ class Standing(_message.Message):
         shipping: Global___ShippingStatus | None = ...,
         unfit: _builtins.str = ...,
         overload: Global___Overload | None = ...,
+        last_term: _builtins.int = ...,
+        last_index: _builtins.int = ...,
+        voters: _abc.Iterable[_builtins.int] | None = ...,
+        is_promoted_by_hand: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["overload", b"overload", "shipping", b"shipping"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "leader", b"leader", "links", b"links", "member", b"member", "next", b"next", "overload", b"overload", "shipping", b"shipping", "term", b"term", "unfit", b"unfit", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "is_promoted_by_hand", b"is_promoted_by_hand", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "links", b"links", "member", b"member", "next", b"next", "overload", b"overload", "shipping", b"shipping", "term", b"term", "unfit", b"unfit", "version", b"version", "voters", b"voters", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1211,7 +1233,7 @@ class PeerStatus(_message.Message):
     """What the autopilot will do with this member, and why. Empty: nothing."""
     @_builtins.property
     def member(self) -> _rpc_pb2.Member:
-        """The member's id, name and URLs."""
+        """The member's id, name and URLs. Without a leader, its role is that in the most advanced log of a reachable member."""
 
     @_builtins.property
     def standing(self) -> Global___Standing:

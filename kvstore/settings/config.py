@@ -81,6 +81,7 @@ class ServerConfig:
     strict_reconfig_check: bool = True
     max_learners: int = 1
     vote_after: float = 0.0  # seconds that this learner must stay caught up to be promoted; 0: never
+    lent_vote_after: float = 10.0  # stands in for a `vote_after` of 0 if this member has lost its vote to a stop
     learner_forwards: bool = False  # while this member is a learner, it serves clients as a follower does
     demoted_forwards: bool = True  # like learner_forwards, for a learner that was once a voter
     autopilot: bool = True
@@ -224,6 +225,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         strict_reconfig_check=values.boolean("strict-reconfig-check"),
         max_learners=values.integer("experimental-max-learners", low=1, high=100),
         vote_after=parsers.vote_after(values, joins=peers.joins),
+        lent_vote_after=values.seconds("vote-after"),
         learner_forwards=parsers.learner_forwards(values, joins=peers.joins),
         demoted_forwards=values.boolean("learner-forwards"),
         autopilot=values.boolean("autopilot"),

@@ -208,7 +208,8 @@ _CLUSTERING: Final = [
         "duration",
         "10s",
         "How long this member must keep up as a learner before it is promoted to voter; 0 means never. Without "
-        "--join or --discovery-srv, the member requests promotion only if this flag is set.",
+        "--join or --discovery-srv, the member requests promotion only if this flag is set, or if it has lost its "
+        "vote to a clean stop.",
     ),
     Setting(
         "learner-forwards",

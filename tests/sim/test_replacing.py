@@ -4,11 +4,14 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
-from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.members.changes import checks, clean_stops
+from kvstore.errors import KvError
+from kvstore.gateway.metrics.cluster import raft_metrics
+from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
+from kvstore.server.data.repair import SUSPECT
 from kvstore.server.members.leader_calls import PREPARE_STOP
 from raft.messages import AppendEntries
 from raft.testing.loop import SECOND
@@ -145,18 +148,166 @@ def test_fourth_voter_votes_again_after_a_long_absence() -> None:
     simulate(script, members=4, settings={"vote_after": 0, "replace_after": 1})
 
 
-def test_stop_gives_the_vote_to_the_learner_that_has_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_gives_the_vote_to_the_learner_that_has_the_log() -> None:
     async def script(world: World) -> None:
         [voter] = await start(world.members)
         lagging, current = sorted([await join(world), await join(world)], key=lambda member: member.id)
         world.network.hold(lagging.id, (AppendEntries,))
-        for _ in range(5):
-            await voter.link.call("/etcdserverpb.KV/Put", PutRequest(key=b"key").SerializeToString(), 3.0)
         await stop(world, voter)
         assert voters(world) == {current}
 
-    monkeypatch.setattr(checks, "READY_PERCENT", 0)  # as in a long log, of which even a large lag is a small share
-    monkeypatch.setattr(clean_stops, "USUAL_LAG_ENTRIES", 2)
+    simulate(script, members=1)
+
+
+async def make_unwell(world: World, member: Member, trouble: str) -> None:
+    if trouble == "stores nothing":
+        world.network.hold(member.id, (AppendEntries,))
+    elif trouble == "applies nothing":
+        member.delay_apply(1000)
+    elif trouble == "has found corruption":
+        await stop(world, member)
+        (member.config.data_dir / SUSPECT).touch()
+        await restart(world, member)
+    else:
+        named = member.id if trouble == "has an alarm" else 0
+        alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=named, alarm=AlarmType.CORRUPT)
+        await member.link.call("/etcdserverpb.Maintenance/Alarm", alarm.SerializeToString(), 3.0)
+
+
+TROUBLES = ["stores nothing", "applies nothing", "has found corruption", "has an alarm", "is in a corrupt cluster"]
+
+
+@pytest.mark.parametrize("trouble", TROUBLES)
+def test_restart_gives_no_vote_to_an_unwell_learner(trouble: str) -> None:
+    async def script(world: World) -> None:
+        [voter] = await start(world.members)
+        learner = await join(world)
+        for _ in range(50):  # the learner has nearly all of a long log
+            await put(world)
+        await make_unwell(world, learner, trouble)
+        assert await stop(world, voter) < 12
+        await restart(world, voter)
+        assert voters(world) == {voter}
+
+    simulate(script, members=1, settings={"voters_max": 1})
+
+
+@pytest.mark.parametrize("trouble", TROUBLES[:4])
+@pytest.mark.parametrize("occasion", ["vacancy", "lost voter"])
+def test_autopilot_passes_over_an_unwell_learner(occasion: str, trouble: str) -> None:
+    async def script(world: World) -> None:
+        leader, follower, third = await start(world.members)
+        unwell, sound = sorted([await join(world, vote_after=1) for _ in range(2)], key=lambda member: member.id)
+        await make_unwell(world, unwell, trouble)
+        if occasion == "vacancy":
+            await leader.spawn(leader.server.membership.want_voters(4))
+        else:
+            world.members.remove(third)
+            third.kill(power=False)
+        expected = {leader, follower, sound} | ({third} if occasion == "vacancy" else set())
+        await until(lambda: voters(world) == expected, seconds=30)
+
+    simulate(script, settings={"voters_max": 3, "replace_after": 1})
+
+
+@pytest.mark.parametrize("hanging", [1, 2])
+def test_demotion_does_not_leave_the_quorum_to_a_voter_that_hangs(hanging: int) -> None:
+    async def script(world: World) -> None:
+        members = await start(world.members)
+        await asyncio.sleep(5)  # in an idle cluster, all members seem to keep up
+        leader = members[0]
+        reachability = dict.fromkeys([member.id for member in members], True)
+        world.network.hold(members[hanging].id, (AppendEntries,))
+
+        async def demote_the_other() -> None:
+            with pytest.raises(KvError, match="has not stored and applied a new log entry"):
+                await leader.server.membership.roles.demote(members[3 - hanging].id, reachability)
+
+        await leader.spawn(demote_the_other())
+        await put(world)
+
+    simulate(script)
+
+
+@pytest.mark.parametrize("is_opted_out", [False, True])
+def test_founder_gets_back_the_vote_that_it_lost_to_a_stop(is_opted_out: bool) -> None:
+    async def script(world: World) -> None:
+        [founder] = await start(world.members)
+        standby = await join(world)
+        for _ in range(2):  # the second start finds nothing about the stop in its memory
+            await stop(world, founder)
+            await restart(world, founder)
+        assert voters(world) == {standby}
+        await stop(world, standby)
+        assert voters(world) == {standby if is_opted_out else founder}
+
+    simulate(
+        script, members=1, settings={"voters_max": 1, "vote_after": 0, "lent_vote_after": 0 if is_opted_out else 10}
+    )
+
+
+def test_demoted_founder_gets_no_vote_although_it_once_lost_one_to_a_stop() -> None:
+    async def script(world: World) -> None:
+        [founder] = await start(world.members)
+        joined = await join(world)
+        await stop(world, founder)
+        await restart(world, founder)
+        await until(lambda: voters(world) == {founder, joined}, seconds=30)
+        await joined.spawn(joined.server.membership.want_voters(1))
+        await until(lambda: voters(world) == {joined})
+        await stop(world, founder)
+        await restart(world, founder)
+        await stop(world, joined)
+        assert voters(world) == {joined}
+
+    simulate(script, members=1, settings={"vote_after": 0})
+
+
+def test_peers_shows_the_moved_votes_without_a_leader() -> None:
+    async def script(world: World) -> None:
+        first, *others = await start(world.members)
+        standbys = [await join(world) for _ in range(2)]
+        for member in [first, *others, *standbys]:
+            await stop(world, member)
+        for member in (first, others[-1]):
+            world.members.append(member)
+            member.start()
+        await until(lambda: all(member.server for member in world.members))
+        await asyncio.sleep(5)
+        moved = {voter.id for voter in others[-1].server.peers.voters()}
+        assert moved != {voter.id for voter in first.server.peers.voters()}
+        async with Client(first.address) as client:
+            cluster = await client.peers()
+        assert not any(peer.is_leader for peer in cluster.peers)
+        assert {peer.member.id for peer in cluster.voters} == moved
+
+    simulate(script, settings={"voters_max": 3})
+
+
+def test_metrics_show_a_missing_voter() -> None:
+    async def script(world: World) -> None:
+        leader, _, lost = await start(world.members)
+        await leader.spawn(leader.server.membership.want_voters(3))
+        await stop(world, lost)
+        await until(leader.server.cluster.removed)
+        values = {metric.name: metric.samples[0].value for metric in raft_metrics(leader.server)}
+        assert (values["kvstore_voters"], values["kvstore_voters_wanted"]) == (2, 3)
+
+    simulate(script, settings={"remove_after": 2})
+
+
+def test_both_sides_warn_of_a_join_under_a_name_in_use() -> None:
+    async def script(world: World) -> None:
+        [founder] = await start(world.members)
+        with capture_logs() as lines:
+            joined = await join(world, name=founder.name)
+            await until(lambda: joined.is_published)
+            await put(world)
+        warnings = [line for line in lines if "same name" in line["event"]]
+        assert [(line["log_level"], line["name"], len(line["members"])) for line in warnings] == [
+            ("warning", founder.name, 2)
+        ] * 2
+
     simulate(script, members=1)
 
 

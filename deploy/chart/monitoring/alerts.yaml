@@ -83,6 +83,15 @@ groups:
           action: "Run `kvctl peers`. If no member reaches it, it is down. Otherwise, check the network."
           runbook: docs/operations/monitoring.md#cluster-status
 
+      - alert: KvstoreTooFewVoters
+        expr: max by (namespace, job) (kvstore_voters_wanted{job=~"kvstore.*"} - kvstore_voters) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has {{ $value }} voters fewer than it wants, so it survives fewer failures"
+          action: "Run `kvctl peers`, which says why a learner is not promoted. If there is none, add a member."
+          runbook: docs/operations/membership.md#set-the-number-of-voters
+
       # A minute ago is before the member's last scrape. With longer scrape intervals, that holds after each scrape.
       - alert: KvstoreMemberLags
         expr: |

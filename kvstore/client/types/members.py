@@ -91,6 +91,7 @@ class Peer:
     next: str  # the autopilot's next action for this member, with the reason
     shipping: Shipping | None = None  # None if the member does not ship the log, or does not report it
     unfit: str = ""  # why the member is not fit, such as "slow: fsync takes 620 ms"; empty if it is
+    is_promoted_by_hand: bool = False  # as a learner, it gets no vote automatically; False if it does not report this
 
     @property
     def is_reachable(self) -> bool:
@@ -133,6 +134,11 @@ class PeerList:
     peers: tuple[Peer, ...]
     voters_wanted: int | None = None  # the target number of voters, or None if none was set
 
+    @property
+    def voters(self) -> tuple[Peer, ...]:
+        """The members that have a vote, whether or not they are reachable."""
+        return tuple(peer for peer in self.peers if not peer.member.is_learner)
+
     @classmethod
     def of(cls, message: peer_pb2.ListPeersResponse) -> PeerList:
         # The member that reports the highest term knows the leader, which may not have sent a report itself.
@@ -155,6 +161,7 @@ def _peer_of(message: peer_pb2.PeerStatus, leader_id: int) -> Peer:
         next=message.next,
         shipping=Shipping.of(report.shipping) if report.HasField("shipping") else None,
         unfit=report.unfit,
+        is_promoted_by_hand=report.is_promoted_by_hand,
     )
 
 

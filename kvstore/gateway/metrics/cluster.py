@@ -28,6 +28,14 @@ def raft_metrics(server: KvServer) -> Iterable[Metric]:
         "Whether or not this member is a learner. 1 if is, 0 otherwise.",
         server.is_learner,
     )
+    yield gauge(
+        "kvstore_voters", "The number of voters, whether or not they are reachable.", len(server.peers.voters())
+    )
+    yield gauge(
+        "kvstore_voters_wanted",
+        "The number of voters that `kvctl member voters` has set; 0 if none is set.",
+        server.cluster.voters_wanted(),
+    )
     yield counter("etcd_server_leader_changes_seen_total", "The number of leader changes seen.", server.leader_changes)
     yield gauge(
         "etcd_server_proposals_committed_total", "The total number of consensus proposals committed.", raft.commit

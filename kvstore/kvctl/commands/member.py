@@ -1,16 +1,17 @@
 """`kvctl member` and `kvctl move-leader`."""
 
 import re
+import sys
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from kvstore.client.errors import NotFound, Unavailable
-from kvstore.client.types import Header, Member, MemberList, Status
+from kvstore.client.types import Header, Member, MemberList, PeerList, Status
 from kvstore.errors import LEADER_CHANGED
 from kvstore.kvctl.endpoints import Cluster, query_each, targets
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import present, quote, write, write_fields, write_json
+from kvstore.kvctl.formats import escaped, present, quote, write, write_fields, write_json
 from kvstore.kvctl.printers import response_json, write_header_fields
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
@@ -132,8 +133,24 @@ async def member_voters(
 
     cluster = await session.client.peers()
     target = cluster.voters_wanted
-    voters = [peer for peer in cluster.peers if not peer.member.is_learner]
-    session.show({"wanted": target, "voters": len(voters)}, f"wanted: {target or ANY}, now: {len(voters)}")
+    voters = len(cluster.voters)
+    session.show({"wanted": target, "voters": voters}, f"wanted: {target or ANY}, now: {voters}")
+    names = _without_way_back(cluster)
+    if names:
+        print(
+            f"Warning: as learners, these members get no vote back by themselves: {', '.join(names)}. "
+            "To make them standby learners, restart them with --vote-after=10s.",
+            file=sys.stderr,
+        )
+
+
+def _without_way_back(cluster: PeerList) -> list[str]:
+    """Name the members that are learners or may be demoted, and that only `member promote` gives a vote."""
+    if cluster.voters_wanted is None:
+        return []
+    has_surplus = len(cluster.voters) > cluster.voters_wanted
+    members = [peer.member for peer in cluster.peers if peer.is_promoted_by_hand]
+    return sorted(escaped(member.name) for member in members if member.is_learner or has_surplus)
 
 
 async def member_invite(

@@ -51,18 +51,29 @@ async def peers(
             print(await session.reason(error), file=sys.stderr)
             await asyncio.sleep(POLL_SECONDS)
             continue
-        current = [_stable_fields(peer) for peer in cluster.peers]
+        shortage = _shortage(cluster)
+        current = [shortage, *map(_stable_fields, cluster.peers)]
         if redraws_screen:
             sys.stdout.buffer.write(CLEAR.encode())
             _write(cluster, WriteOut.TABLE)
         elif current != previous:
             _write(cluster, session.write_out)
         flush()
+        if shortage and (redraws_screen or current != previous):
+            print(shortage, file=sys.stderr)
         previous = current
 
         if not watch:
             return
         await asyncio.sleep(POLL_SECONDS)
+
+
+def _shortage(cluster: PeerList) -> str:
+    """Return a warning if the cluster has fewer voters than it wants, and otherwise ""."""
+    if len(cluster.voters) >= (cluster.voters_wanted or 0):
+        return ""
+    counts = f"{len(cluster.voters)} of the {cluster.voters_wanted} that are wanted"
+    return f"Warning: too few voters, {counts}. Unless a learner is about to be promoted, add a member."
 
 
 def _stable_fields(peer: Peer) -> tuple[Any, ...]:

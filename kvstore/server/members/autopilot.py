@@ -9,9 +9,9 @@ A voter that does not respond to the leader is *disconnected*, which is enough t
 or demoted, it must be *unreachable*: according to gossip (failure_detector.py), no other member reaches it either. The
 duration counts from this leader's own observations: it restarts with a new leader, and after the leader was suspended.
 
-A learner keeps up if, at each poll, it has everything that was in the leader's log at the previous poll. So it may be a
-second behind, whatever the write rate. If several learners keep up, the one whose zone has the fewest voters comes
-first.
+A learner keeps up if, at each poll, it has everything that was in the leader's log at the previous poll, and is under
+no suspicion of corruption. So it may be a second behind, whatever the write rate. If several learners keep up, the one
+whose zone has the fewest voters comes first.
 
 A learner stays on standby if there are enough voters, and is not added while a voter is disconnected: an additional
 voter would need a larger majority, which might then be missing. Replacing the unreachable voter is safe, because the
@@ -45,7 +45,8 @@ class ObservedMember:
     leads: bool = False
     is_reached_by_any: bool = False  # whether any member reaches it, even if the leader does not
     zone: str = ""  # its failure domain; members of one zone may fail together
-    match_index: int  # the index of the last entry of the leader's log that the member has
+    match_index: int  # the index of the last entry of the leader's log that the member has stored and applied
+    is_suspect: bool = False  # whether its data may be corrupt
     vote_after: float = 0.0  # seconds that a learner must keep up to be promoted; 0: no automatic promotion
     serves_as_learner: bool = False  # whether the member would still serve its clients as a learner
     priority: int = 0  # its --leader-priority
@@ -113,7 +114,7 @@ class Autopilot:
         unreachable_since = {}
         for member in members:
             if member.is_connected:
-                if member.match_index >= self._previous_last_index:
+                if member.match_index >= self._previous_last_index and not member.is_suspect:
                     keeping_up_since[member.id] = self.keeping_up_since.get(member.id, now)
             elif not member.is_reached_by_any:
                 unreachable_since[member.id] = self._unreachable_since.get(member.id, now)
@@ -227,6 +228,8 @@ class Autopilot:
             return "stays a learner" + _what_to_do(learner)
         if not learner.vote_after:
             return f"stays a learner until `kvctl member promote {learner.id:x}`: automatic promotion is off for it"
+        if learner.is_suspect:
+            return "stays a learner: it is under suspicion of corruption, or is still checking its store"
 
         since = self.keeping_up_since.get(learner.id)
         if since is None:

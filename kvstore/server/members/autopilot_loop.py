@@ -1,6 +1,7 @@
 """The autopilot loop: on the leader, it polls the members every second and carries out the autopilot's plan."""
 
 import asyncio
+from dataclasses import replace
 from typing import Final, final
 
 import structlog
@@ -9,6 +10,7 @@ from kvstore.errors import KvError
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
 from kvstore.server.members.autopilot import Autopilot, ObservedMember, Plan
+from kvstore.server.members.changes.soundness import is_suspect
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.leader_priority import LeaderPriority
@@ -107,6 +109,8 @@ class AutopilotLoop:
         unfit_reason = self._why_unfit(member.id, view)
         if view is None:
             view = MemberView(leader_priority=peers.views.priority_of(member.id), chosen_term=peers.views.chosen_term)
+        else:
+            match_index = min(match_index, view.index)
         return ObservedMember(
             id=member.id,
             name=peers.name_of(member.id),
@@ -116,6 +120,7 @@ class AutopilotLoop:
             is_reached_by_any=self._failure_detector.is_reached(member.id),
             zone=peers.views.zone_of(member.id),
             match_index=match_index,
+            is_suspect=is_suspect(self._replica, member.id, view),
             vote_after=view.vote_after_ms / 1000,
             serves_as_learner=view.learner_forwards,
             priority=view.leader_priority,
@@ -188,3 +193,5 @@ class AutopilotLoop:
                     await self._membership.roles.promote(plan.member)
         except KvError as error:
             log.info("could not change the voters yet", peer=self._peers.name_of(plan.member), reason=error.message)
+            blocked = replace(plan, text=f"{plan.text}; waiting, as {error.message.removeprefix('kvstore: ')}")
+            self.plans = [blocked if other is plan else other for other in self.plans]

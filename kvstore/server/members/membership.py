@@ -25,6 +25,7 @@ from kvstore.server.members.changes.clean_stops import CleanStops
 from kvstore.server.members.changes.learner_joins import LearnerJoins, new_member_id
 from kvstore.server.members.changes.reconfigurer import Reconfigurer
 from kvstore.server.members.changes.roles import RoleChanges
+from kvstore.server.members.changes.soundness import Soundness
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import CHANGE_MEMBERS, LeaderCalls
 from kvstore.server.members.peers import Peers
@@ -49,8 +50,9 @@ class Membership:
         self._reconfigurer = Reconfigurer(replica)
         # The changes for --join and for the autopilot wait in the same line as those of operators.
         self.joins = LearnerJoins(replica, peers, failure_detector, self._reconfigurer)
-        self.roles = RoleChanges(replica, calls, peers, failure_detector, self._checks, self._reconfigurer)
-        self.stops = CleanStops(replica, calls, peers, self._checks, self._reconfigurer)
+        soundness = Soundness(replica, calls, peers)
+        self.roles = RoleChanges(replica, peers, failure_detector, soundness, self._checks, self._reconfigurer)
+        self.stops = CleanStops(replica, calls, peers, soundness, self._reconfigurer)
         calls.methods[CHANGE_MEMBERS] = self._serve_rpc
 
     async def stop(self) -> None:

@@ -9,6 +9,7 @@ plans.
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final, final
 
 import structlog
@@ -19,6 +20,7 @@ from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.leader_calls import LOOK, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.members import Member
 from kvstore.version import VERSION
 
 log = structlog.get_logger(__name__)
@@ -47,8 +49,10 @@ class Overview:
 
     async def look(self) -> list[PeerStatus]:
         """Return the status of all members, sorted by id."""
-        members = self._peers.listed()
+        members = self._peers.listed() if self._replica.leader_id else self._peers.known()
         standings = await self._collect([member.id for member in members])
+        if not any(standing.leader == member for member, standing in standings.items()):
+            members = _with_newest_roles(members, list(standings.values()))
         highest_applied = max([standing.applied for standing in standings.values()], default=0)
 
         # The newest leader comes last, so its autopilot's plans override those of older leaders.
@@ -115,6 +119,7 @@ class Overview:
         replica = self._replica
         now = replica.now()
         source = self._waiting_room.overloaded_by
+        raft = replica.node.status()
         return Standing(
             member=replica.member_id,
             version=VERSION,
@@ -130,4 +135,19 @@ class Overview:
             shipping=self._shipping(),
             unfit=replica.node.fitness.problem,
             overload=None if source is None else Overload(**source._asdict()),
+            last_term=raft.last_term,
+            last_index=raft.last_index,
+            voters=sorted({*raft.configuration.voters, *raft.configuration.voters_outgoing}),
+            is_promoted_by_hand=not self._peers.vote_after,
         )
+
+
+def _with_newest_roles(members: list[Member], standings: list[Standing]) -> list[Member]:
+    """Return the members with the roles that count in an election, which are those of the most advanced log.
+
+    Votes may have moved while this member was down, and without a leader it cannot learn that from the log.
+    """
+    newest = max(standings, key=lambda standing: (standing.last_term, standing.last_index), default=Standing())
+    if not newest.voters:
+        return members
+    return [replace(member, is_learner=member.id not in newest.voters) for member in members]

@@ -5,14 +5,16 @@ those whose addition is still *pending* in the log, and those that a peer furthe
 For example, a member that has just joined knows itself, but has no row until it has applied its own addition.
 """
 
-from contextlib import suppress
-from typing import Final, NamedTuple, final
+from typing import NamedTuple, final
+
+import structlog
 
 from kvstore.errors import NO_LEADER
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.pb.peer_pb2 import MemberRow, MemberView
 from kvstore.server.members.connections import Connections
+from kvstore.server.members.former_votes import FormerVotes
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.member_lists import MemberLists, ReportedMembers
 from kvstore.server.members.own_limits import limits_of
@@ -25,7 +27,7 @@ from kvstore.version import ETCD_VERSION
 from raft.transport.grpc import GrpcTransport
 from raft.types import Configuration, Index, NodeId
 
-VOTED_FILE: Final = "was-voter"  # marker file: this member was added after the bootstrap and has been a voter
+log = structlog.get_logger(__name__)
 
 
 class PeerLink(NamedTuple):
@@ -50,9 +52,11 @@ class Peers:
         )
         self.rejections = Rejections(replica, self._lists, request_newer_lists=self.views.schedule_all)
 
-        initial_ids = [member.id for member in replica.cluster.first()]
-        self._was_voter = replica.member_id in initial_ids or (replica.config.data_dir / VOTED_FILE).exists()
-        self.is_stopping = False  # the server sets this, and `view` tells the peers
+        self._former_votes = FormerVotes(replica)
+        self._shared_names: dict[str, list[str]] = {}  # the ids of the members of each name that is not unique
+        # The server sets these two, and `view` tells the peers.
+        self.is_stopping = False
+        self.is_suspect = True
         self.refresh()
 
     # The table
@@ -105,6 +109,9 @@ class Peers:
 
     # All known members
 
+    def known(self) -> list[Member]:
+        return sorted(self._lists.known.values(), key=lambda member: member.id)
+
     def known_member(self, node_id: NodeId) -> Member | None:
         return self._lists.known.get(node_id)
 
@@ -137,14 +144,25 @@ class Peers:
         A demoted voter may do so, because its clients still call it.
         """
         config = self._replica.config
-        return config.learner_forwards or (config.demoted_forwards and self._was_voter)
+        return config.learner_forwards or (config.demoted_forwards and self._former_votes.was_voter)
+
+    @property
+    def vote_after(self) -> float:
+        """How long this member must keep up as a learner to be promoted. 0: only an operator promotes it."""
+        config = self._replica.config
+        if not config.vote_after and self._former_votes.has_lent_vote:
+            return config.lent_vote_after
+        return config.vote_after
 
     def publication(self) -> MemberPublish:
         """Return this member's name, client URLs and instance, as the basis of a new MemberPublish. Raises KvError."""
         own = self.own
         if own is None or not own.name:
             raise NO_LEADER.fresh()  # `KvServer._publish` has not completed yet
-        return MemberPublish(member=own.id, name=own.name, client_urls=own.client_urls, instance=own.instance)
+        config = self._replica.config  # the row may still have the name and the URLs of the previous start
+        return MemberPublish(
+            member=own.id, name=config.name, client_urls=config.advertise_client_urls, instance=own.instance
+        )
 
     def view(self) -> MemberView:
         """Return this member's view of the cluster, with the features that its release supports."""
@@ -175,10 +193,11 @@ class Peers:
             # What the autopilot needs to choose the voters and the leader
             member=replica.member_id,
             zone=config.zone,
-            vote_after_ms=round(config.vote_after * 1000),
+            vote_after_ms=round(self.vote_after * 1000),
             learner_forwards=self.forwards_as_learner,
             leader_priority=config.leader_priority,
             is_stopping=self.is_stopping,
+            is_suspect=self.is_suspect,
             lacks_majority=not self.reaches_majority(),
             chosen_term=self.views.chosen_term,
         )
@@ -203,20 +222,28 @@ class Peers:
     def on_configuration(self, configurations: list[tuple[Index, Configuration, bytes]]) -> None:
         """Raft calls this when the configurations in its log have changed."""
         self._lists.set_pending(configurations)
+        self._former_votes.set_configurations(configurations)
         self.refresh()
 
     def refresh(self) -> None:
         """Rebuild the member lists and pass their URLs to the transport. Exit if this member has been removed."""
         former_members = self.table()
         self._lists.rebuild()
-        self._remember_if_voter()
+        if self.own is not None:
+            self._former_votes.update(self.own)
+        self._warn_of_shared_names()
         self.rejections.on_members_changed()
         newly_removed = [member for member in former_members if member.id in self._lists.removed]
         self._connections.refresh(newly_removed)
 
-    def _remember_if_voter(self) -> None:
-        is_voter = self.own is not None and not self.own.is_learner
-        if is_voter and not self._was_voter:
-            self._was_voter = True
-            with suppress(OSError):  # this runs during apply, which must not fail
-                (self._replica.config.data_dir / VOTED_FILE).touch()
+    def _warn_of_shared_names(self) -> None:
+        """Every member warns, and so both a member that has joined under a name in use and those that it has joined."""
+        ids_by_name: dict[str, list[str]] = {}
+        for member in self.known():
+            if member.name:
+                ids_by_name.setdefault(member.name, []).append(f"{member.id:x}")
+        shared_names = {name: ids for name, ids in ids_by_name.items() if len(ids) > 1}
+        for name, ids in shared_names.items():
+            if ids != self._shared_names.get(name):
+                log.warning("several members have the same name; remove the one that is gone", name=name, members=ids)
+        self._shared_names = shared_names

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 from collections.abc import Callable
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.calls import membership
 from kvstore.rpc import ChannelTls
+from tests.e2e.command_line import tool
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member
 from tests.support.seed import seeds
@@ -33,11 +35,30 @@ def restart_all(members: list[Member], *, at_once: bool) -> None:
         member.wait_ready()
 
 
+def test_kvctl_names_missing_voters_and_members_that_get_no_vote_back(make_cluster: Callable[..., Cluster]) -> None:
+    def warning(*arguments: str) -> str:
+        done = tool("kvctl", f"--endpoints={cluster.endpoints[0]}", *arguments)
+        assert done.returncode == 0, done.stderr
+        assert "Warning" not in done.stdout
+        return done.stderr
+
+    with make_cluster(2) as cluster:
+        assert warning("member", "voters", "2") == warning("peers") == ""
+        assert warning("member", "voters", "3") == ""
+        assert "too few voters, 2 of the 3" in warning("peers")
+        assert re.search(r"get no vote back by themselves: m[12]", warning("member", "voters", "1"))
+
+
 @pytest.mark.long
+@pytest.mark.parametrize("voters", [None, 3])
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", seeds("REPLACING_SEED"))
 async def test_every_machine_is_replaced_twice_and_the_whole_cluster_restarts(
-    seed: int, make_cluster: Callable[..., Cluster], certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+    seed: int,
+    voters: int | None,
+    make_cluster: Callable[..., Cluster],
+    certificates: Certificates,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # A machine takes minutes to boot, but here all three can be replaced between two polls of a client.
     monkeypatch.setattr(membership, "POLL_SECONDS", 0.2)
@@ -46,6 +67,8 @@ async def test_every_machine_is_replaced_twice_and_the_whole_cluster_restarts(
     options = {"tls": tls, "timeout": WAIT_SECONDS, "dial_timeout": WAIT_SECONDS}
     with make_cluster(3, tls=certificates) as cluster:
         async with Client(cluster.endpoints, **options) as client:
+            if voters:
+                await client.set_voters(voters)
             await add_users(client)
         async with steady_load(cluster.endpoints, ttl=20, pause=0.05, **options):
             for _ in range(2):

@@ -105,7 +105,7 @@ class ChangeChecks:
         member = self._peers.row(promoted_id)
         if member is None:
             raise MEMBER_NOT_FOUND.fresh()
-        if self.is_behind(promoted_id):
+        if self._is_behind(promoted_id):
             raise LEARNER_NOT_READY.fresh()
 
         voters = self._peers.voters()
@@ -116,7 +116,7 @@ class ChangeChecks:
         if not member.is_learner:
             raise NOT_A_LEARNER.fresh()
 
-    def is_behind(self, member_id: int) -> bool:
+    def _is_behind(self, member_id: int) -> bool:
         """Whether the member has too little of the leader's log to be promoted."""
         progress = self._replica.node.status().progress
         if member_id not in progress:

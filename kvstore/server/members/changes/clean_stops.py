@@ -4,7 +4,8 @@ A stopping member calls the leader, and keeps voting until it has the response. 
 *stay*: they respond, and are not stopping. Only if these are no quorum do learners take over votes, and no more of them
 than the quorum needs. For example, with the voters A (down), B (stopping) and C, the learner D takes the vote of A.
 
-Voters that are down lose their votes before stopping ones, because a stop may be just a restart.
+A stop may be just a restart. So only a sound learner gets a vote (soundness.py), voters that are down lose their votes
+before stopping ones, and a member that has lost its vote here can get it back (former_votes.py).
 
 Each step is an ordinary change of Raft's configuration. So it may be interrupted at any point, as when the whole
 cluster is stopped: the next leader completes or discards it.
@@ -18,8 +19,8 @@ import structlog
 from kvstore.errors import NOT_LEADER, Code, KvError
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
-from kvstore.server.members.changes.checks import ChangeChecks
 from kvstore.server.members.changes.reconfigurer import Reconfigurer
+from kvstore.server.members.changes.soundness import Soundness, unsound_error
 from kvstore.server.members.leader_calls import PREPARE_STOP, LeaderCalls
 from kvstore.server.members.member_views import query_members
 from kvstore.server.members.peers import Peers
@@ -31,19 +32,19 @@ WAIT_SECONDS: Final = 10.0  # the longest delay of a stop; the deployments kill 
 CALL_SECONDS: Final = 5.0  # leaves time to call the successor of a leader that hangs
 RETRY_SECONDS: Final = 0.1
 REDIAL_SECONDS: Final = 1.25  # the longest backoff of a channel between members, with its jitter
-USUAL_LAG_ENTRIES: Final = 100  # under load even a current learner lags, which must not outweigh its zone
 
 
 @final
 class CleanStops:
     def __init__(
-        self, replica: Replica, calls: LeaderCalls, peers: Peers, checks: ChangeChecks, reconfigurer: Reconfigurer
+        self, replica: Replica, calls: LeaderCalls, peers: Peers, soundness: Soundness, reconfigurer: Reconfigurer
     ) -> None:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._checks = checks
+        self._soundness = soundness
         self._reconfigurer = reconfigurer
+        self._obstacle = ""  # why the last call to the leader failed
         calls.methods[PREPARE_STOP] = self._serve_rpc
 
     # On the stopping member
@@ -62,7 +63,9 @@ class CleanStops:
             # Without a majority nothing can be changed, so the last members of a cluster stop at once.
             while not calling.done() and self._peers.reaches_majority():
                 if self._replica.now() >= deadline:
-                    log.warning("stopping although the leader has not confirmed that a quorum remains")
+                    log.warning(
+                        "stopping although the leader has not confirmed that a quorum remains", reason=self._obstacle
+                    )
                     return
                 await asyncio.wait([calling], timeout=RETRY_SECONDS)
         finally:
@@ -75,7 +78,7 @@ class CleanStops:
             except KvError as error:
                 if error.code is Code.UNIMPLEMENTED:  # the leader runs an older release
                     return
-                log.debug("the leader is not ready for this member's stop", reason=error.message)
+                self._obstacle = error.message
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 return
@@ -102,24 +105,20 @@ class CleanStops:
         if missing <= 0 or missing > len(learners):
             return False
 
+        problems = await self._soundness.problems(learners)
+        sound = [member for member in learners if member not in problems]
+        if missing > len(sound):
+            raise unsound_error(problems)  # the stopping member calls again, since a learner may be about to catch up
+
         zones = [views[voter].zone for voter in voters & staying]
-        learner = min(learners, key=lambda member: (self._lag(member), zones.count(views[member].zone)))
+        learner = min(sound, key=lambda member: zones.count(views[member].zone))
         # The leader comes last, since it must step down when it loses its vote.
         voter = min(sorted(voters - staying), key=lambda member: (member in views, member == self._replica.member_id))
-        self._checks.check_promote(learner)  # if the learner is still behind, the stopping member calls again
         with recording("AutopilotPromote", request={"ID": f"{learner:x}", "replaces": f"{voter:x}"}):
-            await self._reconfigurer.commit_replacement(voter, learner)
+            await self._reconfigurer.commit_replacement(voter, learner, is_for_stop=True)
         name_of = self._peers.name_of
         log.info("moved a vote, so that a stop keeps the quorum", learner=name_of(learner), voter=name_of(voter))
         return True
-
-    def _lag(self, learner: int) -> float:
-        """Return how many entries the learner lacks beyond the usual. Once it votes, writes wait until it has them."""
-        status = self._replica.node.status()
-        progress = status.progress.get(learner)
-        if progress is None or progress.snapshot_index or self._checks.is_behind(learner):
-            return float("inf")
-        return max(0, status.last_index - progress.match_index - USUAL_LAG_ENTRIES)
 
     async def _query_connected(self) -> dict[int, MemberView]:
         """Return the views of the members that respond, including this one."""

@@ -94,9 +94,10 @@ class Reconfigurer:
         except Stopped:
             raise STOPPED.fresh() from None
 
-    async def commit_replacement(self, voter: int, learner: int) -> None:
+    async def commit_replacement(self, voter: int, learner: int, *, is_for_stop: bool = False) -> None:
         """Promote the learner and demote the voter in one change."""
-        change = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner), replaces=voter)
+        promoted = rpc_pb2.Member(ID=learner)
+        change = MemberChange(op=MemberChange.PROMOTE, member=promoted, replaces=voter, is_for_stop=is_for_stop)
         await self.commit(change, voters=(learner,), learners=(voter,))
 
     async def commit_removal(self, member: int) -> None:
