@@ -21,9 +21,10 @@ from kvstore.cli.help import Group as HelpGroup
 from kvstore.cli.process import end
 from kvstore.kvctl.conversion import skip_needless_conversions
 from kvstore.kvctl.failures import EXIT_CODES_HELP, Failure, usage
+from kvstore.kvctl.help import CommandsFirst
 from kvstore.kvctl.invocation import report, root_options, subcommand
 
-# The subcommands of each module in commands/, in the order of the help text.
+# The subcommands of each module in commands/, in the order of their group's help text.
 MODULES: Final = {
     "keys": ("put", "get", "del", "txn", "watch"),
     "ttl": ("ttl", "expire", "increment"),
@@ -146,7 +147,7 @@ def function_name(path: str) -> str:
     return path.replace(" ", "_").replace("-", "_")
 
 
-class Group(HelpGroup):
+class Group(CommandsFirst, HelpGroup):
     """A group that builds its commands lazily: `commands` maps each name to a factory."""
 
     commands: Any
@@ -165,7 +166,7 @@ class Group(HelpGroup):
         return name, command, rest
 
 
-class SubcommandWithGroup(Command):
+class SubcommandWithGroup(CommandsFirst, Command):
     """A subcommand that is also a group, such as `kvctl history KEY` and `kvctl history log`."""
 
     @cached_property
@@ -192,7 +193,7 @@ def build() -> Group:
     # users run `kvctl completion` instead.
     completing = "_KVCTL_COMPLETE" in os.environ
     app = typer.Typer(cls=Group, add_completion=completing, context_settings=_CONTEXT_SETTINGS)
-    app.callback(help=f"The command-line client for kvstore and etcd clusters.\n\n{EXIT_CODES_HELP}")(root_options)
+    app.callback(help="The command-line client for kvstore and etcd clusters.", epilog=EXIT_CODES_HELP)(root_options)
     root = typer.main.get_command(app)
     assert isinstance(root, Group)
     skip_needless_conversions(root, root_options)

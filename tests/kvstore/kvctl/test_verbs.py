@@ -1,6 +1,7 @@
 """Tests behaviour specific to kvctl: exit codes, errors, the position of options, shell completion and history."""
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -193,6 +194,27 @@ def test_help_has_examples_and_exit_codes() -> None:
         text = run("kvctl", *subcommand.split(), "--help").ok().decode()
         assert "Exit codes" in text
         assert f"kvctl {subcommand}" in text.replace("Usage: kvctl", "") or subcommand == "version"
+
+
+def test_help_lists_each_command_once_and_before_the_options() -> None:
+    text = run("kvctl", "--help").ok().decode()
+    commands, _, options = text.partition("\nOptions:\n")
+    listed = re.findall(r"^  (\S+)", commands, re.MULTILINE)
+    assert sorted(listed) == sorted({path.split()[0] for path in SUBCOMMANDS})
+    assert "\nKeys, watches and history:\n  put " in commands
+    assert listed[:6] == ["put", "get", "del", "txn", "watch", "history"]
+    assert "--endpoints" in options
+    assert "Exit codes" in options
+
+
+@pytest.mark.parametrize(
+    ("group", "first", "alias"), [("history", "log", "budget"), ("subscription", "list", "parked")]
+)
+def test_help_of_a_group_lists_its_commands_before_the_options(group: str, first: str, alias: str) -> None:
+    commands, _, options = run("kvctl", group, "--help").ok().decode().partition("\nOptions:\n")
+    assert f"\nCommands:\n  {first} " in commands
+    assert alias not in commands
+    assert "--help" in options
 
 
 def test_every_registered_subcommand_can_be_built_and_has_help() -> None:
