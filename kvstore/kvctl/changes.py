@@ -15,9 +15,10 @@ from kvstore.common import times
 from kvstore.common.times import EXAMPLES, last_nanosecond, shown_ns
 from kvstore.kvctl import printers
 from kvstore.kvctl.failures import as_usage, usage
-from kvstore.kvctl.formats import flush, joined, say, text_of, write, write_fields, write_json, write_table
+from kvstore.kvctl.formats import flush, joined, say, text_of, write, write_fields, write_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import open_table
 
 TITLES: Final = ("REVISION", "TIME", "MEMBER", "TYPE", "KEY", "VALUE")
 OPTIONAL_TITLES: Final = ("TTL", "USER")  # a table omits these columns if they are empty
@@ -107,36 +108,27 @@ def revision_text(revision: int, time_ns: int) -> str:
 
 async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tuple[Change | None, int]:
     """Print the changes, and return the last change and the number printed."""
-    rows: list[tuple[str, ...]] = []
     last_change = None
     count = 0
     has_erased = False
-    async for change in changes:
-        last_change = change
-        count += 1
-        has_erased |= change.event.kv.erased
-        if session.write_out is WriteOut.TABLE:
-            rows.append((*columns(change), ttl_text(change), text_of(change.user.encode())))
-        else:
-            print_change(session, change)
-    if session.write_out is WriteOut.TABLE:
-        _write_changes_table(rows)
+    with open_table(session, (*TITLES, *OPTIONAL_TITLES), optional=OPTIONAL_TITLES) as add_row:
+        async for change in changes:
+            last_change = change
+            count += 1
+            has_erased |= change.event.kv.erased
+            if session.is_for_people:
+                add_row(_table_row(change, with_member=session.write_out is WriteOut.TABLE))
+            else:
+                print_change(session, change)
     if has_erased:
         say("Some of these values were erased; `kvctl history erasures` shows by whom and when")
     return last_change, count
 
 
-def _write_changes_table(rows: list[tuple[str, ...]]) -> None:
-    all_titles = (*TITLES, *OPTIONAL_TITLES)
-    shown_columns = []
-    for column, title in enumerate(all_titles):
-        has_text = any(row[column] for row in rows)
-        if has_text or title not in OPTIONAL_TITLES:
-            shown_columns.append(column)
-
-    titles = [all_titles[column] for column in shown_columns]
-    cells = [[row[column] for column in shown_columns] for row in rows]
-    write_table(titles, cells)
+def _table_row(change: Change, *, with_member: bool) -> tuple[str, ...]:
+    """Return a change's cells. In 80 columns, the member's ID would leave no room for the key and the value."""
+    revision, time, member, *event = columns(change)
+    return revision, time, member if with_member else "", *event, ttl_text(change), text_of(change.user.encode())
 
 
 def print_change(session: Session, change: Change) -> None:

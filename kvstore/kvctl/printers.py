@@ -7,7 +7,6 @@ and the others return a value. `present(...)` builds a dict of those arguments t
 """
 
 import json
-from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from typing import Any
 
@@ -37,10 +36,10 @@ from kvstore.kvctl.formats import (
     write,
     write_fields,
     write_json,
-    write_table,
 )
 from kvstore.kvctl.settings import WriteOut
 
+KV_TITLES = ("KEY", "VALUE", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE")
 _RESPONSE_NAMES: dict[type[OpResult], str] = {
     GetResult: "response_range",
     PutResult: "response_put",
@@ -192,11 +191,9 @@ def value_text(kv: KeyValue) -> str:
     return "(erased)" if kv.erased else text_of(kv.value)
 
 
-def write_kvs_table(kvs: Iterable[KeyValue], value: Callable[[KeyValue], str] = lambda kv: text_of(kv.value)) -> None:
-    rows = [
-        (text_of(kv.key), value(kv), kv.create_revision, kv.mod_revision, kv.version, f"{kv.lease:x}") for kv in kvs
-    ]
-    write_table(("KEY", "VALUE", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE"), rows)
+def kv_row(kv: KeyValue, value: str) -> tuple[object, ...]:
+    """Return the cells under KV_TITLES."""
+    return text_of(kv.key), value, kv.create_revision, kv.mod_revision, kv.version, f"{kv.lease:x}"
 
 
 def event_json(event: Event) -> dict[str, Any]:

@@ -38,12 +38,12 @@ class Session:
 
     @property
     def is_for_people(self) -> bool:
-        """Whether the output is meant for people: a table, or simple output on a terminal.
+        """Whether the output is meant for people: with `-w table`, or on a terminal if the user chose no format.
 
         Scripts may parse any other output, so its format must stay the same between releases.
         """
         if self.write_out is WriteOut.SIMPLE:
-            return sys.stdout.isatty()
+            return not self.settings.has_write_out and sys.stdout.isatty()
         return self.write_out is WriteOut.TABLE
 
     @property
@@ -138,14 +138,12 @@ class Session:
             for line in lines:
                 write(line)
 
-    def show_rows(
-        self, document: Any, titles: Sequence[str], rows: Iterable[Sequence[object]], separator: str = ", "
-    ) -> None:
-        """Print the document with `-w json`, a table with `-w table`, and otherwise one line for each row."""
+    def show_rows(self, document: Any, titles: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+        """Print as etcdctl does: the document with `-w json`, a table with `-w table`, and otherwise a line per row."""
         if self.write_out is WriteOut.TABLE:
             write_table(titles, rows)
         else:
-            self.show(document, *(separator.join(map(cell, row)) for row in rows))
+            self.show(document, *(", ".join(map(cell, row)) for row in rows))
 
 
 # Annotations for a subcommand's `session` parameter that restrict its output formats. Other formats are usage errors.

@@ -77,6 +77,7 @@ class Settings:
     user: str = ""
     password: str = field(default="", repr=False)
     token_file: Path | None = None
+    has_write_out: bool = False  # whether the user chose the format, in any layer
 
     @property
     def asks_for_tls(self) -> bool:
@@ -86,7 +87,8 @@ class Settings:
 def resolve(flags: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
     """Merge the command-line options (`flags`), the environment and the config file. Raises SettingsError."""
     layers = _with_one_identity(_layers(flags, environment))
-    values = Values(OPTIONS, _merged(_with_url_expanded(layers)))
+    options = _merged(_with_url_expanded(layers))
+    values = Values(OPTIONS, options)
 
     endpoints = _discover_endpoints(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
@@ -116,6 +118,7 @@ def resolve(flags: Mapping[str, str], environment: Mapping[str, str]) -> Setting
         user=user,
         password=password,
         token_file=_readable_file(values, "token-file"),
+        has_write_out="write-out" in options,
     )
 
 

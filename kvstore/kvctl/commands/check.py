@@ -12,9 +12,9 @@ from zlib import crc32
 import typer
 
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import base64_text, escaped, quote, say, write_table
+from kvstore.kvctl.formats import base64_text, escaped, quote, say
 from kvstore.kvctl.session import NoFields, Session
-from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -125,9 +125,9 @@ def _print_members(session: Session, rows: Iterable[dict[str, Any]]) -> None:
 
 def write_labelled(session: Session, document: Any, rows: list[dict[str, str]], titles: Iterable[str]) -> None:
     """Print rows, each a dict from column title to text. A table omits the columns that no row has."""
-    if session.write_out is WriteOut.TABLE:
+    if session.is_for_people:
         used = [title for title in titles if any(title in row for row in rows)]
-        write_table([title.upper() for title in used], [[row.get(title, "") for title in used] for row in rows])
+        show_table(session, [title.upper() for title in used], [[row.get(title, "") for title in used] for row in rows])
     else:
         session.show(document, *map(_labelled_line, rows))
 

@@ -31,7 +31,7 @@ from kvstore.kvctl.arguments import (
 )
 from kvstore.kvctl.commands.ttl import parse_ttl
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import flush, write
+from kvstore.kvctl.formats import flush, text_of, write, write_table
 from kvstore.kvctl.printers import write_result
 from kvstore.kvctl.session import NoTable, Session
 from kvstore.kvctl.settings import WriteOut
@@ -184,7 +184,7 @@ async def get(
 
 def _print_keys(session: Session, result: GetResult, count_only: bool, print_value_only: bool) -> None:
     if session.write_out is WriteOut.TABLE:
-        printers.write_kvs_table(result.kvs)
+        write_table(printers.KV_TITLES, [printers.kv_row(kv, text_of(kv.value)) for kv in result.kvs])
     elif session.write_out is WriteOut.SIMPLE and count_only:
         write(str(result.count))
     elif print_value_only:

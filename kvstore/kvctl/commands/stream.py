@@ -6,7 +6,8 @@ import typer
 
 from kvstore.kvctl.arguments import value_bytes
 from kvstore.kvctl.formats import base64_text, text_of
-from kvstore.kvctl.session import SimpleOrJson
+from kvstore.kvctl.session import NoFields, SimpleOrJson
+from kvstore.kvctl.tables import open_table
 
 Stream = Annotated[str, typer.Argument(help="The name of the stream, which is the prefix of its keys.")]
 
@@ -36,7 +37,7 @@ async def stream_append(
 
 
 async def stream_read(
-    session: SimpleOrJson,
+    session: NoFields,
     stream: Stream,
     after: Annotated[int, typer.Option(min=0, help="Print only the events with higher numbers.")] = 0,
     limit: Annotated[int, typer.Option(min=0, help="Print at most this many events. 0 means all.")] = 0,
@@ -47,6 +48,10 @@ async def stream_read(
 
     kvctl stream read accounts/7 --after 2
     """
-    async for event in session.client.read_stream(stream, after=after, limit=limit):
-        document = {"number": event.number, "revision": event.revision, "value": base64_text(event.value)}
-        session.show(document, f"{event.number}\t{text_of(event.value)}")
+    with open_table(session, ("NUMBER", "VALUE")) as add_row:
+        async for event in session.client.read_stream(stream, after=after, limit=limit):
+            if session.is_for_people:
+                add_row((event.number, text_of(event.value)))
+            else:
+                document = {"number": event.number, "revision": event.revision, "value": base64_text(event.value)}
+                session.show(document, f"{event.number}\t{text_of(event.value)}")

@@ -18,11 +18,11 @@ from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import from_arguments, point_option
 from kvstore.kvctl.commands.task.arguments import dead_letter_condition
 from kvstore.kvctl.commands.task.output import last_line, record_json
-from kvstore.kvctl.commands.topic import message_json, message_line
+from kvstore.kvctl.commands.topic import message_json, message_line, message_row
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, present, text_of, write, write_json, write_table
-from kvstore.kvctl.session import Session, SimpleOrJson
-from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.formats import escaped, present, text_of, write, write_json
+from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
+from kvstore.kvctl.tables import open_table, show_table
 
 if TYPE_CHECKING:
     from kvstore.client.consumer import DeadLetter
@@ -41,6 +41,7 @@ TITLES: Final = (
     "ACTIVE",
     "GAP",
 )
+DEAD_LETTER_TITLES: Final = ("ID", "REVISION", "TIME", "KEY", "VALUE", "HEADERS", "ERROR")
 
 Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
 
@@ -55,23 +56,21 @@ async def subscription_list(session: Session) -> None:
     kvctl subscription list -w table
     """
     subscriptions = await session.client.tasks.subscriptions()
-    if session.write_out is WriteOut.TABLE:
-        write_table(TITLES, [_row(subscription) for subscription in subscriptions])
+    if session.is_for_people:
+        show_table(session, TITLES, map(_row, subscriptions))
         return
     for subscription in subscriptions:
-        session.show(record_json(subscription), _line(subscription, session.is_for_people))
+        session.show(record_json(subscription), _line(subscription))
 
 
-def _line(subscription: "SubscriptionInfo", is_for_people: bool) -> str:
-    """Return a one-line summary. Output for scripts keeps the words of earlier releases."""
-    dead_letters = "dead-lettered" if is_for_people else "parked"
-    consumers = "consumers" if is_for_people else "readers"
+def _line(subscription: "SubscriptionInfo") -> str:
+    """Return the line for scripts, which keeps the words of earlier releases."""
     counts = (
         f"{_backlog_text(subscription)} waiting",
         f"{subscription.delayed} delayed",
         f"{subscription.running} running",
-        f"{subscription.dead_letters} {dead_letters}",
-        f"{subscription.consumers} {consumers} of {_source_text(subscription)}",
+        f"{subscription.dead_letters} parked",
+        f"{subscription.consumers} readers of {_source_text(subscription)}",
     )
     line = f"{escaped(subscription.name)}: {', '.join(counts)}"
 
@@ -200,7 +199,7 @@ async def subscription_set(
 
 
 async def subscription_dead_letters(
-    session: SimpleOrJson,
+    session: NoFields,
     name: Name,
     ids: Annotated[
         list[str] | None, typer.Argument(metavar="[ID]...", help="Select only these dead letters.", show_default=False)
@@ -223,15 +222,19 @@ async def subscription_dead_letters(
 
     if_state = await dead_letter_condition(session.client) if discard else ""
     skipped: Counter[str] = Counter()  # the number of refused retries, by reason
-    async for letter in session.client.dead_letters(name, *(ids or ())):
-        _print_dead_letter(session, letter)
-        if retry:
-            try:
-                await session.client.tasks.retry(letter.id)
-            except PreconditionFailed as error:
-                skipped[error.message] += 1
-        elif discard:
-            await _discard(session, letter, if_state)
+    with open_table(session, DEAD_LETTER_TITLES) as add_row:
+        async for letter in session.client.dead_letters(name, *(ids or ())):
+            if session.is_for_people:
+                add_row(_dead_letter_row(letter))
+            else:
+                _print_dead_letter(session, letter)
+            if retry:
+                try:
+                    await session.client.tasks.retry(letter.id)
+                except PreconditionFailed as error:
+                    skipped[error.message] += 1
+            elif discard:
+                await _discard(session, letter, if_state)
 
     if skipped:
         raise Failure("; ".join(f"skipped {number}: {reason}" for reason, number in skipped.items()))
@@ -244,6 +247,12 @@ async def _discard(session: Session, letter: "DeadLetter", if_state: str) -> Non
         await session.client.tasks.cancel(letter.id)
 
 
+def _dead_letter_row(letter: "DeadLetter") -> tuple[str, ...]:
+    # If retention has pruned the message, only its key is known.
+    content = message_row(letter.message) if letter.message else ("", "", text_of(letter.key), "", "")
+    return letter.id, *content, last_line(letter.error)
+
+
 def _print_dead_letter(session: Session, letter: "DeadLetter") -> None:
     if session.is_json:
         document = present(id=letter.id, error=letter.error, attempts=letter.attempts)
@@ -251,7 +260,6 @@ def _print_dead_letter(session: Session, letter: "DeadLetter") -> None:
             document |= message_json(letter.message)
         write_json(document)
     else:
-        # If retention has pruned the message, only its key is known.
         content = message_line(letter.message) if letter.message else text_of(letter.key)
         write(f"{escaped(letter.id)}\t{content}\t{escaped(last_line(letter.error))}")
 

@@ -9,11 +9,12 @@ from kvstore.client.types import ClusterTime
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, write, write_json
-from kvstore.kvctl.session import SimpleOrJson
+from kvstore.kvctl.session import NoFields
+from kvstore.kvctl.tables import show_table
 
 
 async def time(
-    session: SimpleOrJson,
+    session: NoFields,
     correct: Annotated[
         bool,
         typer.Option("--correct", help="Set the cluster time back or forward to the members' clocks. Requires root."),
@@ -57,8 +58,12 @@ async def time(
     write(f"cluster time: {iso_time(cluster.time_ns)}, {_difference(cluster.ahead)}")
     if not cluster.is_agreed:
         write("no majority of the voters agrees on the time")
-    for clock in cluster.clocks:
-        write(f"{clock.member.id:x}, {escaped(clock.member.name)}, {_difference(clock.skew)}")
+    rows = [(f"{clock.member.id:x}", escaped(clock.member.name), _difference(clock.skew)) for clock in cluster.clocks]
+    if session.is_for_people:
+        show_table(session, ("ID", "NAME", "SKEW"), rows)
+    else:
+        for row in rows:
+            write(", ".join(row))
 
 
 def _difference(seconds: float | None) -> str:

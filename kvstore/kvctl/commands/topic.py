@@ -14,16 +14,20 @@ from kvstore.kvctl.changes import from_arguments, iso_time, point_option
 from kvstore.kvctl.commands.access.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of
-from kvstore.kvctl.session import SimpleOrJson
+from kvstore.kvctl.session import NoFields, SimpleOrJson
+from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
     from kvstore.client import TopicLimits
 
 
-async def topic_list(session: SimpleOrJson) -> None:
+async def topic_list(session: NoFields) -> None:
     """List all topics that have messages."""
     names = await session.client.topics()
-    session.show(names, *map(escaped, names))
+    if session.is_for_people:
+        show_table(session, ("TOPIC",), [(name,) for name in names])
+    else:
+        session.show(names, *map(escaped, names))
 
 
 async def topic_publish(
@@ -97,7 +101,7 @@ async def topic_follow(
 
 
 async def topic_limit(
-    session: SimpleOrJson,
+    session: NoFields,
     topic: Annotated[str, typer.Argument(help="The name of the topic. If omitted, all limits are printed.")] = "",
     max_age: Annotated[str | None, typer.Option(help="Age of the oldest message, such as 12h.")] = None,
     max_bytes: Annotated[str | None, typer.Option(help="Size of the messages, such as 500MB.")] = None,
@@ -130,7 +134,10 @@ async def topic_limit(
             topic, max_age=age, max_bytes=size_limit, max_messages=max_messages, keep_keys=keep_keys
         )
         topics = [changed]
-    session.show(list(map(_limits_json, topics)), *map(_limits_line, topics))
+    if session.is_for_people:
+        show_table(session, ("TOPIC", "MAX AGE", "MAX BYTES", "MAX MESSAGES", "KEEPS KEYS"), map(_limits_row, topics))
+    else:
+        session.show(list(map(_limits_json, topics)), *map(_limits_line, topics))
 
 
 def _parse_age(text: str | None) -> float | None:
@@ -151,19 +158,28 @@ def _limits_json(limits: "TopicLimits") -> dict[str, Any]:
     return fields
 
 
-def _limits_line(limits: "TopicLimits") -> str:
-    if limits.keep_keys:
-        return f"{escaped(limits.topic)}: keeps its keys"
+def _limits_row(limits: "TopicLimits") -> tuple[object, ...]:
     age = duration(limits.max_age) if limits.max_age else "unlimited"
     size_limit = size(limits.max_bytes) if limits.max_bytes else "unlimited"
-    messages = limits.max_messages or "unlimited"
-    return f"{escaped(limits.topic)}: age {age}, bytes {size_limit}, messages {messages}"
+    return escaped(limits.topic), age, size_limit, limits.max_messages or "unlimited", limits.keep_keys
+
+
+def _limits_line(limits: "TopicLimits") -> str:
+    topic, age, size_limit, messages, keeps_keys = _limits_row(limits)
+    if keeps_keys:
+        return f"{topic}: keeps its keys"
+    return f"{topic}: age {age}, bytes {size_limit}, messages {messages}"
+
+
+def message_row(message: Message) -> tuple[str, ...]:
+    """Return a message's revision, time, key, value and headers."""
+    headers = " ".join(f"{escaped(name)}={escaped(text)}" for name, text in message.headers.items())
+    change = message.change
+    return str(change.revision), iso_time(change.time_ns), text_of(message.key), text_of(message.value), headers
 
 
 def message_line(message: Message) -> str:
-    headers = " ".join(f"{escaped(name)}={escaped(text)}" for name, text in message.headers.items())
-    change = message.change
-    columns = [str(change.revision), iso_time(change.time_ns), text_of(message.key), text_of(message.value)]
+    *columns, headers = message_row(message)
     if headers:
         columns.append(headers)
     return "\t".join(columns)

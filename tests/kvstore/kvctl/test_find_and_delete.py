@@ -67,6 +67,7 @@ async def test_tasks_are_found_by_each_filter_and_shown_to_people_and_scripts(
         assert (await kvctl("task", "list", "--workflows", wrong)).code == 2
 
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "200")
     _, middle, waiter, order = (await kvctl("task", "list", "--workflows", "--since=1h ago")).out.splitlines()
     assert middle.split()[:3] == ["middle", "middle('')", "completed"]
     assert (waiter.split()[2], waiter.endswith(" so far  waits for signal go")) == ("suspended", True)
@@ -81,7 +82,7 @@ async def test_tasks_are_found_by_each_filter_and_shown_to_people_and_scripts(
         "ENTRY",
         "1",
     ]
-    assert " 0 dead-lettered, " in (await kvctl("task", "queue")).out
+    assert " DEAD-LETTERED " in (await kvctl("task", "queue")).out
 
 
 async def test_old_member_never_passes_for_one_that_filters(

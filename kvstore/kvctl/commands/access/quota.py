@@ -11,9 +11,9 @@ import typer
 from kvstore.client.errors import ClientError, Unimplemented
 from kvstore.common.sizes import parse_bytes
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import base64_text, duration, quote, say, size, write, write_json, write_table
+from kvstore.kvctl.formats import base64_text, duration, quote, say, size, write, write_json
 from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
-from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
     from kvstore.client import Client, PrefixQuota, UserQuota
@@ -199,10 +199,10 @@ def _write_quotas(session: Session, prefixes: "Sequence[PrefixQuota]", users: "S
     if session.is_json:
         encoded = [asdict(quota) | {"prefix": base64_text(quota.prefix)} for quota in prefixes]
         write_json({"prefixes": encoded, "users": list(map(asdict, users))})
-    elif session.write_out is WriteOut.TABLE:
+    elif session.is_for_people:
         for titles, rows in ((PREFIX_TITLES, prefix_rows), (USER_TITLES, user_rows)):
             if rows:
-                write_table(titles, rows)
+                show_table(session, titles, rows)
     else:
         for prefix, used_bytes, keys in prefix_rows:
             write(f"prefix {prefix}: bytes {used_bytes}, keys {keys}")

@@ -18,6 +18,7 @@ from kvstore.common.times import shown_ns
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import NoFields, Session
+from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
     from kvstore.backup.complete.catalog import Catalog, Summary
@@ -158,4 +159,7 @@ def ambiguity_warning(catalog: "Catalog") -> str | None:
 
 
 def _show_rows(session: Session, document: Any, titles: Sequence[str], rows: Iterable[list[str]]) -> None:
-    session.show_rows(document, titles, [[escaped(cell) for cell in row] for row in rows], "\t")
+    if session.is_for_people:
+        show_table(session, titles, rows)
+    else:
+        session.show(document, *("\t".join(map(escaped, row)) for row in rows))

@@ -8,9 +8,9 @@ from kvstore.backup.complete.archive import Listed, list_backups
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.kvctl.commands.backup.output import TITLES, backup_json, backup_row
 from kvstore.kvctl.failures import Failure, reported
-from kvstore.kvctl.formats import say, write_table
+from kvstore.kvctl.formats import say
 from kvstore.kvctl.session import NoFields
-from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import show_table
 
 
 async def backup_list(
@@ -26,8 +26,8 @@ async def backup_list(
     with reported(folder):
         backups = _find_backups(folder)
 
-    if session.write_out is WriteOut.TABLE:
-        write_table(TITLES, map(backup_row, backups))
+    if session.is_for_people:
+        show_table(session, TITLES, map(backup_row, backups))
     else:
         lines = ["\t".join(backup_row(backup)).rstrip() for backup in backups]
         session.show([backup_json(backup) for backup in backups], *lines)

@@ -16,15 +16,16 @@ from kvstore.client.types import prefix_end
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.arguments import Prefix, Yes
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import base64_text, counted, flush, quote, say, write, write_json
-from kvstore.kvctl.session import Session, SimpleOrJson
-from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.formats import base64_text, counted, escaped, flush, quote, say, write, write_json
+from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
+from kvstore.kvctl.tables import show_table
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
 
+ERASURE_TITLES: Final = ("NUMBER", "TIME", "USER", "KEYS", "VALUES")
 POLL_SECONDS: Final = 0.25
 PROBLEM_SECONDS: Final = 3.0  # `erase` gives up when all unfinished members have reported a problem for this long
 # Scripts match the beginning of this line.
@@ -86,7 +87,7 @@ async def history_erase(
         say(f"The current value of {counted(result.kept, 'key')} was not erased, even if it equals a past one.")
 
 
-async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
+async def history_erasures(session: NoFields, wait: Wait = "0s") -> None:
     """Print who erased what and when, and whether any member's files may still hold erased values.
 
     The exit code is 1 if a member has not finished or cannot be reached.
@@ -106,9 +107,11 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
     if session.is_json:
         document = {"erasures": [_erasure_json(erasure) for erasure in reversed(erasures)]}
         write_json(document | members_json(status, newest_number))
+    elif session.is_for_people:
+        show_table(session, ERASURE_TITLES, map(_erasure_row, reversed(erasures)))
     else:
         for erasure in reversed(erasures):
-            write(_erasure_line(erasure))
+            write("\t".join(_erasure_row(erasure)))
     if erasures:
         report_outcome(session, status, newest_number)
     else:
@@ -124,10 +127,10 @@ async def _read_all_pages(client: "Client", first_page: "Erasures") -> "list[Era
     return erasures
 
 
-def _erasure_line(erasure: "Erasure") -> str:
+def _erasure_row(erasure: "Erasure") -> tuple[str, ...]:
     user = quote(erasure.user.encode()) if erasure.user else "(authentication off)"
     time_text = shown_ns(erasure.time_ns)
-    return f"{erasure.number}\t{time_text}\t{user}\t{_keys_text(erasure)}\tup to revision {erasure.revision}"
+    return str(erasure.number), time_text, user, _keys_text(erasure), f"up to revision {erasure.revision}"
 
 
 def _plan_lines(plan: "EraseResult") -> list[str]:
@@ -193,7 +196,7 @@ async def _poll_members(client: "Client", number: int, timeout: float, problem_s
 
 
 def _progress_text(member: "ErasureProgress") -> str:
-    return f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}"
+    return escaped(f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}")
 
 
 def report_outcome(
@@ -213,7 +216,7 @@ def report_outcome(
             f"{len(pending)} of {counted(len(status.members), 'member')} may still hold erased values "
             f"({'; '.join(map(_progress_text, pending))}). To check again, run `kvctl history erasures --wait 10m`"
         )
-    if session.write_out is WriteOut.SIMPLE:
+    if not session.is_json:
         members = counted(len(status.members), "member")
         write(f"{finished_message} ({members} confirmed)")
     say("Backups include old timelines, the files in a member's --backup-dir, and the log in a --backup-url.")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvstore.client.types import Change, KeyValue
+from kvstore.client.types import Change
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import (
     Key,
@@ -26,9 +26,10 @@ from kvstore.kvctl.changes import (
 )
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, present, say, text_of, write, write_json
-from kvstore.kvctl.printers import kv_json, value_text, write_kv_fields, write_kvs_table
+from kvstore.kvctl.printers import KV_TITLES, kv_json, kv_row, value_text, write_kv_fields
 from kvstore.kvctl.session import NoTable, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import open_table
 
 if TYPE_CHECKING:
     from kvstore.client.history import Difference
@@ -123,7 +124,6 @@ async def history_state(
 
     kvctl history state config/color --at 3
     """
-    rows: list[KeyValue] = []
     past = await session.client.state_at(
         **readable_key_arguments("history state", key, prefix=prefix),
         **at_arguments(at),
@@ -132,20 +132,19 @@ async def history_state(
     )
     if not session.is_json:
         say(f"As of {revision_text(past.revision, past.time_ns)}")
-    async for kv in past:
-        if session.is_json:
-            write_json(kv_json(kv))
-        elif session.write_out is WriteOut.FIELDS:
-            write_kv_fields(kv)
-        elif session.write_out is WriteOut.TABLE:
-            rows.append(kv)
-        elif keys_only:
-            write(text_of(kv.key))
-        else:
-            write(f"{text_of(kv.key)}\t{value_text(kv)}")
-        flush()
-    if session.write_out is WriteOut.TABLE:
-        write_kvs_table(rows, value_text)
+    with open_table(session, KV_TITLES) as add_row:
+        async for kv in past:
+            if session.is_for_people:
+                add_row(kv_row(kv, value_text(kv)))
+            elif session.is_json:
+                write_json(kv_json(kv))
+            elif session.write_out is WriteOut.FIELDS:
+                write_kv_fields(kv)
+            elif keys_only:
+                write(text_of(kv.key))
+            else:
+                write(f"{text_of(kv.key)}\t{value_text(kv)}")
+            flush()
     if past.kvs.more:
         say("There are more keys: raise --limit")
 

@@ -16,6 +16,7 @@ from kvstore.kvctl.commands.task import arguments, output
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import say
 from kvstore.kvctl.session import Session
+from kvstore.kvctl.tables import open_table
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import TaskFilters, TaskInfo
@@ -98,24 +99,22 @@ async def task_list(
 
 
 async def _print_tasks(session: Session, tasks: AsyncIterator["TaskInfo"], limit: int) -> None:
-    """Print up to `limit` tasks: as they arrive for scripts, and in aligned columns at the end for people."""
-    rows: list[tuple[str, ...]] = []
+    """Print up to `limit` tasks: as a table for people, and as they arrive for scripts."""
     count = 0
     partial_matches = 0
     has_more = False
-    async for task in tasks:
-        if limit != NO_LIMIT and count == limit:  # the caller has fetched one task beyond the limit
-            has_more = True
-            continue
-        count += 1
-        if task.is_partial_match:
-            partial_matches += 1
-        if session.is_for_people:
-            rows.append(output.readable_row(task))
-        else:
-            output.show_record(session, task, "\t".join(output.task_row(task)))
-    if session.is_for_people:
-        output.write_readable(session, output.TASK_TITLES, rows)
+    with open_table(session, output.TASK_TITLES) as add_row:
+        async for task in tasks:
+            if limit != NO_LIMIT and count == limit:  # the caller has fetched one task beyond the limit
+                has_more = True
+                continue
+            count += 1
+            if task.is_partial_match:
+                partial_matches += 1
+            if session.is_for_people:
+                add_row(output.readable_row(task))
+            else:
+                output.show_record(session, task, "\t".join(output.task_row(task)))
     if partial_matches:
         say(
             f"warning: in {partial_matches} of these tasks, the text is only a part of a longer word, number or address"

@@ -2,7 +2,6 @@
 
 import json
 import time
-from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +10,7 @@ from kvstore.client.task_states import FINISHED, state_word
 from kvstore.common.task_calls import call_arguments
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.changes import iso_time
-from kvstore.kvctl.formats import base64_text, escaped, joined, present, write, write_fields, write_table
+from kvstore.kvctl.formats import base64_text, escaped, joined, present, write, write_fields
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -69,17 +68,6 @@ def _details(task: "TaskInfo") -> str:
     if task.state == "delayed" and task.time_ms:  # for a delayed task, this is when it is due
         return joined("; ", details, f"until {shown_ns(task.time_ms * 10**6)}")
     return details
-
-
-def write_readable(session: Session, titles: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print a table with `-w table`, and otherwise aligned columns without borders."""
-    if session.write_out is WriteOut.TABLE:
-        write_table(titles, rows)
-        return
-    lines = [titles, *rows]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    for line in lines:
-        write("  ".join(map(str.ljust, line, widths)).rstrip())
 
 
 def state(task: "TaskInfo") -> str:
@@ -169,14 +157,14 @@ def record_json(record: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo 
 def show_record(session: Session, record: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
     """Print one item of a list.
 
-    `lines` is the output for `-w simple`. With `-w table`, nothing is printed: the caller prints the table.
+    `lines` is the output for `-w simple`. For people, nothing is printed: the caller prints a table.
     """
     if session.write_out is WriteOut.FIELDS:
         for name, value in asdict(record).items():
             if value or name not in _OPTIONAL_FIELDS:
                 _write_field(name, value)
         write()
-    elif session.write_out is not WriteOut.TABLE:
+    elif not session.is_for_people:
         session.show(record_json(record), *lines)
 
 

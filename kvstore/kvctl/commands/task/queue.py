@@ -6,9 +6,9 @@ import typer
 
 from kvstore.kvctl.commands.task.output import show_record
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, joined, size, write_table
+from kvstore.kvctl.formats import escaped, joined, size
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import QueueInfo
@@ -73,9 +73,8 @@ async def task_queue(
             raise Failure(f"there is no queue {name!r}: it has no tasks and no workers")
 
     for queue in queues:
-        show_record(session, queue, _queue_line(queue, session.is_for_people))
-    if session.write_out is WriteOut.TABLE:
-        write_table(QUEUE_TITLES, [_queue_row(queue) for queue in queues])
+        show_record(session, queue, _queue_line(queue))
+    show_table(session, QUEUE_TITLES, map(_queue_row, queues))
 
 
 def _queue_row(queue: "QueueInfo") -> tuple[object, ...]:
@@ -88,10 +87,9 @@ def _queue_row(queue: "QueueInfo") -> tuple[object, ...]:
     return escaped(queue.name), *counts, concurrency, rate, queue.paused, stored
 
 
-def _queue_line(queue: "QueueInfo", is_for_people: bool) -> str:
-    dead = "dead-lettered" if is_for_people else "dead"
+def _queue_line(queue: "QueueInfo") -> str:
     parts = [
-        f"{queue.waiting} waiting, {queue.delayed} delayed, {queue.running} running, {queue.dead} {dead}",
+        f"{queue.waiting} waiting, {queue.delayed} delayed, {queue.running} running, {queue.dead} dead",
         f"{queue.workers} workers",
     ]
     if queue.concurrency:
@@ -100,8 +98,6 @@ def _queue_line(queue: "QueueInfo", is_for_people: bool) -> str:
         parts.append(f"at most {queue.key_concurrency} per key")
     if queue.rate:
         parts.append(f"at most {queue.rate:g} a second")
-    if queue.stored_bytes and is_for_people:
-        parts.append(f"{size(queue.stored_bytes)} stored")
     if queue.paused:
         parts.append("paused")
     return f"{escaped(queue.name)}: {', '.join(parts)}"

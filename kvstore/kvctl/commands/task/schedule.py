@@ -8,9 +8,9 @@ from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.task.arguments import TaskKey, Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import show_record
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import escaped, write_table
+from kvstore.kvctl.formats import escaped
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import show_table
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
@@ -162,8 +162,7 @@ async def _print_schedules(session: Session, name: str) -> None:
     schedules = await session.client.tasks.schedules(name=name)
     for schedule in schedules:
         show_record(session, schedule, "\t".join(_schedule_row(schedule)))
-    if session.write_out is WriteOut.TABLE:
-        write_table(SCHEDULE_TITLES, [_schedule_row(schedule) for schedule in schedules])
+    show_table(session, SCHEDULE_TITLES, map(_schedule_row, schedules))
 
 
 def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from kvstore.kvctl.commands.task import arguments, output
 from kvstore.kvctl.formats import counted, escaped, joined, say, write, write_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import JournalEntry, TaskInfo
@@ -61,7 +62,7 @@ def _show_timeline(session: Session, journal: Sequence["JournalEntry"]) -> None:
     write("Timeline:")
     rows = _timeline(journal, session.is_for_people)
     if session.is_for_people:
-        output.write_readable(session, TIMELINE_TITLES, rows)
+        show_table(session, TIMELINE_TITLES, rows)
     else:
         for _number, *cells in rows:  # the output for scripts has no ENTRY column
             write("\t".join(cells))
@@ -71,9 +72,20 @@ async def _show_children(session: Session, id_: str) -> None:
     children = [child async for child in session.client.tasks.find_all(parent=id_, limit=CHILDREN_MAX + 1)]
     if children:
         write("Children:")
-        output.write_readable(session, output.TASK_TITLES, map(output.readable_row, children[:CHILDREN_MAX]))
+        rows = [output.readable_row(child) for child in children[:CHILDREN_MAX]]
+        if session.is_for_people:
+            show_table(session, output.TASK_TITLES, rows)
+        else:
+            _write_aligned([output.TASK_TITLES, *rows])
     if len(children) > CHILDREN_MAX:
         say("there are more children; see `kvctl task list --parent ID`")
+
+
+def _write_aligned(lines: Sequence[Sequence[str]]) -> None:
+    """Print every column, however wide or empty, because scripts may rely on them."""
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    for line in lines:
+        write("  ".join(map(str.ljust, line, widths)).rstrip())
 
 
 def _timeline(journal: Sequence["JournalEntry"], is_for_people: bool) -> Iterator[tuple[str, ...]]:
