@@ -7,11 +7,13 @@ outcome. `job.stop(outcome)` interrupts the function, and the handler then repor
 import asyncio
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final, final
 
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream, must_confirm
+from kvstore.common.task_rules import runs_at_most_once
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import STOPPED
@@ -49,7 +51,7 @@ class Dispatcher:
                 self._stop_cancelled(self._jobs[token])
 
     async def drain(self, grace_seconds: float) -> None:
-        """Give the running jobs time to finish, and release the others to the cluster."""
+        """Give the running jobs time to finish, and release those of the others that may run again."""
         for job in self._jobs.values():
             if not job.started_at:  # a job that has not started is released at once
                 job.stop(WORKER_STOPPING)
@@ -58,7 +60,9 @@ class Dispatcher:
             await asyncio.wait(self._handlers, timeout=grace_seconds)
 
         for job in self._jobs.values():
-            job.stop(WORKER_STOPPING)
+            # A workflow run is handed over, and goes on from its journal.
+            may_run_again = job.task.is_workflow or not (job.started_at and runs_at_most_once(job.task))
+            job.stop(replace(WORKER_STOPPING, is_released=may_run_again))
         if self._handlers:
             longest_wait = max(map(key_grace_seconds, self._jobs.values()), default=0.0)
             await asyncio.wait(self._handlers, timeout=longest_wait + RELEASE_SECONDS)

@@ -2,6 +2,8 @@
 
 They are not proposed in the worker's name, since its token may have expired and its user may be deleted. Each command
 names the stream that it refers to, and has no effect if the worker has reconnected since.
+
+Either way the worker ends as *gone*, so that apply decides about its attempts as it does when a lease expires.
 """
 
 import asyncio
@@ -10,6 +12,7 @@ from functools import partial
 from typing import Final, final
 
 from kvstore.auth.table import MEMBER, AuthTable, Identity
+from kvstore.common.task_rules import runs_at_most_once
 from kvstore.errors import STOPPED, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.server.requests.proposal import Proposal
@@ -18,6 +21,8 @@ from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.tasks.admission.permissions import refuse_taking_tasks
 from kvstore.state.tasks.ledger.queue_state import Worker
+from kvstore.state.tasks.reads import read_options
+from kvstore.state.tasks.rows import TaskRows
 
 GONE_SECONDS: Final = 2.0  # the time that a worker has to reconnect before its tasks are reassigned
 # The time to reconnect if this member makes no progress, and has therefore told the worker to try another member.
@@ -44,14 +49,19 @@ class WorkerCleanup:
         )
         self._propose_close(worker_id, stream_id, start_grace_period)
 
-    def denied(self, worker_id: int, stream_id: int) -> None:
-        """Stop assigning tasks to a worker that has lost access, and release its tasks without using up retries."""
-        self._propose_close(worker_id, stream_id, partial(self._release_attempts, worker_id, stream_id))
+    def denied(self, worker_id: int, stream_id: int, last_sent_token: int) -> None:
+        """Like `closed`, for a worker that has lost access. It gets no time to return."""
+
+        def reassign() -> None:
+            self._release_unsent(worker_id, stream_id, last_sent_token)
+            self._reassign_unless_reconnected(worker_id, stream_id)
+
+        self._propose_close(worker_id, stream_id, reassign)
 
     def evict_unauthorized(self) -> None:
-        """On the leader, call `denied` for each worker that has lost access.
+        """On the leader, call `closed` for each worker that has lost access.
 
-        Normally the worker's own member does this. This check covers the case that the member is down.
+        Normally the worker's own member is faster. This check covers the case that the member is down.
         """
         if not self._server.leads:
             self._checked_table = None
@@ -69,7 +79,7 @@ class WorkerCleanup:
             if is_active and worker.row.user:
                 who = Identity(worker.row.user, table.revision)
                 if refuse_taking_tasks(table, who, worker.all_queues, ledger) is not None:
-                    self.denied(worker.id, worker.row.stream)
+                    self.closed(worker.id, worker.row.stream)
 
     def find_worker(self, worker_id: int, stream_id: int) -> Worker | None:
         """Return the worker's state in the ledger, or None if the worker is gone or has another stream by now."""
@@ -83,44 +93,33 @@ class WorkerCleanup:
         if worker is not None and worker.attempts:
             self._propose_close(worker_id, stream_id, lambda: None, is_gone=True)
 
-    def _release_attempts(self, worker_id: int, stream_id: int) -> None:
+    def _release_unsent(self, worker_id: int, stream_id: int, last_sent_token: int) -> None:
+        """Release the attempts that the stream has withheld, so that a user cannot fail what it may not receive."""
         worker = self.find_worker(worker_id, stream_id)
         if worker is None:
             return
+        rows = TaskRows(self._server.store)
         for token, delivery in list(worker.attempts.items()):
-            self._release_attempt(pb.TaskFailRequest(id=delivery.item, token=token, is_released=True))
-
-    def _release_attempt(self, request: pb.TaskFailRequest) -> None:
-        def is_running() -> bool:
-            return request.token in self._server.tasks.ledger.running
-
-        self._propose_until_applied(pb.TaskCommand(fail=request), is_running, on_applied=lambda: None)
+            # An earlier stream may have sent the attempt.
+            may_run_again = delivery.awaits_start or not runs_at_most_once(read_options(rows, delivery.item))
+            if token > last_sent_token and may_run_again:
+                release = pb.TaskFailRequest(id=delivery.item, token=token, is_released=True)
+                propose_as_member(self._server, pb.TaskCommand(fail=release), lambda _: None)
 
     def _propose_close(
         self, worker_id: int, stream_id: int, on_applied: Callable[[], object], *, is_gone: bool = False
     ) -> None:
-        """Record that the stream has closed, and call `on_applied`. With `is_gone`, its attempts are reassigned."""
+        """Record that the stream has closed, and call `on_applied`. With `is_gone`, its attempts are reassigned.
 
-        def is_current_stream() -> bool:
-            return self.find_worker(worker_id, stream_id) is not None
-
-        request = pb.TaskWorkRequest(worker=worker_id, stream=stream_id, is_closed=True, is_gone=is_gone)
-        self._propose_until_applied(pb.TaskCommand(work=request), is_current_stream, on_applied)
-
-    def _propose_until_applied(
-        self, command: pb.TaskCommand, is_needed: Callable[[], bool], on_applied: Callable[[], object]
-    ) -> None:
-        """Propose a command again and again until it is applied.
-
-        If the command were lost, a worker that still renews its lease would keep its tasks for ever.
+        The command is proposed until it is applied, or a worker that still renews its lease would keep its tasks.
         """
 
         def done(result: Result) -> None:
             if not isinstance(result, KvError):
                 on_applied()
-            elif result != STOPPED and is_needed():
-                asyncio.get_running_loop().call_later(
-                    RETRY_SECONDS, self._propose_until_applied, command, is_needed, on_applied
-                )
+            elif result != STOPPED and self.find_worker(worker_id, stream_id) is not None:
+                again = partial(self._propose_close, worker_id, stream_id, on_applied, is_gone=is_gone)
+                asyncio.get_running_loop().call_later(RETRY_SECONDS, again)
 
-        propose_as_member(self._server, command, done)
+        request = pb.TaskWorkRequest(worker=worker_id, stream=stream_id, is_closed=True, is_gone=is_gone)
+        propose_as_member(self._server, pb.TaskCommand(work=request), done)

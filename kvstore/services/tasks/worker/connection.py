@@ -32,6 +32,7 @@ class WorkerConnection:
         self.stream_id = secrets.randbits(64)
         self.login = Login(server.auth, stream)
         self.worker_id = 0  # the worker's lease id; 0 until its first registration
+        self.last_sent_token = 0  # the highest fencing token among the attempts that this stream has sent
 
         self.is_proposed = False
         self.is_confirmed = False
@@ -104,6 +105,6 @@ class WorkerConnection:
         if not self.is_proposed:
             return
         if is_denied:
-            self._cleanup.denied(self.worker_id, self.stream_id)
+            self._cleanup.denied(self.worker_id, self.stream_id, self.last_sent_token)
         else:
             self._cleanup.closed(self.worker_id, self.stream_id)

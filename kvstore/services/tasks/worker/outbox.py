@@ -75,6 +75,7 @@ class Outbox:
 
         parts = [self._server.header(store.current_revision)]
         cancelled_tokens: list[int] = []
+        last_token = self._connection.last_sent_token
         size = 0
         while self._unsent_tokens and size < self._response_bytes:
             token = self._unsent_tokens.popleft()
@@ -88,10 +89,12 @@ class Outbox:
             encoded_attempt = encoder.encode(delivery)
             parts.append(encoded_attempt)
             size += len(encoded_attempt)
+            last_token = max(last_token, token)
             if delivery.HasField("task") and delivery.task.is_cancelled:
                 cancelled_tokens.append(token)
 
         if size:
+            self._connection.last_sent_token = last_token
             self._connection.stream.send([b"".join(parts)])
         if cancelled_tokens:  # the worker must get an attempt before its cancellation
             self._connection.cancel(cancelled_tokens)
