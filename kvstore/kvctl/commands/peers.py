@@ -9,10 +9,11 @@ import typer
 from kvstore.client.errors import Unavailable, Unimplemented
 from kvstore.client.types import Peer, PeerList
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import escaped, flush, present, quote, write, write_json, write_table
+from kvstore.kvctl.formats import escaped, flush, present, quote, write, write_json
 from kvstore.kvctl.printers import response_json, write_header_fields
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.tables import show_table
 
 TITLES: Final = ("ID", "NAME", "ROLE", "VERSION", "ZONE", "LAG", "REACHES", "NEXT")
 POLL_SECONDS: Final = 1.0
@@ -32,12 +33,12 @@ async def peers(
 
     Examples:
 
-    kvctl peers -w table
+    kvctl peers
 
     kvctl peers --watch
     """
     previous: list[Any] = []
-    redraws_screen = watch and sys.stdout.isatty() and session.write_out in (WriteOut.SIMPLE, WriteOut.TABLE)
+    redraws_screen = watch and sys.stdout.isatty() and session.is_for_people
     while True:
         try:
             cluster = await session.client.peers()
@@ -55,12 +56,11 @@ async def peers(
         current = [shortage, *map(_stable_fields, cluster.peers)]
         if redraws_screen:
             sys.stdout.buffer.write(CLEAR.encode())
-            _write(cluster, WriteOut.TABLE)
-        elif current != previous:
-            _write(cluster, session.write_out)
-        flush()
-        if shortage and (redraws_screen or current != previous):
-            print(shortage, file=sys.stderr)
+        if redraws_screen or current != previous:
+            _write(session, cluster)
+            flush()
+            if shortage:
+                print(shortage, file=sys.stderr)
         previous = current
 
         if not watch:
@@ -83,13 +83,13 @@ def _stable_fields(peer: Peer) -> tuple[Any, ...]:
     return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links, condition
 
 
-def _write(cluster: PeerList, write_out: WriteOut) -> None:
+def _write(session: Session, cluster: PeerList) -> None:
     names = {peer.member.id: escaped(peer.member.name) or f"{peer.member.id:x}" for peer in cluster.peers}
-    if write_out is WriteOut.JSON:
+    if session.is_json:
         write_json(response_json(cluster.header) | {"peers": [_json(peer, names) for peer in cluster.peers]})
-    elif write_out is WriteOut.TABLE:
-        write_table(TITLES, [_row(peer, names) for peer in cluster.peers])
-    elif write_out is WriteOut.FIELDS:
+    elif session.is_for_people:
+        show_table(session, TITLES, [_row(peer, names) for peer in cluster.peers])
+    elif session.write_out is WriteOut.FIELDS:
         write_header_fields(cluster.header)
         for peer in cluster.peers:
             for title, text in zip(TITLES, _row(peer, names), strict=True):

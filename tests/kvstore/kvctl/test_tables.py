@@ -35,6 +35,7 @@ FIRST_TITLES = {
     "backup list": "FILE",
     "backup status": "MEMBER",
     "check": "MEMBER",
+    "peers": "ID",
 }
 
 
