@@ -26,7 +26,7 @@ TITLES = ("ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER")
 ANY: Final = "any"  # the argument of `member voters` that removes the target
 _VOTER_COUNT: Final = re.compile(r"[1-9][0-9]{0,3}")  # 1 to 9999
 
-MemberId = Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")]
+IdOrName = Annotated[str, typer.Argument(help="The member's name, or its ID in hexadecimal.")]
 
 
 async def member_list(session: Session) -> None:
@@ -101,12 +101,36 @@ def split_urls(text: str) -> list[str]:
     return urls
 
 
-def hex_id(text: str) -> int:
-    """Parse a hexadecimal member ID."""
+async def member_id(client: "Client", text: str) -> int:
+    """Return the ID that `text` is, if a member has it, and otherwise the ID of the member with that name.
+
+    An ID that no member has is returned too, so that the cluster rejects it with its own error.
+    """
     try:
-        return int(text, 16)
+        number = int(text, 16)
     except ValueError:
-        raise usage(f"{text!r} is not a hexadecimal member ID; `kvctl member list` prints the IDs") from None
+        number = None
+
+    # An ID must not wait for a quorum here. But a name may have passed to another member, which a stale list hides.
+    named = _ids_named(await client.member_list(linearizable=False), text, unless_id=number)
+    if named:
+        named = _ids_named(await client.member_list(), text, unless_id=number)
+
+    if len(named) > 1:
+        ids = ", ".join(f"{id_:x}" for id_ in named)
+        raise usage(f"{len(named)} members have the name {text!r}; give one of their IDs: {ids}")
+    if named:
+        return named[0]
+    if number is None:
+        raise usage(f"{text!r} is not a hexadecimal member ID or a member's name; `kvctl member list` prints both")
+    return number
+
+
+def _ids_named(result: MemberList, name: str, *, unless_id: int | None) -> list[int]:
+    if any(member.id == unless_id for member in result.members):
+        return []
+    # A member that has not started has no name, and a script's empty variable must not select it.
+    return [member.id for member in result.members if member.name and member.name == name]
 
 
 async def member_voters(
@@ -170,41 +194,47 @@ async def member_invite(
     session.show({"token": token}, token)
 
 
-async def member_promote(session: SimpleOrJson, member: MemberId) -> None:
+async def member_promote(session: SimpleOrJson, member: IdOrName) -> None:
     """Promote a learner that has caught up with the leader to a voter.
 
     Example:
 
-    kvctl member promote 8e9e05c52164694d
+    kvctl member promote m4
     """
-    result = await session.client.member_promote(hex_id(member))
-    _show_change(session, result, member, "promoted in")
+    target = await member_id(session.client, member)
+    result = await session.client.member_promote(target)
+    _show_change(session, result, target, "promoted in")
 
 
 async def member_update(
     session: SimpleOrJson,
-    member: MemberId,
+    member: IdOrName,
     peer_urls: Annotated[str, typer.Option(help="The member's new peer URLs, comma-separated.")],
 ) -> None:
     """Change a member's peer URLs.
 
     Example:
 
-    kvctl member update 8e9e05c52164694d --peer-urls=http://10.0.0.9:2380
+    kvctl member update m3 --peer-urls=http://10.0.0.9:2380
     """
-    result = await session.client.member_update(hex_id(member), split_urls(peer_urls))
-    _show_change(session, result, member, "updated in")
+    urls = split_urls(peer_urls)
+    target = await member_id(session.client, member)
+    result = await session.client.member_update(target, urls)
+    _show_change(session, result, target, "updated in")
 
 
-async def member_remove(session: SimpleOrJson, member: MemberId) -> None:
+async def member_remove(session: SimpleOrJson, member: IdOrName) -> None:
     """Remove a member permanently. Its process exits, and its ID is never reused.
 
-    Example:
+    Examples:
+
+    kvctl member remove m4
 
     kvctl member remove 8e9e05c52164694d
     """
-    result = await removed(session.client, hex_id(member))
-    _show_change(session, result, member, "removed from")
+    target = await member_id(session.client, member)
+    result = await removed(session.client, target)
+    _show_change(session, result, target, "removed from")
 
 
 async def removed(client: "Client", member: int) -> MemberList:
@@ -222,7 +252,7 @@ async def removed(client: "Client", member: int) -> MemberList:
 
 async def move_leader(
     session: SimpleOrJson,
-    member: Annotated[str, typer.Argument(help="The member ID of the new leader, in hexadecimal.")],
+    member: Annotated[str, typer.Argument(help="The new leader's name, or its ID in hexadecimal.")],
     cluster: Cluster = False,
 ) -> None:
     """Transfer leadership to another member.
@@ -231,9 +261,8 @@ async def move_leader(
 
     Example:
 
-    kvctl move-leader 8e9e05c52164694d --cluster
+    kvctl move-leader m2 --cluster
     """
-    target = hex_id(member)
     urls = await targets(session, cluster)
     responses = await query_each(session, urls, lambda client, url: client.status(url))
     leaders = [(url, status) for url, status in responses if isinstance(status, Status) and status.is_leader]
@@ -242,6 +271,7 @@ async def move_leader(
 
     url, status = leaders[0]
     async with session.new_client((url,)) as client:
+        target = await member_id(client, member)
         await client.move_leader(target)
     session.show({}, f"Leadership transferred from {status.header.member_id:x} to {target:x}")
 
@@ -260,6 +290,6 @@ def members_json(header: Header, members: tuple[Member, ...], **fields: Any) -> 
     return response_json(header, **fields, members=[member_json(member) for member in members])
 
 
-def _show_change(session: Session, result: MemberList, member: str, change: str) -> None:
-    line = f"Member {hex_id(member):16x} {change} cluster {result.header.cluster_id:16x}"
+def _show_change(session: Session, result: MemberList, member: int, change: str) -> None:
+    line = f"Member {member:16x} {change} cluster {result.header.cluster_id:16x}"
     session.show(members_json(result.header, result.members), line)

@@ -5,13 +5,15 @@ import json
 import re
 import subprocess
 import time
+from types import SimpleNamespace
 
 import pytest
 
 from kvstore.client import Client, errors
 from kvstore.client.types import MemberList
 from kvstore.errors import LEADER_CHANGED
-from kvstore.kvctl.commands.member import removed
+from kvstore.kvctl.commands.member import member_id, removed
+from kvstore.kvctl.failures import ExitCode, Failure
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import Outcome, environment, etcdctl, kvctl, program
 from tests.support.ports import free_ports
@@ -89,6 +91,56 @@ def test_membership_errors_tell_the_user_what_to_do(cluster: Cluster) -> None:
     kvctl(cluster, "member", "add", "m9", "--peer-urls=http://a:1", "-w", "table").failed(2, "use -w simple or json")
     kvctl(cluster, "move-leader", "abc").failed(1, "bad leader transferee")
     assert members(cluster) == known
+
+
+@pytest.mark.slow
+def test_member_commands_take_a_name(cluster: Cluster) -> None:
+    known = members(cluster)
+    assert run("kvctl", cluster, "move-leader", "m2").ok().endswith(b" to %x\n" % known["m2"])
+    kvctl(cluster, "member", "promote", "m1").failed(1, "can only promote a learner member")
+    listed = json.loads(kvctl(cluster, "member", "list", "-w", "json").ok())["members"]
+    [url] = next(member["peerURLs"] for member in listed if member["name"] == "m3")
+    updated = run("kvctl", cluster, "member", "update", "m3", f"--peer-urls={url}").ok()
+    assert updated.startswith(b"Member %16x updated" % known["m3"])
+
+
+class Listing:
+    """A client whose member has the `local` names by ID, while the cluster has agreed on the `current` ones."""
+
+    def __init__(self, local: dict[int, str], current: dict[int, str] | None) -> None:
+        self.local = local
+        self.current = current  # None without a quorum
+
+    async def member_list(self, *, linearizable: bool = True) -> SimpleNamespace:
+        names = self.current if linearizable else self.local
+        if names is None:
+            raise errors.Unavailable("no leader")
+        return SimpleNamespace(members=[SimpleNamespace(id=id_, name=name) for id_, name in names.items()])
+
+
+NAMES = {0xA1: "m1", 0xB2: "a1", 0xC3: "db", 0xD4: "twin", 0xE5: "twin", 0xF6: ""}
+
+
+@pytest.mark.parametrize(("text", "expected"), [("m1", 0xA1), ("db", 0xC3), ("a1", 0xA1), ("0xB2", 0xB2), ("99", 0x99)])
+async def test_name_selects_a_member_unless_a_member_has_that_id(text: str, expected: int) -> None:
+    assert await member_id(Listing(NAMES, NAMES), text) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "message"), [("twin", "IDs: d4, e5"), ("", "or a member's name"), ("m\x1b", r"'m\\x1b' is not")]
+)
+async def test_name_that_is_ambiguous_or_unknown_is_a_usage_error(text: str, message: str) -> None:
+    with pytest.raises(Failure, match=message) as raised:
+        await member_id(Listing(NAMES, NAMES), text)
+    assert raised.value.code is ExitCode.USAGE
+
+
+async def test_name_is_confirmed_by_a_quorum_but_an_id_needs_none() -> None:
+    assert await member_id(Listing({1: "m1"}, {2: "m1"}), "m1") == 2
+    assert await member_id(Listing(NAMES, None), "a1") == 0xA1
+    assert await member_id(Listing(NAMES, None), "99") == 0x99
+    with pytest.raises(errors.Unavailable):
+        await member_id(Listing(NAMES, None), "m1")
 
 
 def test_member_removal_is_retried_after_a_leader_change() -> None:
