@@ -25,6 +25,7 @@ async def digest(store: MvccStore, first: int, last: int) -> bytes:
     hasher = sha256()
     with await comparable_view(store) as view:  # waits for erasures, which each member carries out at its own pace
         check_known(store, first)
+        check_known(store, last)  # revision 1 is always known
         budget = view.background_budget()
         for low, high in _row_ranges(view, store.feature_level, first, end=last + 1):
             scan = view.scan(low, high)

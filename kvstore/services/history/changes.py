@@ -10,7 +10,7 @@ from functools import partial
 
 from kvstore.mvcc.history.changes import Bounds, read_history
 from kvstore.mvcc.history.records import (
-    check_known,
+    pruned_error,
     pruned_warning,
     revision_at,
     revision_since,
@@ -18,6 +18,7 @@ from kvstore.mvcc.history.records import (
     snapshot_warning,
 )
 from kvstore.mvcc.history.start import future_warning
+from kvstore.mvcc.meta_rows import REVISION_EMPTY
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import history_pb2 as pb
@@ -33,7 +34,8 @@ async def read_changes(
     """Stream the changes between two revisions or times. If a bound is given in both forms, the tighter counts."""
     store = server.store
     header = server.header_message(store.current_revision)
-    _resolve_end(store, request, readable_ranges)
+    _resolve_end(store, request)
+    _check_end_is_retained(store, request, readable_ranges)
     # `after` is the last change that the client received before it had to reconnect. In a backward read, it limits the
     # newest changes, so it has no bearing on the warnings, which are about the oldest.
     resumed_after = 0 if request.backwards else request.after.revision
@@ -48,12 +50,16 @@ async def read_changes(
     # Pruning goes on during the read, so each response gets a fresh warning.
     current_warning = partial(pruned_warning, store, first_revision, readable_ranges)
     last_batch_had_changes = False
+    has_found_changes = False
     async with aclosing(with_heartbeats(read_history(store, request, readable_ranges))) as batches:
         async for changes in batches:  # None is a heartbeat
             last_batch_had_changes = bool(changes)
+            has_found_changes |= last_batch_had_changes
             yield make_response(changes=changes or (), warning=current_warning())
 
     # Pruning may be the reason why nothing more was found, and the client must then be told.
+    if not has_found_changes:
+        _check_end_is_retained(store, request, readable_ranges)
     if not last_batch_had_changes:
         warning = current_warning()
         if warning:
@@ -100,15 +106,24 @@ def _resolve_start(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowR
         request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
 
 
-def _resolve_end(store: MvccStore, request: pb.ReadHistoryRequest, key_ranges: list[Bounds]) -> None:
+def _resolve_end(store: MvccStore, request: pb.ReadHistoryRequest) -> None:
     """Set the request's `to_revision` to the last revision to read."""
     last_revision = store.current_revision
     if request.to_revision > 0:
         last_revision = min(last_revision, request.to_revision)
     if request.to_time:
-        revision = revision_at(store, request.to_time)
-        if revision < store.first_prunable_revision:  # only kept keys still have their history at that time
-            for key_range in key_ranges:
-                check_known(store, revision, key_range)
-        last_revision = min(last_revision, revision)
+        last_revision = min(last_revision, revision_at(store, request.to_time))
     request.to_revision = last_revision
+
+
+def _check_end_is_retained(store: MvccStore, request: pb.ReadHistoryRequest, key_ranges: list[Bounds]) -> None:
+    """Raise KvError if the read ends before the history of its keys begins. No changes would be a wrong result."""
+    end = request.to_revision
+    if request.backwards and request.HasField("after"):
+        end = min(end, request.after.revision)
+    if end <= REVISION_EMPTY:
+        return
+    # A topic whose messages were all dropped may begin after the current revision.
+    start = max([store.horizon.highest(low, high) for low, high in key_ranges], default=0)
+    if end < min(start, store.current_revision):
+        raise pruned_error(store, f"revision {end}", start)
