@@ -12,24 +12,23 @@ of its members support. The client checks the level first, because an older memb
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from kvstore.client import tracing
 from kvstore.client import txn as ops
 from kvstore.client.calls import Calls
+from kvstore.client.calls.needed_levels import needs_of_txn
 from kvstore.client.errors import Unimplemented
 from kvstore.client.task_ids import is_generated, warn_if_reused
 from kvstore.client.types import Header, SubmitResult, TxnResult
 from kvstore.common import levels
 from kvstore.common.task_rules import newest_option
-from kvstore.common.transactions import AnyTxn, has_appends, has_signals, keeps_ttl
+from kvstore.common.transactions import AnyTxn
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
 
 T = TypeVar("T")
-
-_ANY_LEVEL: Final = 0
 
 
 async def commit(
@@ -48,9 +47,6 @@ async def commit(
     if tasks:
         response = await _submit_with_transaction(calls, tasks, transaction, idempotency_key, timeout)
         return _result_with_tasks(then, response)
-
-    if isinstance(transaction, KeysTxnRequest) and keeps_ttl(transaction):
-        await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
 
     send: Callable[..., Any] = partial(calls.mutate, own_key=idempotency_key)
     if ops.reads_only(transaction):
@@ -86,15 +82,9 @@ async def _submit_with_transaction(
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:
     """Raise `UpgradeRequired` if the cluster is too old for an option of the tasks, or an operation of `request`."""
-    needed_level, feature_name = newest_option(tasks)  # such as (levels.WORKFLOWS, "workflows")
-    if needed_level < levels.WORKFLOWS and has_signals(request):
-        needed_level = levels.WORKFLOWS
-        feature_name = "signals"
-    if needed_level < levels.EVENTS and has_appends(request):
-        needed_level = levels.EVENTS
-        feature_name = "appends in transactions"
-    if needed_level != _ANY_LEVEL:
-        await calls.require_level(needed_level, feature_name, timeout)
+    level, feature = max([newest_option(tasks), *needs_of_txn(request)])
+    if level:
+        await calls.require_level(level, feature, timeout)
 
 
 def split_tasks(

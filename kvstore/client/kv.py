@@ -29,7 +29,6 @@ from kvstore.client.types import (
 )
 from kvstore.client.watch import Watch, WatchOptions, watch_request
 from kvstore.client.watch_hub import WatchHub
-from kvstore.common import levels
 from kvstore.pb import keys_pb2, rpc_pb2
 
 TIMEOUT_SECONDS: Final = 5.0
@@ -111,8 +110,6 @@ class KeyCalls:
         """
         if ttl is not None or keep_ttl:
             expiring: Any = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
-            if keep_ttl:
-                await self._calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
             call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
             return PutResult.of(await with_upgrade_hint(call))
         request = ops.put(key, value, **options)

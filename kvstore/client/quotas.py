@@ -14,7 +14,6 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.former_names import client_alias
 from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.types import Bytes, to_bytes
-from kvstore.common import levels
 from kvstore.pb import quota_pb2 as pb
 
 
@@ -140,7 +139,6 @@ class QuotaCalls:
 
         All voters must respond, and the most generous setting counts. The data beyond the new limits is deleted.
         """
-        await self._calls.require_level(levels.AGREED_LIMITS, "the cluster's limits", timeout)
         request = pb.SetQuotaRequest(lower_cluster_limits=True)
         response = await self._calls.repeat(lambda e: e.quotas.Set, request, timeout)
         return ClusterLimits.of(response.cluster)
@@ -167,8 +165,6 @@ class QuotaCalls:
         quota = pb.PrefixQuota(
             prefix=to_bytes(prefix), max_bytes=max_bytes, max_keys=max_keys, max_finished_bytes=max_finished_bytes
         )
-        if max_finished_bytes:
-            await self._calls.require_level(levels.FINISHED_LIMIT, "a limit for finished tasks", timeout)
         response = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(prefix=quota), timeout)
         return PrefixQuota.of(response.prefix)
 
@@ -220,9 +216,6 @@ class QuotaCalls:
         limits = pb.TopicLimits(
             topic=topic, max_age_ms=age, max_bytes=max_bytes, max_messages=max_messages, keep_keys=keep_keys
         )
-        if keep_keys:
-            await self._calls.require_level(levels.AGREED_LIMITS, "keep_keys", timeout)
-        await self._calls.require_level(levels.TRANSACTIONS, "topic limits", timeout)
         response = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(topic=limits), timeout)
         return TopicLimits.of(response.topic)
 

@@ -78,12 +78,13 @@ class Dispatcher:
         pool = self._pool
         key_source = self._key_source
 
-        # 1. If the client must first connect, or query whether keys are supported, a `Call` makes all attempts.
+        # 1. If the client must first connect, or query what the cluster supports, a `Call` makes all attempts.
         endpoint = pool.pick()
         rpc = fast_path_rpc(endpoint, method, timeout)
         wants_key = call_class is KeyedWrite
-        must_query_support = wants_key and not key_source.is_fresh()
-        if rpc is None or must_query_support:
+        must_query_support = wants_key and not key_source.is_fresh(endpoint)
+        must_query_level = call_class.is_write and not key_source.has_level_for(request, endpoint)
+        if rpc is None or must_query_support or must_query_level:
             return await self.new_call(call_class, method, request, timeout, is_idempotent).run()
 
         # 2. Make the idempotency key. Step 5 needs its cluster and user, which may change during the wait.
@@ -144,8 +145,8 @@ class Dispatcher:
         is_idempotent: bool,
     ) -> Call[Q, R]:
         call: Call[Q, R]
-        if call_class is KeyedWrite:
-            call = KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._key_source)
+        if issubclass(call_class, Write):
+            call = call_class(self._pool, method, request, timeout, self._dial_timeout, self._key_source)
         else:
             call = call_class(self._pool, method, request, timeout, self._dial_timeout)
         call.is_idempotent = is_idempotent

@@ -10,7 +10,7 @@ grpcio's error class. `rpc_error()` returns that class, so that the slow import 
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, final
 
 from kvstore.client.calls.credentials import Credentials, TokenChannel
 from kvstore.client.calls.sick.balancer import Balancer
@@ -39,6 +39,20 @@ class LoginTimeout(NotConnected):
     """A member has not responded to a login in time."""
 
 
+@final
+class Link:
+    """One connection of a channel. What a member has reported over it holds only while it is open."""
+
+    def __init__(self) -> None:
+        self.is_redialled = False
+        self.session: Any = None  # the HTTP/2 connection, if the channel is native
+
+    @property
+    def is_open(self) -> bool:
+        session = self.session
+        return not self.is_redialled and (session is None or not (session.is_draining or session.is_closed))
+
+
 class Connection:
     """A channel to one member, which is made on first use."""
 
@@ -56,6 +70,7 @@ class Connection:
         self._credentials = credentials
         self._on_connect = on_connect
         self._is_closed = False
+        self.link = Link()
 
     @cached_property
     def channel(self) -> "Channel":
@@ -148,6 +163,7 @@ class Connection:
             raise NotConnected(f"cannot connect to {self.url}")
 
         self.balancer.reconnecting()
+        self._end_link()
         try:
             async with timeouts.timeout(timeout):
                 state = await self._settled_state()
@@ -155,6 +171,10 @@ class Connection:
             raise NotConnected(f"no connection to {self.url} within {timeout:.1f} s") from None
         if state != "READY":
             raise await self._explain_failure(state)
+
+    def _end_link(self) -> None:
+        self.link.is_redialled = True
+        self.link = Link()
 
     async def _settled_state(self) -> str:
         """Try to connect, and return the channel's state: "READY", "TRANSIENT_FAILURE" or "SHUTDOWN"."""
@@ -183,14 +203,32 @@ class Connection:
                     return not_connected(self.url, failure.details() or "")
         return NotConnected(f"cannot connect to {self.url}")
 
-    async def query_cluster_id(self, timeout: float) -> int:
+    async def query_features(self, request: FeaturesRequest, timeout: float) -> tuple[FeaturesResponse, Link]:
+        """Return the cluster's features, and the connection that has carried them."""
+        link = self.link
+        rpc: Any = self.peers.Features
+        if not hasattr(rpc, "begin"):  # grpcio hides its connections, so only `dial` notices a new one
+            return await rpc(request, timeout=timeout), link
+
+        stream = rpc.begin(request, timeout, timeout, None, "")
+        try:
+            features = await rpc.call_of(stream)
+        finally:  # a refusal describes the server too
+            if stream.session is not None and stream.session is not self.link.session:
+                self._end_link()
+                self.link.session = stream.session
+        return features, self.link
+
+    async def query_cluster_id(self, timeout: float, *, needs_quorum: bool = False) -> int:
         """Return the id of the server's cluster, or 0 if it reports none. The query carries no token."""
         channel: Any = self.channel
         if isinstance(channel, TokenChannel):
             channel = channel.channel
         stub: Any = peer_pb2_grpc.PeersStub(channel)
         try:
-            features: FeaturesResponse = await stub.Features(FeaturesRequest(), timeout=timeout)
+            features: FeaturesResponse = await stub.Features(
+                FeaturesRequest(linearizable=needs_quorum), timeout=timeout
+            )
         except rpc_error():
             return 0
         return features.header.cluster_id
@@ -264,6 +302,8 @@ class Endpoint(Connection):
         self.failing_since = 0.0  # loop time of the first of the consecutive failures
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # loop time at which the batching of puts resumes, after a batch was refused
+        self.has_served = False  # a call or a stream has succeeded here since the last failure or reconnection
+        self.is_foreign = False  # another cluster responds here, although the client's own works (membership.py)
 
         self.hedge_budget = HedgeBudget()  # how many slow calls may also be sent to another member
         self.hang_detector = HangDetector()
@@ -274,8 +314,15 @@ class Endpoint(Connection):
         self.for_workers = Connection(url, make_channel, credentials, on_connect, balancer)
         self._connections = (self, self.for_renewals, self.for_workers)
 
+    async def dial(self, timeout: float) -> None:
+        if not self.has_live_channel:  # another server may respond now
+            self.has_served = False
+        await super().dial(timeout)
+
     async def probe_quorum(self) -> FeaturesResponse:
         """Make a cheap read that needs a quorum, but no login."""
+        if not self.is_connected:  # the channel will reconnect by itself
+            self._end_link()
         return await self.peers.Features(FeaturesRequest(linearizable=True))
 
     @property

@@ -1,8 +1,10 @@
-"""Finds out whether the cluster remembers idempotency keys, and makes the keys (kvstore/common/idempotency.py).
+"""Finds out what the cluster supports, and makes idempotency keys (kvstore/common/idempotency.py).
 
 etcd and older members ignore a key, and would apply a retried write again. So before the first attempt, the client
 queries a member for the cluster's features, and it retries the write only if the whole cluster honours keys. The query
 never raises the cluster's feature level.
+
+A response holds only for the connection that carried it, since the next one may lead to a cluster that was rolled back.
 """
 
 import asyncio
@@ -12,16 +14,18 @@ import sys
 import time
 from typing import Any, Final, NamedTuple, final
 
-from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoint import Endpoint, Link
 from kvstore.client.calls.kept_keys import kept_keys
+from kvstore.client.calls.needed_levels import needed_level
 from kvstore.client.calls.statuses import has_no_route, rpc_error, to_client_error
-from kvstore.client.errors import Overloaded, Unavailable
+from kvstore.client.errors import Overloaded, Unavailable, Unimplemented, UpgradeRequired
 from kvstore.common import levels
 from kvstore.common.idempotency import KEY_LENGTH_MAX, is_out_of_time, timed_key
 from kvstore.common.rpcs import RPCS
-from kvstore.pb.peer_pb2 import FeaturesRequest
+from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
 
-# How long a member's features and time are cached. Refreshing them detects an upgrade and limits clock drift.
+# How long a member's features and time are cached. Refreshing them limits clock drift, and detects an upgrade, or a
+# rollback behind a proxy.
 REFRESH_SECONDS: Final = 60.0
 # Number of random digits in a generated key, at four bits each. A key only has to be unique per user and millisecond,
 # so this is enough.
@@ -58,15 +62,16 @@ if sys.platform != "win32":
 
 @final
 class KeySource:
-    """Generates idempotency keys, and caches whether the cluster supports them."""
+    """Generates idempotency keys, and caches what the cluster supports."""
 
     def __init__(self) -> None:
         self.is_supported = False
         self.cluster_id = 0
-        self.level = 0  # the feature level, as far as it is known
+        self.level = 0  # the feature level
         self.limits = NO_LIMITS
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
+        self._link: Link | None = None  # the connection that has reported all of this
         self.queries: dict[Endpoint, asyncio.Event] = {}  # each is set when the query in flight has finished
         self._prefix = ""  # the timestamp and random digits that the latest keys share
         self._prefix_ms = 0  # the log time in that prefix
@@ -74,8 +79,21 @@ class KeySource:
         # How many keys have used the prefix. It starts at the maximum, so that the first key draws a new prefix.
         self._keys_with_prefix = len(_ALPHABET)
 
-    def is_fresh(self) -> bool:
-        return time.monotonic() < self._fresh_until
+    def holds_for(self, endpoint: Endpoint) -> bool:
+        """Return whether the features were reported over the endpoint's current connection."""
+        link = endpoint.link
+        return link is self._link and link.is_open
+
+    def is_fresh(self, endpoint: Endpoint) -> bool:
+        return self.holds_for(endpoint) and time.monotonic() < self._fresh_until
+
+    def has_level_for(self, request: Any, endpoint: Endpoint) -> bool:
+        """Return whether the endpoint is known to have the feature level that a write needs."""
+        level = self.level if self.is_fresh(endpoint) else 0
+        if level >= levels.NEWEST:
+            return True
+        needed, _ = needed_level(request)
+        return needed <= level
 
     def is_honoured_by_all(self, request: Any) -> bool:
         """Return whether every member honours a key on this request. Some RPCs need a later level than the others."""
@@ -83,8 +101,26 @@ class KeySource:
         return self.is_supported and (level <= levels.WRITES or level <= self.level)
 
     def forget(self) -> None:
-        self._fresh_until = float("-inf")
-        self.level = 0
+        self._link = None
+
+    async def require_level(self, endpoint: Endpoint, level: int, feature: str, timeout: float) -> None:
+        """Raise `UpgradeRequired` unless a connected member reports this level, or that a request can raise it."""
+        query = functools.partial(
+            endpoint.query_features, FeaturesRequest(needed_level=level, only_check=True), timeout
+        )
+        reason = "see `kvctl feature-level`"
+        try:
+            features, link = await endpoint.call_with_login(lambda: endpoint.balancer.send_query(query), timeout)
+        except rpc_error() as failure:
+            error = to_client_error(failure, endpoint.url, mutation=False)
+            if not isinstance(error, UpgradeRequired | Unimplemented):
+                raise error from None
+            reason = error.message
+        else:
+            self._note(features, link)
+            if max(features.level, features.usable_level) >= level:
+                return
+        raise UpgradeRequired(f"cannot use {feature}: all members must run kvstore at feature level {level} ({reason})")
 
     async def refresh(self, endpoint: Endpoint, timeout: float) -> None:
         """Query a connected member for its features. Raises Unavailable or Overloaded if it cannot respond now."""
@@ -97,9 +133,9 @@ class KeySource:
                 finished.set()
 
     async def _query(self, endpoint: Endpoint, timeout: float) -> None:
-        query = functools.partial(endpoint.peers.Features, FeaturesRequest(), timeout=timeout)
+        query = functools.partial(endpoint.query_features, FeaturesRequest(), timeout)
         try:
-            features = await endpoint.balancer.send_query(query)
+            features, link = await endpoint.balancer.send_query(query)
         except rpc_error() as failure:
             error = to_client_error(failure, endpoint.url, mutation=False)
             # A proxy without a route for this query probably passes only etcd's API. But if the query has worked
@@ -107,14 +143,20 @@ class KeySource:
             is_never_routed = has_no_route(failure) and not self.is_supported
             if isinstance(error, Unavailable | Overloaded) and not is_never_routed:
                 raise error from None
-            self.is_supported = False  # etcd, an older member, or a proxy that passes only etcd's API
+            # This is etcd, an older member, or a proxy that passes only etcd's API.
+            self._note(FeaturesResponse(), endpoint.link)
         else:
             endpoint.balancer.sample(features)
-            self.is_supported = features.retention_ms > 0  # `retention_ms` is how long the cluster remembers keys
+            self._note(features, link)
+
+    def _note(self, features: FeaturesResponse, link: Link) -> None:
+        self.is_supported = features.retention_ms > 0  # `retention_ms` is how long the cluster remembers keys
+        self.level = features.level
+        self.limits = Limits(features.max_txn_ops, features.max_request_bytes)
+        if features.HasField("header"):  # calls under way still need the earlier id and time
             self.cluster_id = features.header.cluster_id
-            self.level = features.level
-            self.limits = Limits(features.max_txn_ops, features.max_request_bytes)
             self._log_time_offset = features.log_time_ms / 1000 - time.monotonic()
+        self._link = link
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
 
     def key_for(self, request: object) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, final
 
-from kvstore.client.calls.attempts import Call, FirstAttempt
+from kvstore.client.calls.attempts import FirstAttempt
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import slow_seconds
@@ -72,9 +72,7 @@ class KeyedWrite(Write[Q, R]):
     ) -> None:
         if own_key is not None:
             timeout = min(timeout, OWN_KEY_SECONDS_MAX)
-        # `Write` has no constructor of its own, and `super` is slow before Python 3.12.
-        Call.__init__(self, pool, method, request, timeout, dial_timeout)
-        self._key_source = keys
+        Write.__init__(self, pool, method, request, timeout, dial_timeout, keys)
         self._own_key = own_key
         self._key: str | None = None  # None if the cluster does not support keys
         self._cluster_id = 0  # a retry is recognised only by the cluster that received the first attempt
@@ -94,26 +92,21 @@ class KeyedWrite(Write[Q, R]):
         self._has_user = first_attempt.has_user
         return super()._resume(first_attempt)
 
-    async def _connect(self, endpoint: Endpoint) -> None:
-        if not endpoint.is_connected:
-            self._key_source.forget()  # the cluster may have been restored or upgraded meanwhile
-        await super()._connect(endpoint)
-
     # Step 1: querying the support for keys
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         """Run the three steps. `Call.run` calls this for each attempt."""
-        if self._must_query_support():
+        if self._must_query_support(endpoint):
             return self._query_and_attempt(endpoint)
         return self._choose_key_and_attempt(endpoint)
 
-    def _must_query_support(self) -> bool:
+    def _must_query_support(self, endpoint: Endpoint) -> bool:
         """Return whether the member must first confirm that the cluster supports idempotency keys."""
         if self._retry_relies_on_key:
             return True  # the cluster may have been downgraded since the first attempt
         if self._own_key and not self._key_source.is_supported:
             return True  # the cluster may have been upgraded
-        return not self._key_source.is_fresh()
+        return not self._key_source.is_fresh(endpoint)
 
     async def _query_and_attempt(self, endpoint: Endpoint) -> R:
         """Query whether the member supports idempotency keys, and then send the write.
@@ -140,7 +133,7 @@ class KeyedWrite(Write[Q, R]):
                     await finished.wait()
             if self._pool.is_closed:
                 raise Unavailable(CLIENT_CLOSED)
-            if not self._must_query_support():
+            if not self._must_query_support(endpoint):
                 return
             seconds = max(0.0, deadline - self._loop.time())
         await self._key_source.refresh(endpoint, seconds)

@@ -6,13 +6,17 @@ LongPoll    a wait for a task's result   is expected to be slow
 Write       a put to etcd                is never hedged; after an unknown outcome, it is retried only if idempotent
 """
 
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, final
 
 from kvstore.client.calls.attempts import Call
 from kvstore.client.calls.endpoint import Connection, Endpoint
-from kvstore.client.calls.methods import Q, R
+from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.idempotency import KeySource
+from kvstore.client.calls.methods import Method, Q, R
+from kvstore.client.calls.needed_levels import needed_level
 from kvstore.client.calls.statuses import to_client_error
-from kvstore.client.errors import ClientError, DeadlineExceeded, Unavailable
+from kvstore.client.errors import ClientError, DeadlineExceeded, Unavailable, UpgradeRequired
 
 if TYPE_CHECKING:
     from grpc.aio import AioRpcError
@@ -55,6 +59,37 @@ class Write(Call[Q, R]):
     is_cheap_to_copy = True
     _may_have_been_applied = False  # an attempt has an unknown outcome
     _uncertain_failure: ClientError  # the error of the last such attempt
+
+    def __init__(
+        self,
+        pool: EndpointPool,
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float,
+        dial_timeout: float,
+        keys: KeySource,
+    ) -> None:
+        Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
+        self._key_source = keys
+
+    def _send(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
+        if self._key_source.has_level_for(self._request, endpoint):
+            return super()._send(endpoint, seconds)
+        return self._check_level_and_send(endpoint, seconds)
+
+    async def _check_level_and_send(self, endpoint: Endpoint, seconds: float) -> R:
+        level, feature = needed_level(self._request)
+        try:
+            await self._key_source.require_level(endpoint, level, feature, seconds)
+        except UpgradeRequired as error:
+            error.outcome_unknown = self._may_have_been_applied
+            raise
+        return await super()._send(endpoint, min(seconds, self._seconds_left))
+
+    def _note_failure(self, error: ClientError, endpoint: Endpoint) -> None:
+        if isinstance(error, Unavailable) and self._key_source.holds_for(endpoint):
+            self._key_source.forget()  # a proxy keeps its connection while the cluster behind it is replaced
+        super()._note_failure(error, endpoint)
 
     def _note_unknown_outcome(self, error: ClientError) -> None:
         self._may_have_been_applied = True

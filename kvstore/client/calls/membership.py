@@ -8,13 +8,20 @@ read replicas, uses the voters only while none of those responds.
 A configured endpoint that no member advertises at the first poll may be a proxy, and stays in use. If all are such, the
 members may not be reachable directly, and the client stops polling.
 
-Any server may take over a dead member's address. So a poll sends no credentials before the server has reported the
-cluster's id. Calls make no such check, because a restored cluster has a new id.
+While no member responds, the client also uses all configured endpoints, since the cluster may be restored at any.
+
+A restored cluster has a new id, but so has a foreign cluster that takes over a dead member's address, and the client
+cannot tell them apart. So it follows a cluster with a new id only if that serves its calls while its own has no quorum,
+and returns to a former cluster that has a quorum again. A poll sends no credentials to any other server.
 """
 
 import asyncio
+import logging
 import weakref
-from typing import Final, final
+from collections import deque
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
+from typing import Final, NamedTuple, final
 
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool, with_jitter
@@ -28,6 +35,12 @@ POLL_SECONDS: Final = 10.0
 URGENT_SECONDS: Final = 0.5  # replaces POLL_SECONDS while no endpoint is connected
 JITTER_FACTOR_MAX: Final = 2  # jitter never stretches a delay beyond this factor
 TIMEOUT_SECONDS: Final = 2.0  # for each member that is asked
+FORMER_CLUSTERS_MAX: Final = 8
+
+
+class _Cluster(NamedTuple):
+    id: int
+    urls: list[str]  # of its members
 
 
 @final
@@ -44,6 +57,8 @@ class Membership:
         self._learners: list[str] = []
         self._left_urls: set[str] = set()  # the URLs of the members that have left
         self._lost_learners: set[str] = set()  # the configured learners that did not respond at the last poll
+        self._foreign_urls: set[str] = set()  # where another cluster responded at the last poll, while this one worked
+        self._former_clusters: deque[_Cluster] = deque(maxlen=FORMER_CLUSTERS_MAX)  # the oldest first
         self._follows_voters = False
         self._was_given_voter = False
         self._timer: asyncio.TimerHandle | None = None  # starts the next poll
@@ -59,6 +74,8 @@ class Membership:
         self._member_urls = other._member_urls
         self._left_urls = other._left_urls
         self._lost_learners = other._lost_learners
+        self._foreign_urls = other._foreign_urls
+        self._former_clusters = other._former_clusters.copy()
         self._follows_voters = other._follows_voters
         self._was_given_voter = other._was_given_voter
         pool = self._pool_ref()
@@ -99,6 +116,9 @@ class Membership:
     async def _poll(self, pool: EndpointPool) -> None:
         """Refresh the list of members, and schedule the next poll."""
         try:
+            if self._public_id:
+                await self._return_to_former_cluster(pool)
+                await self._handle_other_clusters(pool)
             await self._query_first_responder(pool)
             await self._stop_redialling_former_members(pool)
         except (Unimplemented, ValueError):  # the server lacks the call, or an address is malformed
@@ -118,40 +138,88 @@ class Membership:
             if not is_in_use:
                 await pool.connections.discard_if_disconnected(url)
 
+    # Which cluster to follow
+
+    async def _return_to_former_cluster(self, pool: EndpointPool) -> None:
+        """Return to the oldest former cluster that has a quorum. A member that a restore left running has none."""
+        for cluster in list(self._former_clusters):
+            if await _has_quorum(pool, cluster):
+                while self._former_clusters.pop() is not cluster:
+                    pass
+                self._change_cluster(cluster, "the former cluster responds again")
+                self._follows_voters = True
+                return
+
+    async def _handle_other_clusters(self, pool: EndpointPool) -> None:
+        """Leave the other clusters that the client is connected to, or follow one if its own has no quorum."""
+        urls = [endpoint.url for endpoint in pool.endpoints] + sorted(self._left_urls | self._foreign_urls)
+        connected = [endpoint for endpoint in map(pool.endpoint_at, dict.fromkeys(urls)) if endpoint.has_live_channel]
+        ids = await asyncio.gather(*[endpoint.query_cluster_id(TIMEOUT_SECONDS) for endpoint in connected])
+        id_at = dict(zip(connected, ids, strict=True))
+        others = [endpoint for endpoint in connected if id_at[endpoint] not in (0, self._public_id)]
+
+        own = _Cluster(self._public_id, self._voters + self._learners)
+        if others and await _has_quorum(pool, own):
+            self._mark_as_foreign(pool, others)
+            return
+        self._mark_as_foreign(pool, [])
+        for endpoint in others:
+            if endpoint.has_served and await self._follow_cluster_at(pool, endpoint):
+                self._former_clusters.append(own)
+                return
+
+    def _mark_as_foreign(self, pool: EndpointPool, endpoints: list[Endpoint]) -> None:
+        for url in self._foreign_urls:
+            pool.endpoint_at(url).is_foreign = False
+        self._foreign_urls = {endpoint.url for endpoint in endpoints}
+        for endpoint in endpoints:
+            endpoint.is_foreign = True
+            endpoint.has_served = False
+
+    async def _follow_cluster_at(self, pool: EndpointPool, endpoint: Endpoint) -> bool:
+        """Follow the endpoint's cluster, unless that does not advertise it: its members may then be out of reach."""
+        try:
+            response = await _fetch_members(endpoint)
+        except ClientError:
+            return False
+        urls = list(self._members_by_url(response))
+        if host_port(endpoint.url) not in map(host_port, urls):
+            return False
+        self._change_cluster(_Cluster(response.header.cluster_id, urls), f"it serves the calls at {endpoint.url}")
+        self._apply(pool, response)
+        return True
+
+    def _change_cluster(self, cluster: _Cluster, reason: str) -> None:
+        # Use `logging`, because structlog writes to stdout by default and could mix with the program's own output.
+        log = logging.getLogger("kvstore.client.membership")
+        log.warning("the client now follows cluster %x instead of %x: %s", cluster.id, self._cluster_id, reason)
+        self._cluster_id = cluster.id
+        self._public_id = cluster.id
+        self._left_urls = self._left_urls.union(self._voters, self._learners)  # until `_apply` finds them listed
+        self._voters = cluster.urls
+        self._learners = []
+        self._lost_learners = set()
+
+    # Which of its members to use
+
     async def _query_first_responder(self, pool: EndpointPool) -> None:
         """Apply the list of the first member that responds."""
         connected = _connected(pool)
         for endpoint in connected:
-            if await self._reach(endpoint) and await self._query(pool, endpoint):
+            if await _reach(endpoint, self._public_id) and await self._query(pool, endpoint):
                 return
 
         # Dial all others at once, because each deleted machine would take the whole timeout. A learner may have been
         # promoted since the last poll, or be the only member that this client can reach.
         known = [*pool.endpoints, *map(pool.endpoint_at, self._voters + self._learners)]
         others = [endpoint for endpoint in dict.fromkeys(known) if endpoint not in connected]
-        dials = [asyncio.create_task(self._reach(endpoint)) for endpoint in others]
-        try:
-            for dial in asyncio.as_completed(dials):
-                reached = await dial
-                if reached and await self._query(pool, reached):
+        async with aclosing(_responders(others, self._public_id)) as responders:
+            async for endpoint in responders:
+                if await self._query(pool, endpoint):
                     return
-        finally:
-            for task in dials:
-                task.cancel()
 
-        # No member responds. The cluster may be restored at a lost learner's address, where no poll would accept it.
-        if self._lost_learners:
-            pool.learn(self._voters, self._left_urls - self._lost_learners)
-
-    async def _reach(self, endpoint: Endpoint) -> Endpoint | None:
-        """Return the endpoint if a member of this cluster responds there, as far as that shows without a login."""
-        try:
-            await endpoint.dial(TIMEOUT_SECONDS)
-        except Unavailable:
-            return None
-        if self._public_id and await endpoint.query_cluster_id(TIMEOUT_SECONDS) != self._public_id:
-            return None
-        return endpoint
+        if self._follows_voters:  # no member responds, so the configured endpoints that have left are used again
+            pool.learn(self._voters)
 
     async def _query(self, pool: EndpointPool, endpoint: Endpoint) -> bool:
         """Apply one member's list, and return whether it has sent one."""
@@ -172,7 +240,7 @@ class Membership:
 
     async def _find_lost_learners(self, pool: EndpointPool) -> set[str]:
         urls = [url for url in self._member_urls if url in self._learners]
-        reached = await asyncio.gather(*[self._reach(pool.endpoint_at(url)) for url in urls])
+        reached = await asyncio.gather(*[_reach(pool.endpoint_at(url), self._public_id) for url in urls])
         return {url for url, endpoint in zip(urls, reached, strict=True) if endpoint is None}
 
     @property
@@ -221,10 +289,12 @@ class Membership:
     def _switch_to_voters(self, pool: EndpointPool) -> None:
         """Switch the pool to the current voters if a configured or learned endpoint has ever left."""
         urls_in_use = [endpoint.url for endpoint in pool.endpoints]
-        if self._left_urls.intersection(self._member_urls + urls_in_use):
+        unusable = self._left_urls | self._foreign_urls
+        if unusable.intersection(self._member_urls + urls_in_use):
             self._follows_voters = True
         if self._follows_voters:
-            pool.learn([] if self._stays_with_learners else self._voters, self._left_urls)
+            voters = [url for url in self._voters if url not in self._foreign_urls]
+            pool.learn([] if self._stays_with_learners else voters, unusable)
 
     @property
     def _stays_with_learners(self) -> bool:
@@ -239,6 +309,36 @@ def _uses_tls(url: str, has_tls: bool) -> bool:
 
 def _connected(pool: EndpointPool) -> list[Endpoint]:
     return [endpoint for endpoint in pool.endpoints if endpoint.has_live_channel]
+
+
+async def _reach(endpoint: Endpoint, cluster_id: int, *, needs_quorum: bool = False) -> Endpoint | None:
+    """Return the endpoint if a member of this cluster responds there, or any server if `cluster_id` is 0."""
+    try:
+        await endpoint.dial(TIMEOUT_SECONDS)
+    except Unavailable:
+        return None
+    if cluster_id and await endpoint.query_cluster_id(TIMEOUT_SECONDS, needs_quorum=needs_quorum) != cluster_id:
+        return None
+    return endpoint
+
+
+async def _responders(
+    endpoints: Iterable[Endpoint], cluster_id: int, *, needs_quorum: bool = False
+) -> AsyncGenerator[Endpoint, None]:
+    """Dial all endpoints at once, and yield those that `_reach` returns, the quickest first."""
+    dials = [asyncio.create_task(_reach(endpoint, cluster_id, needs_quorum=needs_quorum)) for endpoint in endpoints]
+    try:
+        for dial in asyncio.as_completed(dials):
+            if reached := await dial:
+                yield reached
+    finally:
+        for task in dials:
+            task.cancel()
+
+
+async def _has_quorum(pool: EndpointPool, cluster: _Cluster) -> bool:
+    async with aclosing(_responders(map(pool.endpoint_at, cluster.urls), cluster.id, needs_quorum=True)) as responders:
+        return await anext(responders, None) is not None
 
 
 async def _fetch_members(endpoint: Endpoint) -> MemberListResponse:

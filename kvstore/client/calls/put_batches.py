@@ -209,7 +209,7 @@ class PutBatcher:
 
     def _can_batch(self, endpoint: Endpoint, timeout: float) -> bool:
         has_idempotency_keys = (
-            self._dispatcher.retry_writes and self._idempotency.is_supported and self._idempotency.is_fresh()
+            self._dispatcher.retry_writes and self._idempotency.is_supported and self._idempotency.is_fresh(endpoint)
         )
         if not has_idempotency_keys:
             return False  # a put could not be retried after its batch has failed

@@ -21,15 +21,13 @@ from kvstore.client.calls.attempts import Call
 from kvstore.client.calls.dispatch import Dispatcher
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.calls.idempotency import KeySource, Limits, check_key
+from kvstore.client.calls.idempotency import NO_LIMITS, KeySource, Limits, check_key
 from kvstore.client.calls.in_flight import CallsInFlight
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.kinds import LongPoll, Renewal, SmallRead
 from kvstore.client.calls.methods import Headers, Method, Q, R
 from kvstore.client.calls.put_batches import PutBatcher
 from kvstore.client.calls.stream import Stream
-from kvstore.client.errors import Unimplemented, UpgradeRequired
-from kvstore.pb.peer_pb2 import FeaturesRequest
 
 
 class Calls:
@@ -55,12 +53,12 @@ class Calls:
 
     @property
     def limits(self) -> Limits:
-        """The member's limits on a transaction. They are unknown until the client's first write."""
-        return self._features.limits
+        """The member's limits on a transaction. They are unknown until the first write over a connection."""
+        return self._features.limits if self._features.holds_for(self._pool.preferred) else NO_LIMITS
 
     def is_at_level(self, level: int) -> bool:
-        """Whether the client has seen the cluster at this feature level or a higher one."""
-        return self._features.level >= level
+        """Whether the connection in use has reported this feature level or a higher one."""
+        return self._features.holds_for(self._pool.preferred) and self._features.level >= level
 
     async def has_level(self, level: int, timeout: float | None) -> bool:
         """Like `is_at_level`, but query a member if the client's knowledge is old. It never raises the level."""
@@ -68,30 +66,27 @@ class Calls:
         async def refresh(endpoint: Endpoint, _request: None, /, *, timeout: float, metadata: Headers) -> None:
             await self._features.refresh(endpoint, timeout)
 
-        if not self.is_at_level(level) and not self._features.is_fresh():
+        if not self._has_fresh_features:
             await self.read_small(lambda endpoint: partial(refresh, endpoint), None, timeout)
-        return self.is_at_level(level)
+        return self._features.level >= level
 
     async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
         """Raise `UpgradeRequired` unless the cluster has this feature level, or the next request can raise it.
 
-        Call this before sending a field that an older member would ignore.
+        This only refuses early. The attempts of a write check the level themselves (needed_levels.py).
         """
-        if self._features.level >= level:
-            return
-        reason = "see `kvctl feature-level`"
-        usable_level = 0
-        try:
-            request = FeaturesRequest(needed_level=level, only_check=True)
-            response = await self.read_small(lambda e: e.peers.Features, request, timeout)
-            self._features.level = response.level
-            usable_level = max(response.level, response.usable_level)
-        except (UpgradeRequired, Unimplemented) as error:
-            reason = error.message
-        if usable_level < level:
-            raise UpgradeRequired(
-                f"cannot use {feature}: all members must run kvstore at feature level {level} ({reason})"
-            )
+
+        async def check(endpoint: Endpoint, _request: None, /, *, timeout: float, metadata: Headers) -> None:
+            await self._features.require_level(endpoint, level, feature, timeout)
+
+        known_level = self._features.level if self._has_fresh_features else 0
+        if known_level < level:
+            await self.read_small(lambda endpoint: partial(check, endpoint), None, timeout)
+
+    @property
+    def _has_fresh_features(self) -> bool:
+        endpoint = self._pool.preferred
+        return self._features.is_fresh(endpoint) and endpoint.is_connected
 
     def read(
         self,

@@ -10,9 +10,11 @@ from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata
 
 from kvstore.client import Client
+from kvstore.client.calls.resumption import Resumption
+from kvstore.client.errors import Unavailable
 from kvstore.errors import INVALID_AUTH_TOKEN
 from kvstore.pb.peer_pb2 import FeaturesResponse
-from kvstore.pb.rpc_pb2 import AuthenticateResponse, MemberListResponse
+from kvstore.pb.rpc_pb2 import AuthenticateResponse, MemberListResponse, RangeResponse
 
 LOGIN = {"user": "ann", "password": "secret"}
 
@@ -39,6 +41,8 @@ class Hosts:
         self.down = ""
         self.foreign: dict[str, Callable[[str], object]] = {}
         self.has_features = True
+        self.has_quorum = True
+        self.others = ""  # the voters of a cluster with the id 2
         self.got_credentials: set[str] = set()
 
     async def poll(self, client: Client, states: str) -> None:
@@ -47,20 +51,29 @@ class Hosts:
             self.members, _, self.down = state.partition("-")
             await client._membership._poll(client._pool)
 
-    async def call(self, host: str, method: str, request: object, metadata: object = None, **_: object) -> object:
+    async def call(self, host: str, method: str, request: Any, metadata: object = None, **_: object) -> object:
         if host in self.down:
             raise failure(StatusCode.UNAVAILABLE)
         if metadata or method == "Authenticate":
             self.got_credentials.add(host)
+        if host in self.others.lower():
+            return self._respond(method, self.others, cluster_id=2)
+        if method == "Features" and request.linearizable and not self.has_quorum:
+            raise failure(StatusCode.UNAVAILABLE)
         return self.foreign.get(host, self._respond)(method)
 
-    def _respond(self, method: str) -> object:
+    def _respond(self, method: str, hosts: str = "", cluster_id: int = 1) -> object:
+        header = {"cluster_id": cluster_id}
+        if method == "Range":
+            return RangeResponse(header=header)
         if method == "Authenticate":
             return AuthenticateResponse(token="token")
         if method == "Features":
-            return FeaturesResponse(header={"cluster_id": 1}) if self.has_features else other_service(method)
-        members = [{"clientURLs": [f"http://{host.lower()}:1"], "isLearner": host.islower()} for host in self.members]
-        return MemberListResponse(header={"cluster_id": 1}, members=members)
+            return FeaturesResponse(header=header) if self.has_features else other_service(method)
+        members = [
+            {"clientURLs": [f"http://{host.lower()}:1"], "isLearner": host.islower()} for host in hosts or self.members
+        ]
+        return MemberListResponse(header=header, members=members)
 
 
 class Channel:
@@ -153,6 +166,90 @@ async def test_calls_log_in_at_a_restored_cluster(hosts: Hosts, state: str, host
         assert host in used_by(client)
         await client._pool.endpoints[used_by(client).index(host)].log_in()
         assert hosts.got_credentials == {host}
+
+
+async def serving_cluster(client: Client) -> int:
+    return (await client.get("k")).header.cluster_id
+
+
+async def test_given_endpoints_are_tried_again_while_no_member_responds(hosts: Hosts) -> None:
+    async with Client("a:1", **LOGIN) as client:
+        await hosts.poll(client, "ABC BCD-a -abcd")
+        assert used_by(client) == "abcd"
+        await hosts.poll(client, "BCD-a")
+        assert used_by(client) == "bcd"
+
+
+@pytest.mark.parametrize("host", "ab", ids=["given", "learned"])
+async def test_restored_cluster_is_followed_once_it_serves_calls(
+    hosts: Hosts, host: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    down = "-" + "abcd".replace(host, "")
+    async with Client("a:1", **LOGIN) as client:
+        await hosts.poll(client, "ABC BCD-a")
+        await client.get("k")
+        await hosts.poll(client, "-abcd")
+        hosts.others = host.upper() + "E"
+        hosts.got_credentials.clear()
+        await hosts.poll(client, f"{down} {down}")
+        assert (used_by(client), hosts.got_credentials, caplog.messages) == ("abcd", set(), [])
+
+        assert await serving_cluster(client) == 2
+        await hosts.poll(client, down)
+        hosts.others = "EF"
+        await hosts.poll(client, "-abcd")
+        assert used_by(client) == "ef"
+        [message] = caplog.messages
+        assert "follows cluster 2 instead of 1" in message
+
+
+async def follow_other_cluster(hosts: Hosts, client: Client) -> None:
+    """The cluster moves from a to b and c. While it is down, another cluster at a, x and y serves a call."""
+    await hosts.poll(client, "ABC BC-a")
+    hosts.others = "AXY"
+    await hosts.poll(client, "-bc")
+    assert await serving_cluster(client) == 2
+    await hosts.poll(client, "-bc")
+    assert used_by(client) == "axy"
+
+
+async def test_client_returns_to_its_former_cluster_only_if_that_has_a_quorum(hosts: Hosts) -> None:
+    async with Client("a:1", **LOGIN) as client:
+        await follow_other_cluster(hosts, client)
+        hosts.has_quorum = False
+        await hosts.poll(client, "BC-c")
+        assert used_by(client) == "axy"
+
+        hosts.has_quorum = True
+        await hosts.poll(client, "BC")
+        assert (used_by(client), await serving_cluster(client)) == ("bc", 1)
+        await hosts.poll(client, "BC")
+        assert used_by(client) == "bc"
+
+
+async def test_stream_leaves_the_other_cluster_when_the_client_returns(hosts: Hosts) -> None:
+    async def read() -> RangeResponse:
+        return RangeResponse(count=1)
+
+    async with Client("a:1", **LOGIN) as client:
+        await follow_other_cluster(hosts, client)
+        messages = Resumption(client._pool).messages(SimpleNamespace(read=read))
+        await anext(messages)
+        await hosts.poll(client, "BC")
+        with pytest.raises(Unavailable, match="another cluster"):
+            await anext(messages)
+
+
+async def test_other_cluster_at_a_voters_address_is_left_while_the_own_one_works(hosts: Hosts) -> None:
+    async with Client("a:1", **LOGIN) as client:
+        await hosts.poll(client, "ABC")
+        hosts.others = "AXY"
+        assert await serving_cluster(client) == 2
+        await hosts.poll(client, "ABC ABC")
+        assert (used_by(client), await serving_cluster(client)) == ("bc", 1)
+        hosts.others = ""
+        await hosts.poll(client, "ABC")
+        assert used_by(client) == "abc"
 
 
 @pytest.mark.parametrize("state", ["ABC-a", "ABC-abc", "ABC"], ids=["not connected", "no response", "an error"])
