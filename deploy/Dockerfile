@@ -4,8 +4,8 @@ FROM python:3.11 AS build
 ARG PIP_NO_INDEX
 WORKDIR /src
 # The lock includes the s3 extra.
-# The wheels are given as a pattern, because COPY fails if a directory that it names is missing.
-COPY requirements.lock tools/compile-requirements.lock build/wheel[s] ./
+# Both folders of the wheels are given as patterns, because COPY fails if a folder that it names is missing.
+COPY requirements.lock tools/compile-requirements.lock buil[d]/wheel[s] ./
 # The tools that compile are in a folder of their own, which does not become part of the image.
 RUN python -m venv /opt/kvstore && \
     install="/opt/kvstore/bin/pip install --no-cache-dir --find-links . --no-deps --require-hashes" && \

@@ -68,6 +68,14 @@ def test_image_defaults_give_a_single_member_that_its_host_can_reach() -> None:
     assert config.listen_peer_urls == ("http://127.0.0.1:2380",)  # not localhost, whose ::1 may not exist
 
 
+def test_image_copies_only_from_folders_that_a_clean_clone_has() -> None:
+    """BuildKit accepts a pattern without a match only if the folders before its first wildcard exist."""
+    copies = re.findall(r"(?m)^COPY (?!--from)(.*) \S+$", (DEPLOY / "Dockerfile").read_text())
+    sources = " ".join(copies).split()
+    assert "kvstore" in sources
+    assert [source for source in sources if source.startswith("build/")] == []
+
+
 def health_check(member: Member, **variables: str) -> tuple[int, str]:
     """Run the image's HEALTHCHECK, with this member as process 1."""
     (command,) = re.findall(r"(?m)^HEALTHCHECK .* CMD (.*)", (DEPLOY / "Dockerfile").read_text())
