@@ -38,6 +38,10 @@ SERVER ?= kvstore
 WORKLOAD ?= register
 NEMESIS ?= all
 TIME ?= 60
+# Only the harness runs as root, and it writes no bytecode, so that .venv and the checkout remain the user's.
+SUDO = $(shell test "$$(id -u)" = 0 || command -v sudo)
+PARTITION_TEST = mkdir -p build/jepsen && $(SUDO) env PYTHONDONTWRITEBYTECODE=1 \
+	$(BIN)/python -m tests.jepsen --backend docker --members 3 --nemesis isolate-leader
 SIM_LEVEL := $(if $(filter-out raft,$(LEVEL)),.$(LEVEL))
 SEEDS = $(if $(SEED),$(SEED),$(FIRST)..$$(($(FIRST) + $(N) - 1)))
 
@@ -78,6 +82,9 @@ install: $(DEV_READY) ## create .venv with everything to run, test and develop
 
 run: $(RUN_READY) ## start three local members and a short tour; Ctrl-C stops them
 	@exec $(BIN)/kvstore local --size 3 --tour $(ARGS)
+
+partition-test: $(DEV_READY) ## partition a cluster in Docker and check linearizability (sudo)
+	@$(PARTITION_TEST) --time 30 --fault-seconds 3,5 $(ARGS)
 
 clean: ## remove .venv and all build output; data directories stay
 	rm -rf $(VENV) build dist sbom.json .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info
@@ -208,7 +215,7 @@ spec-bugs: $(DEV_READY) ## spec: find a counterexample for each bug that is plan
 spec-mutants: $(DEV_READY) ## spec: count the mutants of raft/core that trace validation rejects (ARGS=S-12)
 	$(BIN)/python -m tests.spec mutants $(ARGS)
 
-# -- make jepsen WHAT=name (docs/internals/fault-injection.md)
+# -- make jepsen WHAT=name (tests/jepsen/README.md)
 
 jepsen-run: $(DEV_READY) ## jepsen: (default) one run in containers or namespaces (TIME, SEED, WORKLOAD, NEMESIS, BACKEND, SERVER)
 	$(BIN)/python -m tests.jepsen --backend $(BACKEND) --workload $(WORKLOAD) --nemesis $(NEMESIS) --time $(TIME) \
@@ -286,6 +293,10 @@ first-hour: $(DEV_READY) ## bench: a new user's steps from a wheel: the web UI w
 	$(BIN)/python -m bench.first_hour $(ARGS)
 
 # -- make more
+
+# Only some partitions expose this bug, so the run has many short ones.
+partition-test-bug: $(DEV_READY) ## more: `make partition-test` with a planted bug, which the checker must report
+	@$(PARTITION_TEST) --bug read_without_quorum --time 60 --fault-seconds 2,2.2 $(ARGS)
 
 test-newest-python: $(NEWEST)/.ready ## more: TLS, real members, workers, workflows and Django 6 on NEWEST_PYTHON from conda-forge (micromamba)
 	set -f; $(SCRATCH) $(NEWEST)/bin/pytest -rfEs -m "not long" -n 2 --dist loadfile -o cache_dir=.pytest_cache/newest $(NEWEST_TESTS) $(ARGS)

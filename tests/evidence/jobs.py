@@ -29,7 +29,7 @@ TESTS = {
     "compat": (3, 8, ["compat"]),
     "docs": (2, 7, ["docs"]),
     "e2e": (8, 8, ["e2e"]),
-    "jepsen": (3, 8, ["jepsen"]),
+    "jepsen": (3, 9, ["jepsen", "docs/test_partition_test.py"]),
     "kvstore": (5, 8, ["kvstore"]),
     "sim": (6, 8, ["sim", "properties", "spec"]),
     "levels": (1, 15, ["e2e/upgrades/test_same_state.py"]),

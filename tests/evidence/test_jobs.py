@@ -88,14 +88,14 @@ def test_matrix_needs_an_engine_and_builds_its_own_base_image(tmp_path, monkeypa
     programs = {"docker": "docker"}
     monkeypatch.setattr("shutil.which", programs.get)
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    monkeypatch.setattr(engine, "running", lambda: False)
+    monkeypatch.setattr(engine, "_refusal", lambda _: "Cannot connect to the Docker daemon")
     monkeypatch.setattr(engine, "STATE", tmp_path)
     monkeypatch.setattr(probe, "probe", lambda: dict.fromkeys(probe.NETNS, "") | {"docker engine": engine.lacking()})
     job = next(job for job in JOBS if job.is_named("matrix"))
     assert "no dockerd" in job.missing()["docker engine"]
     programs["dockerd"] = "dockerd"
     assert not job.missing()
-    assert engine.lacking() == f"no base image: {job.setup}"
+    assert job.setup in engine.lacking()
 
 
 def test_each_table_has_its_place_in_the_manual():

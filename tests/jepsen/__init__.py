@@ -1,1 +1,1 @@
-"""Jepsen-style fault injection with real members. See docs/internals/fault-injection.md."""
+"""Jepsen-style fault injection with real members. See README.md in this folder."""

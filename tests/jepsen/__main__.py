@@ -5,9 +5,11 @@ if one does not, 2 if the harness failed, and 3 if this machine cannot run the t
 """
 
 import argparse
+import os
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 from bench.builds import update_compiled
@@ -16,6 +18,7 @@ from tests.jepsen.breaking import FAULT_SECONDS
 from tests.jepsen.engine import EngineError, chosen_build
 from tests.jepsen.faults import FAULTS, NEMESES
 from tests.jepsen.guard import ROOT
+from tests.jepsen.mutants.case import planted, read_cases
 from tests.jepsen.network import NetworkError
 from tests.jepsen.probe import describe, probe
 from tests.jepsen.run import SERVERS, HarnessError, Options, Run, too_small
@@ -25,6 +28,7 @@ from tests.workloads import NAMES, load
 HARNESS_FAILED = 2
 CANNOT = 3
 ALIASES = {"upkeep": "maintenance"}  # former names of faults
+BUGS = {case.name: case for case in read_cases()}
 CHOICES = f"one of {', '.join(CLIENTS)}, or some of {','.join(NAMES)}"
 
 
@@ -69,19 +73,28 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--out", type=Path, default=ROOT / "build" / "jepsen")
     parser.add_argument("--fault-seconds", type=bounds, default=FAULT_SECONDS, help="duration of a fault: MIN,MAX")
     parser.add_argument("--server", choices=SERVERS, default=SERVERS[0])
+    parser.add_argument("--bug", choices=BUGS, help="plant this bug in the members, so that a verdict should fail")
     parser.add_argument("--probe", action="store_true", help="only list this machine's capabilities")
     given = parser.parse_args(arguments)
+    if given.bug and given.server != SERVERS[0]:
+        parser.error(f"a bug cannot be planted in {given.server}")
     if given.nemesis != tuple(FAULTS):  # with `all`, the run lists such faults as skipped
         for name, why in too_small(given.nemesis, given.members).items():
             parser.error(f"the nemesis {name} {why}, but --members is {given.members}")
     return given
 
 
+def give_to_user(path: Path) -> None:
+    """Make the results belong to the user who called sudo, whose `make clean` could not remove them otherwise."""
+    if user := os.environ.get("SUDO_UID"):
+        subprocess.run(["chown", "-R", f"{user}:{os.environ['SUDO_GID']}", path], check=False)
+
+
 def main(arguments: list[str]) -> int:
     given = parse(arguments)
     found = probe()
-    print(f"this machine can do:\n{describe(found)}", flush=True)
     if given.probe:
+        print(f"this machine can do:\n{describe(found)}")
         return 0
     backend = choose(given.backend, found)
     if backend is None:
@@ -104,14 +117,22 @@ def main(arguments: list[str]) -> int:
         tested=given.tested,
     )
     other = "" if given.server == SERVERS[0] else f"{given.server}-"
+    if given.bug:
+        other = "bug-"
     name = given.workload.partition(",")[0]  # the paths of the members' sockets must be short
     path = given.out.resolve() / f"{other}{name}-{given.seed}"  # members may run in another directory
     try:
-        code = Run(options, path).run()
+        with ExitStack() as stack:
+            stack.callback(give_to_user, path)
+            if given.bug:
+                print(f"bug       {BUGS[given.bug].bug}", flush=True)
+                options = stack.enter_context(planted(BUGS[given.bug], options))
+            code = Run(options, path).run()
     except (HarnessError, NetworkError, EngineError, AssertionError, subprocess.TimeoutExpired) as error:
         print(f"HARNESS   {type(error).__name__}: {error}")
         return HARNESS_FAILED
-    print(f"{'pass' if code == 0 else 'FAIL'}: {options.command}\n{path}/report.html")
+    shown = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+    print(f"{'pass' if code == 0 else 'FAIL'}: {options.command}\n{shown}/report.html")
     return code
 
 

@@ -28,6 +28,11 @@ WHEELS = ROOT / "build" / "wheels"
 START_SECONDS = 60.0
 BUILD_SECONDS = 1800.0
 MADE_HERE = "kvstore.base"  # a label of the base image that deploy/base.sh makes
+INSTALL = (
+    "Install Docker Engine (Debian, Ubuntu: apt install docker.io; others: https://docs.docker.com/engine/install/)."
+)
+NOT_RUNNING = "The Docker engine is not running. Start it: sudo systemctl start docker."
+NO_REGISTRY = "On a machine that reaches no image registry, run `make docker-base` as root first."
 
 
 class EngineError(Exception):
@@ -41,33 +46,39 @@ def chosen_build() -> str:
 
 def running() -> bool:
     """Return whether a container engine that the tests did not start is responding."""
-    return shutil.which("docker") is not None and _answers(dict(os.environ))
+    return shutil.which("docker") is not None and not _refusal(dict(os.environ))
 
 
-def _answers(environment: dict[str, str]) -> bool:
+def _refusal(environment: dict[str, str]) -> str:
+    """Return the client's error if it cannot reach an engine, or else an empty string."""
     command = ["docker", "version", "--format", "{{.Server.Version}}"]
-    return subprocess.run(command, capture_output=True, check=False, timeout=30, env=environment).returncode == 0
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30, env=environment)
+    except subprocess.TimeoutExpired:
+        return "docker version does not finish"
+    return (done.stderr.strip() or "docker version fails") if done.returncode else ""
 
 
 def lacking_engine() -> str:
-    """Return why this machine cannot provide an engine, or an empty string if it can."""
+    """Return what the user must do before this machine can provide an engine, or an empty string if it can."""
     if shutil.which("docker") is None:
-        return "no docker client on the PATH"
-    if running():
+        return f"Docker is not installed: no docker is on the PATH. {INSTALL}"
+    refusal = _refusal(dict(os.environ))
+    if not refusal:
         return ""
-    if os.geteuid() != 0:
-        return "no engine runs, and only root can start one"
+    if "permission denied" in refusal.lower():
+        return "This user may not use the Docker engine. Run the command as root."
     if shutil.which("dockerd") is None:
-        return "no engine runs, and no dockerd is on the PATH (Debian: apt install docker.io)"
-    return ""
+        return f"No Docker engine responds, and no dockerd is on the PATH. {INSTALL}"
+    return "" if os.geteuid() == 0 else NOT_RUNNING
 
 
 def lacking() -> str:
-    """Return why this machine cannot provide an engine with a base image, or an empty string if it can."""
+    """Return what the user must do before this machine can provide an engine with a base image, or an empty string."""
     if reason := lacking_engine():
         return reason
     # A running engine pulls the base image itself, or reports an error.
-    return "" if (STATE / "base").exists() or running() else "no base image: make docker-base"
+    return "" if (STATE / "base").exists() or running() else f"{NOT_RUNNING} {NO_REGISTRY}"
 
 
 class Engine:
@@ -89,6 +100,7 @@ class Engine:
             return
         if shutil.which("docker") is None or shutil.which("dockerd") is None:
             raise EngineError(lacking())
+        print(f"engine    none is running, so a private dockerd starts in {STATE.relative_to(ROOT)}", flush=True)
         self.own = True
         STATE.mkdir(parents=True, exist_ok=True)
         socket = STATE / "docker.sock"
@@ -115,7 +127,7 @@ class Engine:
                 pass_fds=[lock.fileno()],  # the daemon inherits the lock, and holds it until it exits
             )
         deadline = time.monotonic() + START_SECONDS
-        while not _answers(self.environment):
+        while _refusal(self.environment):
             if process.poll() is not None or time.monotonic() > deadline:
                 raise EngineError(f"dockerd does not start; the end of {STATE}/dockerd.log:\n{self.log()}")
             time.sleep(0.1)
@@ -164,6 +176,7 @@ class Engine:
             raise EngineError("no base image: make docker-base")
         options = ["--build-arg", "PIP_NO_INDEX=1"] if self.own or WHEELS.is_dir() else []
         options += ["--build-arg", f"COMPILE_KVSTORE={int(chosen_build() == 'compiled')}"]
+        print(f"image     building {IMAGE} from this checkout; the first build takes minutes", flush=True)
         self.docker("build", "-q", "-f", "deploy/Dockerfile", "-t", IMAGE, *options, ".", seconds=BUILD_SECONDS)
 
 

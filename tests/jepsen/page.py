@@ -9,12 +9,13 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from html import escape
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from tests.jepsen.record import NEVER, Call
 from tests.jepsen.report import by_class, operations, quantiles
 
 WIDTH = 1200
+PICTURE_WIDTH = 800  # a README shows this width unscaled
 LEFT = 110
 RIGHT = 20
 LANE = 18
@@ -26,9 +27,9 @@ UNKNOWN_MAX = 1500  # at most this many operations with an unknown outcome are d
 OK = "#2e7d32"
 FAILED = "#c98a00"
 INFO = "#c62828"
-QUIET = "#e4e7ea"
 TERMS = ("#1565c0", "#6a1b9a", "#00838f", "#ad1457", "#4e6b12", "#b75a00")
 FAULT = "#455a64"
+OUTCOMES = ((OK, "ok"), (FAILED, "failed"), (INFO, "outcome unknown"))
 
 STYLE = """
 :root { color-scheme: light }
@@ -107,11 +108,12 @@ def _table(heads: list[str], rows: Iterable[list[str]], numbers: int = 0) -> str
 class Axis:
     """The time axis of a plot, which maps seconds of the run to x coordinates."""
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, width: int = WIDTH) -> None:
         self.seconds = max(seconds, 1.0)
+        self.width = width
 
     def x(self, at: float) -> float:
-        return LEFT + (WIDTH - LEFT - RIGHT) * min(max(at, 0.0), self.seconds) / self.seconds
+        return LEFT + (self.width - LEFT - RIGHT) * min(max(at, 0.0), self.seconds) / self.seconds
 
     def bar(
         self, began: float, ended: float, y: float, height: float, colour: str, title: str, opacity: float = 1
@@ -138,8 +140,12 @@ class Axis:
         )
 
 
-def _svg(height: float, *parts: str) -> str:
-    return f"<svg viewBox='0 0 {WIDTH} {height:.0f}' role=img>{''.join(parts)}</svg>"
+class Plot(NamedTuple):
+    height: float
+    parts: list[str]  # SVG elements
+
+    def svg(self) -> str:
+        return f"<svg viewBox='0 0 {WIDTH} {self.height:.0f}' role=img>{''.join(self.parts)}</svg>"
 
 
 def _label(text: str, y: float) -> str:
@@ -149,10 +155,7 @@ def _label(text: str, y: float) -> str:
 def _timeline(report: dict[str, Any], found: list[Call]) -> str:
     axis = Axis(report["seconds"])
     started = report["started_ns"]
-    key = "".join(
-        f"<span><i style='background:{colour}'></i>{text}</span>"
-        for colour, text in ((OK, "ok"), (FAILED, "failed"), (INFO, "outcome unknown"), (QUIET, "idle"))
-    )
+    key = "".join(f"<span><i style='background:{colour}'></i>{text}</span>" for colour, text in OUTCOMES)
     plots = [
         (
             "Faults",
@@ -178,11 +181,37 @@ def _timeline(report: dict[str, Any], found: list[Call]) -> str:
         ),
     ]
     return f"<h2>Timeline</h2><p class='note key'>{key}</p>" + "".join(
-        f"<h2>{title}</h2>{f'<p class=note>{note}</p>' if note else ''}{picture}" for title, note, picture in plots
+        f"<h2>{title}</h2>{f'<p class=note>{note}</p>' if note else ''}{plot.svg()}" for title, note, plot in plots
     )
 
 
-def _fault_lanes(report: dict[str, Any], axis: Axis) -> str:
+def picture(report: dict[str, Any], found: list[Call]) -> str:
+    """Render the main plots of the timeline as one SVG file."""
+    axis = Axis(report["seconds"], PICTURE_WIDTH)
+    started = report["started_ns"]
+    key = " ".join(f"<tspan dx='8' fill='{colour}'>■</tspan> {text}" for colour, text in OUTCOMES)
+    plots = [
+        ("Faults", "with the seconds that writes stopped", _fault_lanes(report, axis)),
+        ("Leaders", "with their terms", _leaders(report, axis)),
+        ("Client operations by member", key, _members(report, found, axis, started)),
+        ("Acknowledged writes per second", "red: none for over a second", _availability(report, found, axis, started)),
+    ]
+    parts = []
+    y = 0.0
+    for title, note, plot in plots:
+        heading = f"<tspan font-weight='bold'>{title}</tspan> <tspan dx='8'>{note}</tspan>"
+        parts.append(f"<text x='12' y='{y + 24}' font-size='14'>{heading}</text>")
+        parts.append(f"<g transform='translate(0 {y + 32})'>{''.join(plot.parts)}</g>")
+        y += 32 + plot.height
+    size = f"width='{PICTURE_WIDTH}' height='{y + 8:.0f}'"
+    head = (
+        f"<svg xmlns='http://www.w3.org/2000/svg' {size} viewBox='0 0 {PICTURE_WIDTH} {y + 8:.0f}' "
+        "font-family='system-ui, DejaVu Sans, sans-serif' font-size='13' fill='#1c2126'>"
+    )
+    return "\n".join([head, f"<rect {size} rx='6' fill='#fff'/>", *parts, "</svg>\n"])
+
+
+def _fault_lanes(report: dict[str, Any], axis: Axis) -> Plot:
     names = list(dict.fromkeys(one["name"] for one in report["faults"]))
     height = LANE * max(len(names), 1)
     parts = [axis.ticks(0, height)]
@@ -194,18 +223,18 @@ def _fault_lanes(report: dict[str, Any], axis: Axis) -> str:
                 title = f"{name} {one['what']}: {one['began']:.1f} to {one['ended']:.1f} s"
                 parts.append(axis.bar(one["began"], one["ended"], y + 2, LANE - 4, FAULT, title))
                 colour = INFO if one["unavailable"] > GAP_SECONDS else "#3a434b"
-                at = min(axis.x(one["ended"]) + 4, WIDTH - RIGHT - 4)
+                at = min(axis.x(one["ended"]) + 4, axis.width - RIGHT - 4)
                 parts.append(f"<text x='{at:.1f}' y='{y + 13}' style='fill:{colour}'>{one['unavailable']:.1f}</text>")
-    return _svg(height + 20, *parts)
+    return Plot(height + 20, parts)
 
 
-def _leaders(report: dict[str, Any], axis: Axis) -> str:
+def _leaders(report: dict[str, Any], axis: Axis) -> Plot:
     names = sorted({one["member"] for one in report["leaders"]})
     height = LANE * max(len(names), 1)
     parts = [axis.shades(report["faults"], 0, height), axis.ticks(0, height)]
     for number, name in enumerate(names):
         y = number * LANE
-        parts += [_label(name, y + 13), f"<path d='M{LEFT} {y + LANE / 2}H{WIDTH - RIGHT}' stroke='#cfd6dc'/>"]
+        parts += [_label(name, y + 13), f"<path d='M{LEFT} {y + LANE / 2}H{axis.width - RIGHT}' stroke='#cfd6dc'/>"]
         for one in (one for one in report["leaders"] if one["member"] == name and one["state"] != "follower"):
             leads = one["state"] == "leader"
             colour = TERMS[one["term"] % len(TERMS)] if leads else "#b0b8bf"
@@ -214,7 +243,7 @@ def _leaders(report: dict[str, Any], axis: Axis) -> str:
             if leads and axis.x(one["ended"]) - axis.x(one["began"]) > 24:
                 place = f"x='{axis.x(one['began']) + 4:.1f}' y='{y + 13}'"
                 parts.append(f"<text {place} style='fill:#fff;font-size:11px'>{one['term']}</text>")
-    return _svg(height + 20, *parts)
+    return Plot(height + 20, parts)
 
 
 def _bins(axis: Axis, found: list[Call], started: int, key: Callable[[Call], Any]) -> dict[Any, dict[int, list[Call]]]:
@@ -226,7 +255,7 @@ def _bins(axis: Axis, found: list[Call], started: int, key: Callable[[Call], Any
     return binned
 
 
-def _members(report: dict[str, Any], found: list[Call], axis: Axis, started: int) -> str:
+def _members(report: dict[str, Any], found: list[Call], axis: Axis, started: int) -> Plot:
     names = sorted({call.member for call in found if call.member})
     lane = LANE * 2
     height = lane * max(len(names), 1)
@@ -248,12 +277,12 @@ def _members(report: dict[str, Any], found: list[Call], axis: Axis, started: int
             title = f"{call.f} {call.key} at {began:.2f} s: {call.error}"
             ended = (call.noticed - started) / 1e9 if call.noticed else began + 0.1
             parts.append(axis.bar(began, ended, y + 16 + order % 8 * 2, 1.4, INFO, title, 0.7))
-    return _svg(height + 20, *parts)
+    return Plot(height + 20, parts)
 
 
 def _plot(
     axis: Axis, faults: list[dict[str, Any]], top: float, lines: list[tuple[str, list[tuple[float, float]]]]
-) -> str:
+) -> Plot:
     """Plot lines of (seconds, value) points on a scale from 0 to `top`."""
     height = 110.0
 
@@ -265,10 +294,10 @@ def _plot(
     for colour, points in lines:
         path = " ".join(f"{axis.x(at):.1f},{y(value):.1f}" for at, value in points)
         parts.append(f"<polyline points='{path}' fill='none' stroke='{colour}' stroke-width='1.6'/>")
-    return _svg(height + 20, *parts)
+    return Plot(height + 20, parts)
 
 
-def _throughput(report: dict[str, Any], found: list[Call], axis: Axis, started: int) -> str:
+def _throughput(report: dict[str, Any], found: list[Call], axis: Axis, started: int) -> Plot:
     width = axis.seconds / BINS
     counts: dict[str, list[int]] = {kind: [0] * (BINS + 1) for kind in ("ok", "fail", "info")}
     for call in found:
@@ -283,7 +312,7 @@ def _throughput(report: dict[str, Any], found: list[Call], axis: Axis, started: 
     return _plot(axis, report["faults"], top, lines)
 
 
-def _latency(report: dict[str, Any], found: list[Call], axis: Axis, started: int) -> str:
+def _latency(report: dict[str, Any], found: list[Call], axis: Axis, started: int) -> Plot:
     width = axis.seconds / BINS
     binned = _bins(axis, [call for call in found if call.ok], started, lambda _: "")[""]
     took = {at: quantiles((call.returned - call.invoked) / 1e6 for call in ended) for at, ended in binned.items()}
@@ -295,7 +324,7 @@ def _latency(report: dict[str, Any], found: list[Call], axis: Axis, started: int
     return _plot(axis, report["faults"], max(top, 1.0), [("#9aa5ae", points["max"]), ("#1565c0", points["p50"])])
 
 
-def _availability(report: dict[str, Any], found: list[Call], axis: Axis, started: int) -> str:
+def _availability(report: dict[str, Any], found: list[Call], axis: Axis, started: int) -> Plot:
     answers = sorted((call.returned - started) / 1e9 for call in found if call.ok and call.f != "read")
     width = axis.seconds / BINS
     counts = Counter(int(at / width) for at in answers)
@@ -307,7 +336,7 @@ def _availability(report: dict[str, Any], found: list[Call], axis: Axis, started
         axis.bar(began, ended, 3, 8, INFO, f"{ended - began:.1f} s without a write, from {began:.1f} s")
         for began, ended in gaps
     ]
-    return plot.replace("</svg>", "".join(marks) + "</svg>")
+    return Plot(plot.height, [*plot.parts, *marks])
 
 
 def _faults(report: dict[str, Any]) -> str:

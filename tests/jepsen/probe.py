@@ -17,13 +17,15 @@ from tests.jepsen.faults.clocks import library
 from tests.jepsen.faults.versions import older_commit
 
 SECONDS_MAX = 10.0
+NOT_ROOT = "Only root can partition the network. Run the command as root."
+PACKAGES = {"ip": "iproute2"}  # the other programs are in packages of their own name
 
 
 def _run(command: str) -> str:
     """Run the command, and return why it failed, or an empty string if it succeeded."""
     words = command.split()
     if shutil.which(words[0]) is None:
-        return f"no {words[0]} on the PATH"
+        return f"There is no {words[0]} on the PATH. Install the package {PACKAGES.get(words[0], words[0])}."
     try:
         done = subprocess.run(words, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     except subprocess.TimeoutExpired:
@@ -85,18 +87,19 @@ def probe() -> dict[str, str]:
     found["older build"] = _older_build()
     rest = ("ip netns", "bridge", "veth", "iptables DROP", "iptables REJECT", "random loss", "packet queue")
     if os.geteuid() != 0:
-        return found | dict.fromkeys(rest, "not root")
+        return found | dict.fromkeys(rest, NOT_ROOT)
     name = f"kjprobe{uuid.uuid4().hex[:6]}"
     found["ip netns"] = _run(f"ip netns add {name}")
     if found["ip netns"]:
-        return found | dict.fromkeys(rest, "no namespaces")
+        return found | dict.fromkeys(rest, found["ip netns"])
     inside = f"ip netns exec {name}"
     rule = f"{inside} iptables -w -A INPUT -s 198.18.255.1"
     try:
         found["bridge"] = _run(f"{inside} ip link add bridge0 type bridge")
         found["veth"] = _run(f"{inside} ip link add veth0 type veth peer name veth1")
-        found["iptables DROP"] = _run(f"{rule} -j DROP")
-        found["iptables REJECT"] = _run(f"{rule} -j REJECT")
+        no_iptables = _run("iptables --version")
+        found["iptables DROP"] = no_iptables or _run(f"{rule} -j DROP")
+        found["iptables REJECT"] = no_iptables or _run(f"{rule} -j REJECT")
         found["random loss"] = _run(f"{rule} -m statistic --mode random --probability 0.5 -j DROP")
         found["packet queue"] = _run(f"{rule} -j NFQUEUE") or _packet_queue()
     finally:

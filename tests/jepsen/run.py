@@ -78,6 +78,7 @@ class Options:
     rate: float = 300.0  # operations a second, all clients together
     backend: str = "netns"
     code: str = ""  # the directory whose code the members run; empty for this checkout
+    bug: str = ""  # the name of the mutant that `code` contains
     server: str = "kvstore"
     fault_seconds: tuple[float, float] = FAULT_SECONDS
     operations: int = 0  # if not 0, the run ends after this many operations, and all must be acknowledged
@@ -95,6 +96,8 @@ class Options:
             for name in ("members", "clients", "rate", "operations", "turns")
             if getattr(self, name) != getattr(Options, name)
         ]
+        if self.bug:
+            more.append(f"--bug={self.bug}")
         return (
             f"make jepsen BACKEND={self.backend} WORKLOAD={self.workload} NEMESIS={nemesis} SEED={self.seed} "
             f"TIME={self.seconds:.0f}"
@@ -265,7 +268,7 @@ class Run:
                     self._check_run(system, before)
                     if system.cluster.members[0].trace_path.exists():
                         system.cluster.stop()
-                        self._add(verdict_of("votes", lambda: votes(system), "one leader a term, one vote, remembered"))
+                        self._add(verdict_of("votes", lambda: votes(system), "one leader and one vote per term"))
                 except (AssertionError, HarnessError) as error:
                     complaints = died(system)
                     if isinstance(error, HarnessError) and not complaints:
@@ -286,11 +289,11 @@ class Run:
 
     def _show_all(self, system: System, able: list[str]) -> None:
         complaints = []
-        print(f"first each fault is tried; then clients work for {self.options.seconds:.0f} s", flush=True)
+        print(f"run       each fault is tried once, then clients work for {self.options.seconds:.0f} s", flush=True)
         for name in able:
             complaints += [f"{name}: {one}" for one in show(NEMESES[name](system, self.rng))]
             system.cluster.wait_leader()
-        self._add(verdict_of("faults", lambda: complaints, f"{len(able)} shown to bite and to heal: {' '.join(able)}"))
+        self._add(verdict_of("faults", lambda: complaints, f"each took effect and healed: {' '.join(able)}"))
         if complaints:
             raise HarnessError("a fault that does nothing proves nothing")
 

@@ -2,10 +2,11 @@
 
 from html.parser import HTMLParser
 from typing import Any
+from xml.dom.minidom import parseString
 
 import pytest
 
-from tests.jepsen.page import page
+from tests.jepsen.page import page, picture
 from tests.jepsen.record import Call
 from tests.jepsen.report import by_class, longest_gap, quantiles, unavailability
 from tests.jepsen.verdicts import LATE_SECONDS, RESUMED_SECONDS, Verdict, availability_verdict
@@ -126,3 +127,4 @@ def test_report_page_lists_failures_first_and_escapes_html() -> None:
     assert "no such match" in seen
     assert "<script" not in text
     assert "http" not in text.replace("https", "http")  # the page loads no external resources
+    assert parseString(picture(report, [write(0.5), unknown])).getElementsByTagName("script") == []

@@ -100,7 +100,7 @@ Check = Callable[[Evidence], list[str]]
 About = str | Callable[[Evidence], str]
 # The checks that are specific to each workload.
 CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
-    "register": {"linearizable": ("each key, blind to headers", lambda e: check_linearizable(e.told))},
+    "register": {"linearizable": ("one order explains each key's values", lambda e: check_linearizable(e.told))},
     "set": {"set": ("no element lost, late or from nowhere", lambda e: check_set(e.calls))},
     "append": {"append": ("order of lists, cycles of transactions", lambda e: check_append(e.calls))},
     "counter": {"counters": ("nothing lost, nothing twice, never back", lambda e: check_counter(e.calls))},
@@ -160,11 +160,11 @@ def verdicts_of(
         verdicts.append(verdict_of("members", lambda: members(cluster), about))
         about = "equal members, leases, alarms, users and roles"
         verdicts.append(verdict_of("tables", lambda: check_tables(cluster), about))
-        verdicts.append(verdict_of("logs", lambda: _logs(cluster), "no line above warning"))
+        verdicts.append(verdict_of("logs", lambda: _logs(cluster), "no member logged an unexpected error"))
         if is_pruned(workload):
             verdicts.append(verdict_of("retention", lambda: _pruned(cluster), "history was pruned"))
     if truth := evidence.truth:
-        about = f"headers against {truth.last} revisions"
+        about = f"responses fit the {truth.last} stored revisions"
         verdicts.append(verdict_of("revisions", lambda: check_revisions(evidence.told, truth), about))
     for name, (said, check) in CHECKS[clients_of(workload)].items():
         about = said if isinstance(said, str) else said(evidence)
@@ -204,9 +204,9 @@ def availability_verdict(faults: list[dict[str, Any]], members: int) -> Verdict:
     if not found:
         return Verdict("availability", PASS, [], "not measured: no fault that leaves a majority came alone")
     took = quantiles(one["unavailable"] for one in found)
-    times = " ".join(f"{which}={took[which]:.1f}s" for which in ("p50", "p99", "max"))
+    times = " ".join(f"{which}={took[which]:.1f}s" for which in ("p50", "max"))
     soon = sum(one["unavailable"] <= RESUMED_SECONDS for one in found)
-    about = f"writes after {len(found)} faults: {times}; {soon} within {RESUMED_SECONDS:.1f}s (2 elections + a call)"
+    about = f"writes resumed after {len(found)} faults: {times}; {soon} within {RESUMED_SECONDS:.1f}s"
     return Verdict("availability", FAIL if late else PASS, late, about)
 
 

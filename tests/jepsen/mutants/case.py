@@ -79,6 +79,14 @@ def read_cases() -> list[Case]:
 
 
 @contextmanager
+def planted(case: Case, options: Options) -> Iterator[Options]:
+    """Yield the options of the same run, but with members that have the bug."""
+    with mutated(case.mutant) as root:
+        subprocess.run(["chmod", "-R", "a+rX", root], check=True)  # in a container, a member runs as another user
+        yield replace(options, code=str(root), bug=case.name)
+
+
+@contextmanager
 def _said_to(path: Path) -> Iterator[None]:
     """Redirect a run's output to verdicts.txt, next to its report."""
     said = io.StringIO()
@@ -106,9 +114,9 @@ def check(case: Case, path: Path) -> Found:
     shutil.rmtree(path, ignore_errors=True)
     sound = _run(case.options, path / "sound")
     begun = time.monotonic()
-    with mutated(case.mutant) as root:
+    with planted(case, case.options) as faulty:
         for seed in SEEDS:
-            options = replace(case.options, seed=seed, code=str(root))
+            options = replace(faulty, seed=seed)
             seen = [one for one in _run(options, path / f"seed-{seed}") if one.result == FAIL]
             seconds = time.monotonic() - begun
             if seen or seconds > SECONDS_MAX:

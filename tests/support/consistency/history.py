@@ -63,6 +63,9 @@ class KeyState:
     def of(cls, kv: kv_pb2.KeyValue) -> KeyState:
         return cls(kv.value, kv.create_revision, kv.mod_revision, kv.version)
 
+    def __str__(self) -> str:
+        return f"{self.value!r} (version {self.version}, revisions {self.create_revision} to {self.mod_revision})"
+
 
 class Outcome(Enum):
     OK = "ok"
@@ -85,6 +88,15 @@ class Operation:
     wrote: dict[bytes, bytes | None] = field(default_factory=dict)
     stale: bool = False  # a serializable read, which may return any past state
     whole: tuple[bytes, bytes] | None = None  # for a range read: the range [low, high); `saw` has every key in it
+
+    def __str__(self) -> str:
+        text = f"the {self.kind} of client {self.client} on {self.member} at {self.invoked:.3f} s"
+        text += f" ({self.outcome.value} after {self.returned - self.invoked:.3f} s, revision {self.revision})"
+        for key, state in self.saw.items():
+            text += f", saw no {key!r}" if state is None else f", saw {key!r}={state}"
+        for key, value in self.wrote.items():
+            text += f", deleted {key!r}" if value is None else f", wrote {key!r}={value!r}"
+        return text
 
 
 @dataclass(slots=True)
