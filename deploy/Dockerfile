@@ -14,6 +14,7 @@ RUN python -m venv /opt/kvstore && \
 COPY pyproject.toml setup.py LICENSE README.md ./
 COPY raft raft
 COPY kvstore kvstore
+COPY proto proto
 # With --build-arg COMPILE_KVSTORE=0, the image has the plain build.
 ARG COMPILE_KVSTORE=1
 RUN PYTHONPATH=/opt/mypyc /opt/kvstore/bin/pip install --no-cache-dir --no-deps --no-build-isolation . && \
