@@ -11,6 +11,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from kvstore.errors import MALFORMED, Code, KvError
 from kvstore.rpc.server.base import Call, Stream
+from kvstore.rpc.server.connection.request_parsing import NO_MESSAGE
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.services.calls import parsed
 
@@ -66,7 +67,9 @@ class _Watch:
         pass
 
     def half_closed(self) -> None:
-        """Keep the stream open, since the client is still reading."""
+        """Keep the stream open, since the client is still reading, unless it has sent no request."""
+        if not self._is_answered:
+            self._stream.close(NO_MESSAGE)
 
     def closed(self) -> None:
         pass

@@ -57,6 +57,11 @@ async def test_malformed_health_request_fails_with_internal(served: Any) -> None
     assert refused.value.code() is grpc.StatusCode.INTERNAL
 
 
+async def test_health_watch_without_a_request_ends_with_an_error(served: Any) -> None:
+    with pytest.raises(grpc.aio.AioRpcError, match="the client ended the call without a message"):
+        await served.channel.stream_stream("/grpc.health.v1.Health/Watch")(iter([])).read()
+
+
 @pytest.mark.parametrize("version", ["v1", "v1alpha"])
 async def test_reflection_lists_services_and_returns_their_descriptors(served: Any, version: str) -> None:
     reflect = served.channel.stream_stream(
