@@ -5,7 +5,6 @@ etcd does not have it, so it is off unless --enable-grpc-reflection is given, as
 
 from typing import Any, final
 
-import grpc
 from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha import _async, reflection_pb2, reflection_pb2_grpc
 
@@ -27,23 +26,29 @@ class _Pools:
         return find
 
 
+@final
+class _BothVersions:
+    """Stands in for the server, and registers the handlers of v1alpha for v1 too, whose messages are encoded alike.
+
+    The list of services omits v1, because grpcio-reflection has no descriptor for it.
+    """
+
+    def __init__(self, server: Any) -> None:
+        self._server = server
+        self.add_generic_rpc_handlers = server.add_generic_rpc_handlers
+
+    def add_registered_method_handlers(self, service: str, handlers: Any) -> None:
+        for name in (service, service.replace("v1alpha", "v1")):
+            self._server.add_registered_method_handlers(name, handlers)
+
+
 def register(rpc: RpcServer) -> None:
     """Register the reflection service. Call this after all other services have been registered."""
     names = {path.lstrip("/").partition("/")[0] for path in rpc.local.paths()}
     names.add(reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"].full_name)
     servicer: Any = _async.ReflectionServicer(names, _Pools())
-    rpc.add_servicer(reflection_pb2_grpc.add_ServerReflectionServicer_to_server, servicer)
-    rpc.add_servicer(_add_as_v1, servicer)
+    rpc.add_servicer(_add_to_server, servicer)
 
 
-def _add_as_v1(servicer: Any, server: Any) -> None:
-    """Serve v1, whose messages are encoded like those of v1alpha.
-
-    The list of services omits v1, because grpcio-reflection has no descriptor for it.
-    """
-    handler = grpc.stream_stream_rpc_method_handler(
-        servicer.ServerReflectionInfo,
-        request_deserializer=reflection_pb2.ServerReflectionRequest.FromString,
-        response_serializer=reflection_pb2.ServerReflectionResponse.SerializeToString,
-    )
-    server.add_registered_method_handlers("grpc.reflection.v1.ServerReflection", {"ServerReflectionInfo": handler})
+def _add_to_server(servicer: Any, server: Any) -> None:
+    reflection_pb2_grpc.add_ServerReflectionServicer_to_server(servicer, _BothVersions(server))
