@@ -54,7 +54,7 @@ class Reader:
         self.base_port = ports_in_a_row(6)
         self.environment = {
             **environment(),
-            "PATH": f"{programs}:{os.environ['PATH']}",
+            "PATH": f"{self.demo}/env/bin:{programs}:{os.environ['PATH']}",
             "KVSTORE_URL": self.on_our_ports("kvstore://127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383"),
         }
 
@@ -108,16 +108,19 @@ def test_grpcurl_lists_the_services_and_gets_what_it_has_put(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("source", ["checkout", "wheel"])
 def test_programs_run_with_generated_stubs(tmp_path: Path, source: str) -> None:
-    programs = Path(sys.prefix) / "bin"
     if source == "wheel":
-        programs = installed(tmp_path, wheel(ROOT, tmp_path), "grpcio-tools")
+        programs = installed(tmp_path, wheel(ROOT, tmp_path))
+        generate = GENERATE
+    else:  # this environment has grpcio-tools, and a kvstore that must not hide the stubs
+        programs = Path(sys.prefix) / "bin"
+        generate = re.sub(r"python -m venv .*\n", "", GENERATE)
     folder = tmp_path / "reader"
     folder.mkdir()
 
     with reading(folder, programs) as reader:
         protos = Path(reader.shell("kvstore proto").strip())
         assert protos.is_relative_to(programs.parent if source == "wheel" else ROOT.resolve())
-        reader.shell(GENERATE.replace("pip install grpcio-tools\n", ""))  # both environments have it
+        reader.shell(generate)
         for name, text in PROGRAMS.items():
             (reader.demo / name).write_text(reader.on_our_ports(text))
         assert list(PROGRAMS) == ["members.py", "keys.py", "retry.py", "history.py", "watch.py", "login.py"]
