@@ -181,14 +181,16 @@ class Runner:
 
     async def _run_in_child(self, job: Job, call: Call, child: Child) -> Outcome:
         """Run the function in a child process. After a timeout, it gets KILL_SECONDS to clean up."""
-        if job.task.is_workflow:  # a workflow resumes in its next attempt, so it has nothing to clean up
-            return await child.run(call, job.note_outage, self._stopping)
-
-        calling = asyncio.create_task(child.run(call, job.note_outage))
+        is_workflow = job.task.is_workflow
+        calling = asyncio.create_task(child.run(call, job.note_outage, self._stopping if is_workflow else None))
         try:
             return await asyncio.shield(calling)  # a timeout cancels this wait, but the child may still respond
         except asyncio.CancelledError:
-            if job.has_timed_out:
+            if is_workflow:  # it resumes in its next attempt, so it has nothing to clean up
+                if self._stopping.is_set():  # but it must record the steps that it leaves to another worker
+                    child.interrupt()
+                    await asyncio.wait([calling], timeout=CANCEL_SECONDS)
+            elif job.has_timed_out:
                 failure = await _interrupt_after_timeout(job, child, calling)
                 if failure is not None:
                     return failure

@@ -19,12 +19,12 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
-from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
+from kvstore.pb.tasks_pb2 import CANCELLED, WAITING, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
 from kvstore.tasks.workflows.engine.actions import Actions
 from kvstore.tasks.workflows.engine.causes import Causes
-from kvstore.tasks.workflows.engine.closing import shut_down
+from kvstore.tasks.workflows.engine.closing import record_steps, shut_down
 from kvstore.tasks.workflows.engine.deliveries import Deliveries
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.replay import Operation, Replay
@@ -301,12 +301,28 @@ class Run(ABC):
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
         self.is_closed = True
         self.attempt._leftovers += tuple(self.actions.steps.running)
+        left_steps = self._entries_of_left_steps()  # first, since their stamps must not show the run's teardown
         try:
             if self.is_handing_over:
                 await self.actions.end_steps()
         finally:
             self.is_handing_over = False
             await shut_down(self.loop, self.actions, self.deliveries.requests)
+            if left_steps:
+                await record_steps(self.journal, left_steps)
+
+    def _entries_of_left_steps(self) -> list[JournalEntry]:
+        """Return an entry for each running step that this worker leaves to another one.
+
+        Without it, that worker would take the step for not reached, and new code could call it under another key.
+        The state is not CANCELLED, which says that the function has interrupted the step, and must do so in a replay.
+        """
+        running = [request for request in self.deliveries.requests if request.is_running_step]
+        if not running or not (self.is_handing_over or self.journal.store.is_stopping()):
+            return []
+        now = asyncio.get_running_loop().time()
+        make = partial(self.make_entry, kind=Kind.RETRY, state=WAITING, error="the worker has left the run", wait_ms=0)
+        return [make(request.operation, took_ms=round(1000 * (now - request.started_at))) for request in running]
 
     def release(self) -> None:
         """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""

@@ -130,6 +130,7 @@ class Actions:
                 taken.append(request)
                 if request.action is not None and not request.done():
                     request.task = self.start(request.action, lane, _context_for(request))
+                    request.started_at = request.task.get_loop().time()
         return taken
 
     def start(self, action: Action, lane: Lane, context: Context) -> "asyncio.Task[object]":

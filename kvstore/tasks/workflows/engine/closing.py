@@ -5,12 +5,20 @@ from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from typing import Final
 
+from kvstore.client.errors import ClientError
+from kvstore.client.logs import Logger
 from kvstore.common import timeouts
+from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.engine.actions import Actions
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.event_loop import RunLoop
 
+log = Logger(__name__)
+
 CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
+RECORD_SECONDS: Final = 2.0  # the time to record the interrupted steps, so that an outage does not hold up a stop
 CLOSE_ROUNDS: Final = 100  # how often to cancel a function that catches the cancellation and waits again
 
 
@@ -34,6 +42,21 @@ async def shut_down(loop: RunLoop, actions: Actions, requests: Iterable[EntryReq
                     await asyncio.wait(unfinished)
     finally:
         loop.close()
+
+
+async def record_steps(journal: Journal, entries: Iterable[JournalEntry]) -> None:
+    """Write the entries of interrupted steps, except for the steps that have a record by now."""
+
+    async def record(entry: JournalEntry) -> None:
+        if entry.key in journal.index.first_number_by_key:
+            return
+        try:
+            async with timeouts.timeout(RECORD_SECONDS):
+                await journal.write(entry)
+        except (TimeoutError, RunStopped, ClientError):
+            log.warning("could not record an interrupted step", task=journal.store.id, step=entry.name)
+
+    await asyncio.gather(*map(record, entries))
 
 
 async def _cancel_branches(loop: RunLoop) -> None:

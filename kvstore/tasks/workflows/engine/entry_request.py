@@ -48,6 +48,7 @@ class EntryRequest(asyncio.Future[JournalEntry]):
         self.is_wait = is_wait
 
         self.task: asyncio.Task[object] | None = None  # runs the action
+        self.started_at = 0.0  # when that task was created, by the clock of the worker's event loop
         self.context = copy_context()  # the caller's context variables, for the action
         self.attempt_context = operation.branch.attempt_context  # the context variables that the worker had set
 

@@ -22,7 +22,7 @@ from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations, 
 from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.common.transactions import conditions_of
-from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
+from kvstore.pb.tasks_pb2 import CANCELLED, WAITING, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.signature import Signature
@@ -58,13 +58,16 @@ class StepCall:
         run = self.run
         operation = self.operation
         failed_entry_numbers: list[int] = []
-        entry = await run.receive(EntryRequest(operation, partial(self._try, try_number=1)))
+        try_number = 1
+        entry = await run.receive(EntryRequest(operation, partial(self._try, try_number)))
         while entry.kind == Kind.RETRY:
             due_ms = 0  # at once
-            if entry.state != CANCELLED:  # an interruption does not count as a failed try
+            if entry.state != CANCELLED:
                 failed_entry_numbers.append(entry.number)
                 due_ms = entry.time_ms + entry.wait_ms
-            next_try = partial(self._try, try_number=len(failed_entry_numbers) + 1)
+            if entry.state not in (CANCELLED, WAITING):  # an interruption, by the function or the worker, is no try
+                try_number += 1
+            next_try = partial(self._try, try_number)
             request = EntryRequest(operation, next_try, due_ms=due_ms, reason=f"retry of {operation.name}")
             entry = await run.receive(request)
 

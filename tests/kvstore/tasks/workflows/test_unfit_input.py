@@ -201,4 +201,5 @@ async def test_refused_run_waits_for_its_interrupted_step(member):
         await until(lambda: events)
         async with working(new, queues=["default", "estimates"]):
             await run.result(SECONDS)
+        assert [entry.state for entry in await run.journal() if entry.name.endswith("charge")] == ["waiting"]
     assert events == ["charging", "charged", "refunded"]
