@@ -58,7 +58,11 @@ def held(channel):
         TasksStub(channel).DeleteSubscription(tasks_pb2.TaskDeleteSubscriptionRequest(name="a"), timeout=30)
     hello = tasks_pb2.TaskWorkRequest(worker=77, queues=["default", "a", "kvstore/subscription/a"], capacity=20)
     answers = channel.stream_stream("/kvstore.v1.Tasks/Work")(iter([hello.SerializeToString()]), timeout=30)
-    return [attempt for one in answers for attempt in tasks_pb2.TaskWorkResponse.FromString(one).attempts]
+    attempts = []
+    with pytest.raises(grpc.RpcError, match="closed the sending side"):  # noqa: PT012
+        for answer in answers:
+            attempts += tasks_pb2.TaskWorkResponse.FromString(answer).attempts
+    return attempts
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.errors import InvalidRequest, PermissionDenied, WatchCanceled
 from kvstore.embedded import Member
-from kvstore.errors import Code
+from kvstore.errors import Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.pb.rpc_pb2_grpc import AuthStub
@@ -223,7 +223,10 @@ async def test_a_worker_gets_large_tasks_a_few_at_a_time(tmp_path) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client, client.session(60) as session:
         for _ in range(12):
             await client.tasks.submit([Task(payload=bytes(400_000))])
-        sent = [one async for one in member.local.stream("/kvstore.v1.Tasks/Work", hello(session.lease), Origin())]
+        sent = []
+        with pytest.raises(KvError, match="closed the sending side"):  # noqa: PT012
+            async for response in member.local.stream("/kvstore.v1.Tasks/Work", hello(session.lease), Origin()):
+                sent.append(response)
     assert max(map(len, sent)) < workers.MESSAGE_BYTES + 400_000
     assert sum([len(tasks_pb2.TaskWorkResponse.FromString(one).attempts) for one in sent]) == 12
 

@@ -7,19 +7,22 @@ A `Delivery` is the stored record of an attempt. A `refuse_` function returns an
 """
 
 from collections import deque
-from typing import final
+from typing import Final, final
 
 from kvstore.auth.table import Identity
 from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.errors import PERMISSION_DENIED
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.server.server import KvServer
+from kvstore.services.tasks.checks import bad_request
 from kvstore.services.tasks.worker.attempt_encoder import AttemptEncoder
 from kvstore.services.tasks.worker.connection import WorkerConnection
 from kvstore.services.tasks.worker.subscription_notices import SubscriptionNotices
 from kvstore.state.tasks.admission.permissions import refuse_reading_task, refuse_taking_tasks
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
+
+SENDING_SIDE_CLOSED: Final = bad_request("the worker has closed the sending side of its stream; keep it open")
 
 
 @final
@@ -56,7 +59,7 @@ class Outbox:
         if self._unsent_tokens and self._connection.stream.queued_bytes < self._response_bytes:
             self._send_next_response(encoder or AttemptEncoder(self._server.store, self._server.tasks))
         if self.closes_when_empty and not self._unsent_tokens:
-            self._connection.stream.close()
+            self._connection.close(SENDING_SIDE_CLOSED)
 
     def _send_next_response(self, encoder: AttemptEncoder) -> None:
         """Send the next attempts in one response, or close the stream if the user has lost a permission."""
