@@ -39,6 +39,9 @@ DEPLOYS: Final = AGREED_LIMITS
 EVENTS: Final = 10
 # Also level 10: a task that does not fit a worker's code waits for the other workers.
 OTHER_WORKERS: Final = 10
+# Level 11: a worker can report what its code says about a task: the limits that the function declares, or, without
+# taking a slot, that a refused task does not fit.
+WORKER_CODE: Final = 11
 
 # The store's formats follow from this, so a level is declared by its constant above and nowhere else.
 NEWEST: Final[int] = max(level for name, level in dict(globals()).items() if name.isupper())

@@ -874,6 +874,8 @@ class TaskWorkRequest(_message.Message):
     STARTING_FIELD_NUMBER: _builtins.int
     STALLED_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    UNFIT_FIELD_NUMBER: _builtins.int
     worker: _builtins.int
     """Id of the lease that identifies the worker. Required in a registration, and the same throughout the stream. When
     the lease expires, the worker's tasks are assigned to other workers.
@@ -883,7 +885,7 @@ class TaskWorkRequest(_message.Message):
     only finishes those that it holds.
     """
     is_beat: _builtins.bool
-    """The message is not a registration: only `beats`, `starting` and `stalled` are read."""
+    """The message is not a registration, and only reports on tasks."""
     stream: _builtins.int
     """Set by the member: the id of the stream that carried this registration."""
     is_closed: _builtins.bool
@@ -917,6 +919,16 @@ class TaskWorkRequest(_message.Message):
         their run timeouts.
         """
 
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskLimits]:
+        """The next two fields are ignored below feature level 11.
+        For attempts in `starting`: the limits that their functions declare.
+        """
+
+    @_builtins.property
+    def unfit(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskRefusal]:
+        """With `is_beat`: those tasks of TaskWorkResponse.refused that do not fit this worker's code either."""
+
     def __init__(
         self,
         *,
@@ -932,14 +944,78 @@ class TaskWorkRequest(_message.Message):
         starting: _abc.Iterable[_builtins.int] | None = ...,
         stalled: _abc.Iterable[_builtins.int] | None = ...,
         prefetch: _builtins.int = ...,
+        limits: _abc.Iterable[Global___TaskLimits] | None = ...,
+        unfit: _abc.Iterable[Global___TaskRefusal] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "prefetch", b"prefetch", "queues", b"queues", "reports_starts", b"reports_starts", "stalled", b"stalled", "starting", b"starting", "stream", b"stream", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "limits", b"limits", "prefetch", b"prefetch", "queues", b"queues", "reports_starts", b"reports_starts", "stalled", b"stalled", "starting", b"starting", "stream", b"stream", "unfit", b"unfit", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskWorkRequest: _TypeAlias = TaskWorkRequest  # noqa: Y015
+
+@_typing.final
+class TaskLimits(_message.Message):
+    """Limits for one attempt, which its worker supplies. Each applies only if the task does not set that field."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    RETRIES_FIELD_NUMBER: _builtins.int
+    RUN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    token: _builtins.int
+    """The attempt's fencing token."""
+    retries: _builtins.int
+    """As in Task."""
+    run_timeout_ms: _builtins.int
+    """As in Task."""
+    heartbeat_timeout_ms: _builtins.int
+    """As in Task."""
+    def __init__(
+        self,
+        *,
+        token: _builtins.int = ...,
+        retries: _builtins.int | None = ...,
+        run_timeout_ms: _builtins.int = ...,
+        heartbeat_timeout_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "retries", b"retries"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
+    _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__retries) -> _WhichOneofReturnType__retries | None: ...
+
+Global___TaskLimits: _TypeAlias = TaskLimits  # noqa: Y015
+
+@_typing.final
+class TaskRefusal(_message.Message):
+    """Names a task that a worker has refused."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The task's id."""
+    token: _builtins.int
+    """The fencing token of the attempt that was refused."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        token: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskRefusal: _TypeAlias = TaskRefusal  # noqa: Y015
 
 @_typing.final
 class TaskBeat(_message.Message):
@@ -980,6 +1056,7 @@ class TaskWorkResponse(_message.Message):
     IS_DELETED_FIELD_NUMBER: _builtins.int
     IS_MISSING_FIELD_NUMBER: _builtins.int
     IS_PAUSED_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
     is_deleted: _builtins.bool
     """One of the worker's consumer groups was deleted. The stream stays open."""
     is_missing: _builtins.bool
@@ -1000,6 +1077,12 @@ class TaskWorkResponse(_message.Message):
     def started(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Fencing tokens of attempts whose start is committed, and which may therefore run."""
 
+    @_builtins.property
+    def refused(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAttempt]:
+        """The `task` and `token` of attempts that other workers have refused. These tasks are not assigned to this worker, but
+        wait for its next free slot unless it lists them in `unfit`. A worker may ignore this field.
+        """
+
     def __init__(
         self,
         *,
@@ -1010,10 +1093,11 @@ class TaskWorkResponse(_message.Message):
         is_deleted: _builtins.bool = ...,
         is_missing: _builtins.bool = ...,
         is_paused: _builtins.bool | None = ...,
+        refused: _abc.Iterable[Global___TaskAttempt] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused", "header", b"header", "is_paused", b"is_paused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused", "attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "is_deleted", b"is_deleted", "is_missing", b"is_missing", "is_paused", b"is_paused", "started", b"started"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused", "attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "is_deleted", b"is_deleted", "is_missing", b"is_missing", "is_paused", b"is_paused", "refused", b"refused", "started", b"started"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__is_paused: _TypeAlias = _typing.Literal["is_paused"]  # noqa: Y015
     _WhichOneofArgType__is_paused: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused"]  # noqa: Y015
@@ -2966,6 +3050,8 @@ class TaskCommand(_message.Message):
     ADD_DEAD_LETTER_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    UNFIT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def submit(self) -> Global___TaskSubmitRequest: ...
     @_builtins.property
@@ -3002,6 +3088,10 @@ class TaskCommand(_message.Message):
     def index(self) -> Global___TasksIndex: ...
     @_builtins.property
     def prune(self) -> Global___TasksPrune: ...
+    @_builtins.property
+    def start(self) -> Global___TasksStart: ...
+    @_builtins.property
+    def unfit(self) -> Global___TasksUnfit: ...
     def __init__(
         self,
         *,
@@ -3023,16 +3113,65 @@ class TaskCommand(_message.Message):
         add_dead_letter: Global___TaskAddDeadLetterRequest | None = ...,
         index: Global___TasksIndex | None = ...,
         prune: Global___TasksPrune | None = ...,
+        start: Global___TasksStart | None = ...,
+        unfit: Global___TasksUnfit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "start", b"start", "submit", b"submit", "unfit", b"unfit", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "start", b"start", "submit", b"submit", "unfit", b"unfit", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked", "add_dead_letter", "index", "prune"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked", "add_dead_letter", "index", "prune", "start", "unfit"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
 Global___TaskCommand: _TypeAlias = TaskCommand  # noqa: Y015
+
+@_typing.final
+class TasksStart(_message.Message):
+    """Records the start of attempts, with the limits that their worker supplies. From feature level 11 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskLimits]: ...
+    def __init__(
+        self,
+        *,
+        attempts: _abc.Iterable[Global___TaskLimits] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TasksStart: _TypeAlias = TasksStart  # noqa: Y015
+
+@_typing.final
+class TasksUnfit(_message.Message):
+    """Records that refused tasks do not fit another worker's code either. From feature level 11 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
+    worker: _builtins.int
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskRefusal]: ...
+    def __init__(
+        self,
+        *,
+        worker: _builtins.int = ...,
+        tasks: _abc.Iterable[Global___TaskRefusal] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tasks", b"tasks", "worker", b"worker"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TasksUnfit: _TypeAlias = TasksUnfit  # noqa: Y015
 
 @_typing.final
 class TasksIndex(_message.Message):
@@ -3488,6 +3627,7 @@ class TaskDelivery(_message.Message):
     IS_SECOND_ROUND_FIELD_NUMBER: _builtins.int
     UNFIT_SIGNALS_FIELD_NUMBER: _builtins.int
     WAS_ASKED_TO_STOP_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
     is_prunable: _builtins.bool
@@ -3531,6 +3671,10 @@ class TaskDelivery(_message.Message):
     def unfit_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The workers that have reported `is_unfit` since then."""
 
+    @_builtins.property
+    def limits(self) -> Global___TaskLimits:
+        """What a worker has supplied, for the attempt that it names."""
+
     def __init__(
         self,
         *,
@@ -3556,10 +3700,11 @@ class TaskDelivery(_message.Message):
         is_second_round: _builtins.bool = ...,
         unfit_signals: _builtins.int = ...,
         was_asked_to_stop: _builtins.bool = ...,
+        limits: Global___TaskLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_second_round", b"is_second_round", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unfit_for", b"unfit_for", "unfit_signals", b"unfit_signals", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "due", b"due", "error", b"error", "first_submitted", b"first_submitted", "former_unique_key", b"former_unique_key", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_prunable", b"is_prunable", "is_second_round", b"is_second_round", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "limits", b"limits", "parent", b"parent", "progress", b"progress", "refused_by", b"refused_by", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unfit_for", b"unfit_for", "unfit_signals", b"unfit_signals", "unique_key", b"unique_key", "was_asked_to_stop", b"was_asked_to_stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -170,6 +170,7 @@ class TasksServicer:
         subscription, always both, and read on its keys. A worker belongs to the user who registered it.
         Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
         and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
+        INVALID_ARGUMENT, after the pending responses, if the worker closes its sending side.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

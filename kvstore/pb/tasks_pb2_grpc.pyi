@@ -78,6 +78,7 @@ class TasksStub:
     subscription, always both, and read on its keys. A worker belongs to the user who registered it.
     Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
     and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
+    INVALID_ARGUMENT, after the pending responses, if the worker closes its sending side.
     """
     Complete: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskCompleteRequest, _tasks_pb2.TaskCompleteResponse]
     """Completes a task. Its result, its transaction and its follow-up tasks are committed atomically. Idempotent.
@@ -219,6 +220,7 @@ class TasksAsyncStub(TasksStub):
     subscription, always both, and read on its keys. A worker belongs to the user who registered it.
     Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
     and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
+    INVALID_ARGUMENT, after the pending responses, if the worker closes its sending side.
     """
     Complete: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskCompleteRequest, _tasks_pb2.TaskCompleteResponse]  # type: ignore[assignment]
     """Completes a task. Its result, its transaction and its follow-up tasks are committed atomically. Idempotent.
@@ -369,6 +371,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         subscription, always both, and read on its keys. A worker belongs to the user who registered it.
         Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
         and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
+        INVALID_ARGUMENT, after the pending responses, if the worker closes its sending side.
         """
 
     @_abc_1.abstractmethod

@@ -29,6 +29,7 @@ from kvstore.state.tasks.commands import (
     cancellation,
     configuration,
     deletion,
+    failures,
     indexing,
     retries,
     submission,
@@ -136,3 +137,7 @@ def _apply_member_command(tasks: Tasks, group: WriteGroup, command: TaskCommand)
         indexing.index_more(lifecycle, command.index, now)
     elif kind == "prune":
         deletion.prune(lifecycle, command.prune, now)
+    elif kind == "start":
+        workers.start_with_limits(lifecycle, command.start, now)
+    elif kind == "unfit":
+        failures.refuse_waiting(lifecycle, command.unfit, now)

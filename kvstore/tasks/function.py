@@ -8,7 +8,8 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar, Unpack
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import new_id
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.pb.tasks_pb2 import Task, TaskLimits
 from kvstore.tasks.defaults import Behaviour
 from kvstore.tasks.options import TaskOptions as TaskOptions  # noqa: PLC0414 -- programs import it from here
 from kvstore.tasks.options import task_template
@@ -18,6 +19,7 @@ P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 BY_KEYWORD: Final[Any] = None  # default value that makes `take_argument` look the argument up in `kwargs`
+_TIMEOUT_FIELDS: Final = ("run_timeout_ms", "heartbeat_timeout_ms")
 
 
 class TaskFunction(Generic[P, R]):
@@ -47,6 +49,7 @@ class TaskFunction(Generic[P, R]):
         self._behaviour: Behaviour = getattr(app, "_behaviour", Behaviour())
         self._options = options
         self._template = self._new_template()
+        self._declared_limits = _limits_of(self._template) if self._behaviour.declared_limits else {}
         # Annotations may name classes that are defined after the function, so they are evaluated on first use.
         self._signature = cache(partial(Signature, name, function, strict_json=self._behaviour.strict_json))
 
@@ -78,7 +81,29 @@ class TaskFunction(Generic[P, R]):
         variant = copy(self)
         variant._options = {**self._options, **options}
         variant._template = variant._new_template()
+        for field in self._declared_limits.keys() & _TIMEOUT_FIELDS:
+            if not getattr(variant._template, field):  # a worker could not tell 0 from unset, and would fill it in
+                setattr(variant._template, field, DURATION_MS_MAX)
         return variant
+
+    def _fill_limits(self, task: Task) -> TaskLimits | None:
+        """Give a task the declared limits that it lacks, and return those. Returns None if it lacks none."""
+        if not self._declared_limits:
+            return None
+        submitted = _limits_of(task)
+        missing = {field: value for field, value in self._declared_limits.items() if field not in submitted}
+        for field, value in missing.items():
+            setattr(task, field, value)
+        return TaskLimits(**missing) if missing else None
+
+    def _refuses(self, payload: bytes) -> bool:
+        """Whether the function cannot be called with the arguments in this payload."""
+        try:
+            if self._mismatch is not None:
+                return bool(self._mismatch(payload))
+            return bool(self._signature().mismatch(*self.decode_arguments(payload)))
+        except Exception as error:  # after any other error, only an attempt can tell
+            return isinstance(error, ValueError)
 
     def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Task:
         """Build a task without submitting it, for groups, schedules and the `tasks` argument of `done`."""
@@ -97,6 +122,14 @@ class TaskFunction(Generic[P, R]):
     def decode_result(self, data: bytes) -> Any:
         """Decode a stored result as the type that the function declares."""
         return self._signature().decode_result(data)
+
+
+def _limits_of(task: Task) -> dict[str, int]:
+    """Return those fields of `TaskLimits` that the task sets."""
+    limits = {field: getattr(task, field) for field in _TIMEOUT_FIELDS if getattr(task, field)}
+    if task.HasField("retries"):
+        limits["retries"] = task.retries
+    return limits
 
 
 def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: TaskOptions) -> Task:

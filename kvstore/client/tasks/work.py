@@ -16,9 +16,9 @@ CONNECT_SECONDS: Final = 2.0
 RESEND_SECONDS: Final = 1.0  # resend interval for start reports, since Raft may drop them silently
 
 
-def must_confirm(attempt: pb.TaskAttempt) -> bool:
+def must_confirm(attempt: pb.TaskAttempt, limits: pb.TaskLimits | None = None) -> bool:
     """Whether `WorkStream.start` must wait until the cluster has confirmed the start of this attempt."""
-    return attempt.awaits_start and needs_start(attempt.task, attempt.is_suspect)
+    return attempt.awaits_start and (limits is not None or needs_start(attempt.task, attempt.is_suspect))
 
 
 @final
@@ -64,20 +64,31 @@ class WorkStream:
         beats = [pb.TaskBeat(token=token, progress=text) for token, text in progress.items()]
         self._outbox.put_nowait(pb.TaskWorkRequest(beats=beats, stalled=stalled, is_beat=True))
 
-    async def start(self, attempt: pb.TaskAttempt) -> bool:
+    def _report_unfit(self, refused: Sequence[pb.TaskAttempt]) -> None:
+        """Tell the cluster that these tasks of a response's `refused` need not wait for this worker."""
+        unfit = [pb.TaskRefusal(id=attempt.task.id, token=attempt.token) for attempt in refused]
+        self._outbox.put_nowait(pb.TaskWorkRequest(unfit=unfit, is_beat=True))
+
+    async def start(self, attempt: pb.TaskAttempt, limits: pb.TaskLimits | None = None) -> bool:
         """Report that an attempt is about to run, as `reports_starts` requires. Returns False if the attempt is over.
 
         The call usually returns at once. It may wait for the cluster's response, so another asyncio task must be
         iterating over this stream.
+
+        limits: the retries and timeouts of this attempt, where its task sets none.
         """
-        if not must_confirm(attempt):
+        if not must_confirm(attempt, limits):
             return True
+        # `is_beat` marks every message that is not a registration.
+        report = pb.TaskWorkRequest(starting=[attempt.token], is_beat=True)
+        if limits is not None:
+            report.limits.append(limits)
+            report.limits[0].token = attempt.token
         response: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._starts[attempt.token] = response
         try:
             while not (response.done() or self._has_ended):
-                # `is_beat` marks every message that is not a registration.
-                self._outbox.put_nowait(pb.TaskWorkRequest(starting=[attempt.token], is_beat=True))
+                self._outbox.put_nowait(report)
                 await asyncio.wait([response], timeout=RESEND_SECONDS)
         finally:
             del self._starts[attempt.token]

@@ -22,6 +22,7 @@ from kvstore.common.transactions import TASKS_MAX
 from kvstore.pb.tasks_pb2 import (
     Task,
     TaskHeader,
+    TaskLimits,
     TaskSchedule,
 )
 from kvstore.services.tasks.checks import bad_request, check_id, check_name, check_size
@@ -108,9 +109,20 @@ def _prepare_options(task: Task) -> None:
 
     if task.priority > 255:
         raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
-    for name in _TIME_FIELDS:
-        if not 0 <= getattr(task, name) <= DURATION_MS_MAX:
-            raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
+    _check_times(task, _TIME_FIELDS)
+
+
+def prepare_limits(supplied: Sequence[TaskLimits]) -> None:
+    """Validate the options that a worker supplies for its attempts. Raises KvError."""
+    for limits in supplied:
+        limits.DiscardUnknownFields()
+        _check_times(limits, ("run_timeout_ms", "heartbeat_timeout_ms"))
+
+
+def _check_times(options: Task | TaskLimits, names: Sequence[str]) -> None:
+    for name in names:
+        if not 0 <= getattr(options, name) <= DURATION_MS_MAX:
+            raise bad_request(f"{name} is {getattr(options, name)}: it must be from 0 to 100 years")
 
 
 def _check_relations(task: Task) -> None:

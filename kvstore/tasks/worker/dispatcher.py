@@ -14,7 +14,7 @@ from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream, must_confirm
 from kvstore.common.task_rules import runs_at_most_once
-from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
+from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import STOPPED
 from kvstore.tasks.worker.executor import Executor
@@ -49,6 +49,13 @@ class Dispatcher:
         for token in message.cancelled:
             if token in self._jobs:
                 self._stop_cancelled(self._jobs[token])
+        # These need no slot, so a task that fits no worker does not wait for a busy one.
+        if unfit := [attempt for attempt in message.refused if self._is_unfit(attempt.task)]:
+            stream._report_unfit(unfit)
+
+    def _is_unfit(self, task: Task) -> bool:
+        functions = self._app.functions
+        return task.name not in functions or functions[task.name]._refuses(task.payload)
 
     async def drain(self, grace_seconds: float) -> None:
         """Give the running jobs time to finish, and release those of the others that may run again."""
@@ -85,7 +92,10 @@ class Dispatcher:
             token = assignment.token
             if token in self._jobs:  # assignments are resent after a reconnect
                 continue
-            job = Job(client, assignment, assignment.task, must_confirm(assignment), stop_outcome=stop_outcome)
+            task = assignment.task
+            function = self._app.functions.get(task.name)
+            limits = None if function is None else function._fill_limits(task)
+            job = Job(client, assignment, task, must_confirm(assignment, limits), limits, stop_outcome=stop_outcome)
             self._jobs[token] = job
             # If the cluster records a job's start, a crash before the report uses up a retry. So it must not linger.
             if not job.must_confirm_start:

@@ -9,7 +9,7 @@ from typing import Final, final
 
 from kvstore.client import Client
 from kvstore.client.tracing import Span
-from kvstore.pb.tasks_pb2 import Task, TaskAttempt
+from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskLimits
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import do_nothing
@@ -59,6 +59,7 @@ class Job:
     assignment: TaskAttempt
     task: Task  # `assignment.task`, cached because protobuf makes a new object on each access
     must_confirm_start: bool  # the function may be called only after the cluster has recorded the start
+    limits: TaskLimits | None = None  # what the function declares and the submission has left unset
 
     # Running the function
     call: Call | None = None  # the function and its input, once the job has a slot

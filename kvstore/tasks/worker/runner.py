@@ -151,7 +151,7 @@ class Runner:
 
     async def _execute(self, job: Job, call: Call, stream: WorkStream, child: Child | None = None) -> Outcome:
         """Have the cluster record the start if the task requires that, and call the function under its timeout."""
-        if job.must_confirm_start and not await stream.start(job.assignment):
+        if job.must_confirm_start and not await stream.start(job.assignment, job.limits):
             return NOT_STARTED
 
         task = job.task

@@ -28,6 +28,7 @@ FORMATS = {
     13: "2dfad5a9",
     14: "786f80fd",
     15: "446ef5fa",
+    16: "da65bb20",
 }
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 

@@ -434,6 +434,27 @@ async def subscriber_confirms_its_gap(runs):
     return runs.ledger.subscriptions[queue].missed_revision == 20
 
 
+# What a worker's code says
+
+
+@from_level(11)
+async def worker_supplies_limits(runs):
+    await runs.ask(work={"worker": WORKER, "capacity": 1, "reports_starts": True})
+    await runs.submit(task())
+    await runs.ask(start={"attempts": [{"token": runs.held("a").number, "retries": 0}]})
+    return await runs.fail(runs.held("a")) == FAILED
+
+
+@from_level(11)
+async def busy_worker_refuses_a_waiting_task(runs):
+    await runs.work(0, worker=6)
+    await runs.submit(task())
+    refusal = {"id": "a", "token": runs.held("a").number}
+    await runs.fail(runs.held("a"), is_unfit=True)
+    await runs.ask(unfit={"worker": 6, "tasks": [refusal]})
+    return runs.status("a").state == RUNNING
+
+
 # What does not follow from a log's requests alone
 
 

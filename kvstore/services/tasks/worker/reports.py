@@ -4,13 +4,15 @@ starting   The worker is about to run the attempt. That is written to the log, a
 stalled    The attempt waits for the cluster, so its run timeout is stopped.
 beats      Heartbeats. They stay in this member's memory; only their progress texts and timeouts go to the log.
 
-In the log, each report is a TaskWorkRequest with `is_beat`, which leaves the worker's registration as it is.
+In the log, a report is a TaskWorkRequest with `is_beat`, which leaves the worker's registration as it is. Starts for
+which the worker supplies limits are a TasksStart.
 """
 
 import asyncio
 from collections.abc import Sequence
 from typing import Final, final
 
+from kvstore.common import levels
 from kvstore.common.task_rules import CAPACITY_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
@@ -18,6 +20,7 @@ from kvstore.server.server import KvServer
 from kvstore.services.tasks.worker.cleanup import propose_as_member
 from kvstore.services.tasks.worker.connection import WorkerConnection
 from kvstore.state.applier import Result
+from kvstore.state.tasks.ledger.deliveries import heartbeat_timeout_ms
 
 PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are written to the log
 
@@ -35,7 +38,7 @@ class AttemptReports:
 
     # Starts and stalls
 
-    def propose_starts(self, tokens: list[int]) -> None:
+    def propose_starts(self, tokens: list[int], limits: Sequence[pb.TaskLimits]) -> None:
         """Propose the start of these attempts, and confirm it to the worker. The worker retries until confirmed."""
         attempts = self._connection.attempts
         unstarted = [token for token in tokens if token in attempts and attempts[token].awaits_start]
@@ -49,8 +52,14 @@ class AttemptReports:
             self._confirm_starts(tokens)
 
         self._tokens_in_proposal.update(proposed)
-        request = pb.TaskWorkRequest(worker=self._connection.worker_id, starting=proposed, is_beat=True)
-        propose_as_member(self._server, pb.TaskCommand(work=request), done)
+        propose_as_member(self._server, self._start_command(proposed, limits), done)
+
+    def _start_command(self, tokens: list[int], limits: Sequence[pb.TaskLimits]) -> pb.TaskCommand:
+        if limits and self._server.store.feature_level >= levels.WORKER_CODE:
+            by_token = {supplied.token: supplied for supplied in limits}
+            attempts = [by_token.get(token, pb.TaskLimits(token=token)) for token in tokens]
+            return pb.TaskCommand(start=pb.TasksStart(attempts=attempts))
+        return pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._connection.worker_id, starting=tokens, is_beat=True))
 
     def _confirm_starts(self, tokens: list[int]) -> None:
         if self._connection.is_closed:
@@ -111,7 +120,7 @@ class AttemptReports:
     def _fail_silent_attempts(self, attempts: dict[int, Delivery], now: float) -> None:
         self._last_heartbeats = {token: time for token, time in self._last_heartbeats.items() if token in attempts}
         for token, delivery in attempts.items():
-            timeout = delivery.task.heartbeat_ms / 1000
+            timeout = heartbeat_timeout_ms(delivery) / 1000
             if not timeout or delivery.awaits_start:
                 continue
             last_beat = self._last_heartbeats.setdefault(token, now)

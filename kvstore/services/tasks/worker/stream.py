@@ -28,10 +28,11 @@ from kvstore.server.members.features import TASKS
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.checks import bad_request, check_work
-from kvstore.services.tasks.new_tasks import DEFAULT_QUEUE
+from kvstore.services.tasks.new_tasks import DEFAULT_QUEUE, prepare_limits
 from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.worker.connection import WorkerConnection
 from kvstore.services.tasks.worker.outbox import Outbox
+from kvstore.services.tasks.worker.refused import RefusedTasks
 from kvstore.services.tasks.worker.reports import AttemptReports
 from kvstore.services.tasks.worker.subscription_notices import SubscriptionNotices
 from kvstore.services.watch import MALFORMED_MESSAGE
@@ -50,6 +51,7 @@ class WorkerStream:
         self._streams = streams
         self.connection = connection
         self._reports = AttemptReports(server, connection)
+        self._refused = RefusedTasks(server, connection, response_bytes)
         self._notices = SubscriptionNotices(server, connection)
         self.outbox = Outbox(server, connection, self._notices, response_bytes)
 
@@ -80,17 +82,29 @@ class WorkerStream:
                 self._reports.stop_run_timeouts(request.stalled[:CAPACITY_MAX])
             if not request.is_beat:
                 self._register(request)
-            elif request.starting and self.connection.is_active:
-                # `starting` has the fencing tokens of attempts that the worker is about to run.
-                distinct_tokens = list(dict.fromkeys(request.starting[:CAPACITY_MAX]))
-                self._reports.propose_starts(distinct_tokens)
+            elif self.connection.is_active:
+                self._report_starts(request)
+                self._refused.propose_unfit(request.unfit)
+
+    def _report_starts(self, request: pb.TaskWorkRequest) -> None:
+        """`starting` has the fencing tokens of attempts that the worker is about to run."""
+        if not request.starting:
+            return
+        limits = request.limits[:CAPACITY_MAX]
+        try:
+            prepare_limits(limits)
+        except KvError as error:
+            self.connection.close(error)
+            return
+        distinct_tokens = list(dict.fromkeys(request.starting[:CAPACITY_MAX]))
+        self._reports.propose_starts(distinct_tokens, limits)
 
     def drained(self) -> None:
         if self.connection.is_confirmed:
             self.outbox.flush()
 
     def half_closed(self) -> None:
-        """The worker is leaving: close the stream once its pending responses are sent.
+        """The worker can report nothing more, so fail the stream once its pending responses are sent.
 
         A plain HTTP client ends its request before it reads, so a worker of the JSON gateway leaves by disconnecting.
         """
@@ -187,7 +201,7 @@ class WorkerStream:
             self.outbox.send_attempts(list(attempts.values()))
         else:
             self._send_confirmation()
-            self.outbox.flush()  # closes the stream if the worker is already leaving
+            self.outbox.flush()  # closes the stream if the worker has closed its sending side
 
     def _send_confirmation(self) -> None:
         """Send a response without attempts. `is_missing` says that one of the worker's subscriptions does not exist."""
@@ -220,6 +234,7 @@ class WorkerStream:
             self._propose_registration(self._registration)
 
         self._reports.tick(now)
+        self._refused.tick()
 
 
 def _registration_command(request: pb.TaskWorkRequest, *, may_prefetch: bool) -> pb.TaskCommand:
@@ -238,5 +253,7 @@ def _keep_only_registration(request: pb.TaskWorkRequest) -> None:
     request.ClearField("beats")
     request.ClearField("starting")
     request.ClearField("stalled")
+    request.ClearField("limits")
+    request.ClearField("unfit")
     request.is_closed = False
     request.is_gone = False

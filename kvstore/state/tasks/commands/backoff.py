@@ -4,9 +4,10 @@ For example, a task with two retries is dead-lettered when its third attempt fai
 most that were lost with their worker, are not counted.
 """
 
-from kvstore.common.task_rules import backoff_ms, retries
+from kvstore.common.task_rules import backoff_ms
 from kvstore.mvcc.schema import LEVEL_WRITES
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, FAILED, Delivery, TaskState
+from kvstore.state.tasks.ledger.deliveries import allowed_retries
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.timer_rows import MILLISECOND
@@ -28,7 +29,7 @@ def retry_or_finish(
     lifecycle.ledger.queues[delivery.queue].failed += 1
 
     counted_attempts = delivery.attempt - delivery.excused
-    if is_final or counted_attempts > retries(task):
+    if is_final or counted_attempts > allowed_retries(delivery, task):
         return lifecycle.finish(delivery, FAILED, now, error=error)
     set_error(lifecycle, delivery, error)
     if delay_ms is None:

@@ -26,12 +26,19 @@ from kvstore.pb.tasks_pb2 import (
     TaskFailRequest,
     TaskJournalResponse,
     TaskState,
+    TasksUnfit,
 )
 from kvstore.state.tasks.commands.backoff import retry_or_finish, set_error
 from kvstore.state.tasks.commands.losses import COUNT_MAX
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY
-from kvstore.state.tasks.ledger.refusals import REFUSALS_MAX, has_untried_workers, refusers, untried_workers
+from kvstore.state.tasks.ledger.refusals import (
+    REFUSALS_MAX,
+    find_awaiting,
+    has_untried_workers,
+    refusers,
+    untried_workers,
+)
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER, NO_TIMER
@@ -62,7 +69,7 @@ def end_incomplete_attempt(
     if request.is_astray and _may_be_refused(lifecycle, delivery):
         return _refuse(lifecycle, delivery, error, now)
     if (request.is_unfit or request.is_astray) and _may_be_unfit(lifecycle.level, delivery):
-        _note_unfit(delivery)
+        _note_unfit(delivery, delivery.holder)
         if has_untried_workers(lifecycle.ledger, delivery):
             return _offer_to_others(lifecycle, delivery, error, now)
 
@@ -125,10 +132,28 @@ def _may_be_unfit(level: int, delivery: Delivery) -> bool:
     return level >= levels.OTHER_WORKERS and not delivery.task.is_cancelled and not is_subscription(delivery.queue)
 
 
-def _note_unfit(delivery: Delivery) -> None:
+def refuse_waiting(lifecycle: Lifecycle, command: TasksUnfit, now: int) -> None:
+    """Stop tasks from waiting for a worker that they do not fit. After the last one, the next attempt decides."""
+    if lifecycle.level < levels.WORKER_CODE:
+        return
+    ledger = lifecycle.ledger
+    for refusal in command.tasks:
+        delivery = find_awaiting(ledger, refusal, command.worker)
+        # Whether a run that has begun fits depends on its journal, which only an attempt reads.
+        if delivery is None or _may_be_refused(lifecycle, delivery):
+            continue
+        _note_unfit(delivery, command.worker)
+        if has_untried_workers(ledger, delivery):
+            ledger.write(delivery)
+        else:
+            ledger.withdraw(delivery)
+            ledger.enqueue(delivery, now)
+
+
+def _note_unfit(delivery: Delivery, worker_id: int) -> None:
     tried = refusers(delivery)
-    if delivery.holder not in tried and len(tried) < REFUSALS_MAX:
-        delivery.task.unfit_for.append(delivery.holder)
+    if worker_id not in tried and len(tried) < REFUSALS_MAX:
+        delivery.task.unfit_for.append(worker_id)
 
 
 def _offer_to_others(lifecycle: Lifecycle, delivery: Delivery, error: str, now: int) -> "TaskState.ValueType":

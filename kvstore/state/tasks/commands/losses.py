@@ -9,10 +9,10 @@ beside it are not.
 
 from typing import Final
 
-from kvstore.common.task_rules import needs_start, runs_at_most_once
+from kvstore.common.task_rules import needs_start
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.tasks.commands.backoff import retry_or_finish, set_error
-from kvstore.state.tasks.ledger.deliveries import NO_DELAY
+from kvstore.state.tasks.ledger.deliveries import NO_DELAY, allowed_retries
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
@@ -48,7 +48,7 @@ def end_lost_attempt(lifecycle: Lifecycle, delivery: Delivery, reports_starts: b
     # The worker had to report the start before running this task, and has not reported it.
     if delivery.awaits_start and needs_start(task, was_suspect):
         delivery.attempt -= 1  # the attempt has certainly not run
-    elif was_suspect or runs_at_most_once(task):
+    elif was_suspect or allowed_retries(delivery, task) == 0:
         retry_or_finish(lifecycle, delivery, WORKER_GONE, now)
         return
     else:

@@ -10,7 +10,7 @@ from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb.tasks_pb2 import FAILED
 from kvstore.state.tasks.commands.backoff import retry_or_finish
-from kvstore.state.tasks.ledger.deliveries import has_started, is_overdue, is_running
+from kvstore.state.tasks.ledger.deliveries import has_started, is_overdue, is_running, run_timeout_ms
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.transitions.astray import take_astray
@@ -35,7 +35,7 @@ def enforce_run_timeout(lifecycle: Lifecycle, token: int, now: int) -> None:
     if delivery is None or not is_overdue(delivery, now):
         return
     lifecycle.ask_worker_to_stop(delivery)
-    timeout_seconds = delivery.hold_ms / 1000
+    timeout_seconds = run_timeout_ms(delivery) / 1000
     error = f"the attempt took longer than {timeout_seconds:g} s"
     retry_or_finish(lifecycle, lifecycle.ledger.unassign(token), error, now)
 

@@ -10,9 +10,10 @@ from collections.abc import Sequence
 
 from kvstore import errors
 from kvstore.auth.table import Identity
+from kvstore.common import levels
 from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.tasks_pb2 import TaskBeat, TaskWorkRequest
+from kvstore.pb.tasks_pb2 import TaskBeat, TasksStart, TaskWorkRequest
 from kvstore.state.tasks.commands.losses import end_lost_attempt
 from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
 from kvstore.state.tasks.ledger.workers import record_start, register_worker, remove_worker
@@ -35,6 +36,16 @@ def _heartbeat(lifecycle: Lifecycle, request: TaskWorkRequest, now: int) -> None
         record_start(lifecycle.ledger, token, now)
     if lifecycle.level >= LEVEL_TRANSACTIONS:
         _stop_run_timeouts(lifecycle, request.stalled)
+
+
+def start_with_limits(lifecycle: Lifecycle, command: TasksStart, now: int) -> None:
+    if lifecycle.level < levels.WORKER_CODE:
+        return
+    for limits in command.attempts:
+        delivery = lifecycle.ledger.running.get(limits.token)
+        if delivery is not None and delivery.awaits_start:
+            delivery.task.limits.CopyFrom(limits)
+            record_start(lifecycle.ledger, limits.token, now)
 
 
 def _register(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who: Identity) -> None:

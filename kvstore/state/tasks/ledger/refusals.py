@@ -11,7 +11,7 @@ When a worker leaves, a *sweep* walks along the line in the same way, to find th
 
 from typing import Final
 
-from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.pb.tasks_pb2 import Delivery, TaskRefusal
 from kvstore.state.tasks.ledger.deliveries import NO_WORKER
 from kvstore.state.tasks.ledger.lines import find_in_line, join_line, leave_line
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
@@ -44,6 +44,15 @@ def has_untried_workers(ledger: LedgerState, delivery: Delivery) -> bool:
         return False
     remaining = [id_ for id_ in tried if id_ in ledger.workers and queue.name in ledger.workers[id_].queues]
     return queue.worker_count > len(remaining)
+
+
+def find_awaiting(ledger: LedgerState, refusal: TaskRefusal, worker_id: int) -> Delivery | None:
+    """Return the task if it is still in the line after this refusal, and the worker is one of its untried ones."""
+    delivery = ledger.find(refusal.id)
+    worker = ledger.workers.get(worker_id)
+    if delivery is None or worker is None or not delivery.is_refused or delivery.number != refusal.token:
+        return None
+    return delivery if delivery.queue in worker.queues and worker_id not in refusers(delivery) else None
 
 
 def add_refused(ledger: LedgerState, queue: Queue, delivery: Delivery, untried: list[Worker]) -> None:

@@ -63,6 +63,9 @@ def steps(runs, rng, seen):
         yield lambda: runs.must(
             TaskCommand(due={"early": [row[1:] for row, _ in runs.store.scan(b"qt", b"qu").rows(5)]})
         )
+    if delivery := runs.ledger.find(rng.choice(IDS)):
+        unfit = {"worker": rng.choice(WORKERS), "tasks": [{"id": delivery.item, "token": delivery.number}] * 2}
+        yield from [lambda: runs.ask(unfit=unfit)] * (8 if delivery.is_refused else 1)
     if not runs.ledger.running:
         return
     held = runs.held(rng.choice(sorted(one.item for one in runs.ledger.running.values())))
