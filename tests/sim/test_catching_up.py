@@ -7,11 +7,15 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.errors import TIMEOUT
 from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.server.data import sharing
+from kvstore.server.members.leader_calls import READ_STATE
 from kvstore.server.node_settings import node_config
 from kvstore.state.command import Op
 from raft.receiving import SnapshotInstaller
 from tests.sim.member.member import Member
+from tests.sim.member.network import SimLeaderCalls
 from tests.sim.member.world import World
 from tests.sim.scripted_cluster import simulate, start, until
 
@@ -80,6 +84,46 @@ def test_attempt_fails_if_the_disk_of_the_receiver_hangs(monkeypatch: pytest.Mon
         monkeypatch.setattr(SnapshotInstaller, step, hang_once)
 
     assert "has not responded for 2 s" in copy(break_disk)
+
+
+def test_attempt_fails_if_the_disk_of_the_source_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.server.data.stalls.STALL_SECONDS", 2)
+    working = sharing.in_thread
+
+    async def hang_once(work: object) -> None:
+        monkeypatch.setattr(sharing, "in_thread", working)
+        await asyncio.sleep(3600)
+
+    async def break_disk(*arguments: object) -> None:
+        monkeypatch.setattr(sharing, "in_thread", hang_once)
+
+    assert "disk has not responded for 2 s" in copy(break_disk)
+
+
+def test_copy_goes_on_although_a_piece_takes_over_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+    piece_bytes = 70_000
+    monkeypatch.setattr(sharing, "LARGE_PIECE_BYTES", piece_bytes)
+    ask = SimLeaderCalls.ask
+
+    async def ask_slowly(calls: SimLeaderCalls, member: int, method: str, request: bytes, timeout: float) -> bytes:
+        response = await ask(calls, member, method, request, timeout)
+        if method == READ_STATE:
+            seconds = len(response) / 1000
+            await asyncio.sleep(min(seconds, timeout))
+            if seconds > timeout:
+                raise TIMEOUT.fresh()
+        return response
+
+    async def script(world: World) -> None:
+        leader, _, receiver = await start(world.members)
+        receiver.kill(power=False)
+        await write(leader, random.Random(1).randbytes(piece_bytes))
+        receiver.start()
+        await until(lambda: receiver.is_published, seconds=200)
+
+    monkeypatch.setattr(SimLeaderCalls, "ask", ask_slowly)
+    trace = simulate(script, settings=SETTINGS | {"snapshot_bytes_per_second": 0}, segment_bytes=1024)
+    assert trace.count("took a snapshot") == 1
 
 
 def test_leader_replaces_a_killed_source_without_a_quorum() -> None:

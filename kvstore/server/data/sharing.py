@@ -18,12 +18,13 @@ from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
 from kvstore.server.data.snapshot_reader import FolderReader
 from kvstore.server.data.snapshots import Snapshots
+from kvstore.server.data.stalls import unless_stalled
 from kvstore.server.data.transfer import encode_response
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, LeaderCalls
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.node_settings import UNLIMITED_RATE
 from kvstore.server.replica import Replica
-from raft.snapshot import SnapshotHeader
+from raft.snapshot import SnapshotFailed, SnapshotHeader
 from raft.transport.base import Pace
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, encode_header, encode_piece
 
@@ -76,7 +77,7 @@ class StateSource:
 
         replica = self._replica
         reader = await self._snapshots.take(replica.member_id if request.accepts_tags else None)
-        # Under a low rate limit, calls for large pieces would time out.
+        # Under a low rate limit, a receiver up to 0.6 would time out on large pieces.
         has_large_pieces = request.accepts_tags and not replica.config.snapshot_bytes_per_second
         self._last_number += 1
         self._open_copies[self._last_number] = _OpenCopy(
@@ -106,7 +107,6 @@ class StateSource:
             self._close(request.number, succeeded=not request.failed)
             return ReadStateResponse().SerializeToString()
 
-        await failpoints.fail_async("stateBeforeRead")
         copy = self._open_copies.get(request.number)
         if copy is None or request.file >= len(copy.reader.files):
             raise GONE.fresh()
@@ -123,10 +123,16 @@ class StateSource:
                 return encode_response(raw, data)
             return ReadStateResponse(piece=encode_piece(Piece(request.file, request.offset, data))).SerializeToString()
 
-        await self._pace.spend(size)
-        try:
+        async def read_in_turn() -> bytes:
+            await failpoints.fail_async("stateBeforeRead")
             async with self._reading:
                 return await in_thread(read)
+
+        await self._pace.spend(size)
+        try:
+            return await unless_stalled(read_in_turn(), "source")
+        except SnapshotFailed as error:
+            raise KvError(Code.ABORTED, f"etcdserver: {error}") from error
         except OSError as error:
             raise KvError(Code.ABORTED, f"etcdserver: cannot read {file.name}: {error.strerror}") from error
 

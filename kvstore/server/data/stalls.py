@@ -1,4 +1,4 @@
-"""Gives each step of receiving a snapshot a deadline. While one hangs, the leader's log grows and other copies wait."""
+"""Gives each disk step of a copy a deadline. While one hangs, the leader's log grows and other copies wait."""
 
 import asyncio
 from collections.abc import Awaitable
@@ -11,13 +11,13 @@ T = TypeVar("T")
 STALL_SECONDS: Final = 180
 
 
-async def unless_stalled(step: Awaitable[T]) -> T:
+async def unless_stalled(step: Awaitable[T], owner: str = "receiver") -> T:
     """Return the step's result, or raise SnapshotFailed. `asyncio.timeout` would wait for a cleanup that hangs too."""
     running = asyncio.ensure_future(step)
     try:
         await asyncio.wait([running], timeout=STALL_SECONDS)
         if not running.done():
-            raise SnapshotFailed(f"the receiver's disk has not responded for {STALL_SECONDS} s")
+            raise SnapshotFailed(f"the {owner}'s disk has not responded for {STALL_SECONDS} s")
         return running.result()
     finally:
         running.cancel()

@@ -1,9 +1,14 @@
-"""Downloads the files of another member's frozen copy, one after the other and piece by piece."""
+"""Downloads the files of another member's frozen copy, one after the other and piece by piece.
+
+A piece takes as long as the link needs, so a copy fails only on silence. The connection's keepalive detects a silent
+network or process, and the source reports a silent disk (sharing.py).
+"""
 
 import asyncio
 import re
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final, cast
@@ -23,7 +28,8 @@ from raft.varint import varint
 
 log = structlog.get_logger(__name__)
 
-READ_SECONDS: Final = 60.0  # read timeout; long, because the source may throttle its sending rate
+READ_SECONDS: Final = 3 * 3600.0  # a last resort, because a source up to 0.6 does not report that its disk hangs
+RENEW_SECONDS: Final = 15.0  # how often a receiver that waits for a piece keeps the frozen copy from expiring
 PIECES_AHEAD: Final = 4  # requested at a time, so that the source, the network and this member's disk all have work
 TRIES: Final = 5  # attempts to read a piece
 RETRY_SECONDS: Final = 1.0
@@ -71,10 +77,11 @@ class Transfer:
         missing.sort(key=lambda position: -self.files[position].size)
         reads = deque([asyncio.create_task(self._read_with_retries(missing[0], 0))])
         try:
-            piece_bytes = len(await reads[0])
+            piece_bytes = len(await self._wait_for(reads[0], missing[0]))
             unrequested = islice(self._pieces(missing, piece_bytes), 1, None)
             for position, offset in self._pieces(missing, piece_bytes):
-                data = await reads.popleft()
+                data = await self._wait_for(reads[0], position)
+                reads.popleft()
                 for piece in islice(unrequested, PIECES_AHEAD - len(reads)):
                     reads.append(asyncio.create_task(self._read_with_retries(*piece)))
                 if len(data) != min(piece_bytes, self.files[position].size - offset):
@@ -84,6 +91,16 @@ class Transfer:
             for read in reads:
                 read.cancel()
             await asyncio.gather(*reads, return_exceptions=True)
+
+    async def _wait_for(self, read: asyncio.Task[bytes], position: int) -> bytes:
+        """Wait for a piece of a file. The source removes a frozen copy that nobody reads, so read a byte meanwhile."""
+        while not read.done():
+            await asyncio.wait([read], timeout=RENEW_SECONDS)
+            if not read.done():
+                last_byte = self._request(position, self.files[position].size - 1)
+                with suppress(KvError):  # the response queues behind the pieces, and only the request matters
+                    await self.ask(self.source, READ_STATE, last_byte, RENEW_SECONDS)
+        return read.result()
 
     def _pieces(self, positions: list[int], piece_bytes: int) -> Iterator[tuple[int, int]]:
         """Yield the file's position and the offset for each piece of these files."""
@@ -104,10 +121,13 @@ class Transfer:
                 await asyncio.sleep(RETRY_SECONDS)
         return await self._read(position, offset)
 
-    async def _read(self, position: int, offset: int) -> bytes:
+    def _request(self, position: int, offset: int) -> bytes:
         file_id = self.files[position].sha256
         request = ReadStateRequest(number=self.copy_number, file=position, offset=offset, file_id=file_id)
-        raw = request.SerializeToString()
+        return request.SerializeToString()
+
+    async def _read(self, position: int, offset: int) -> bytes:
+        raw = self._request(position, offset)
         response = await self.ask(self.source, READ_STATE, raw, READ_SECONDS)
         if response.startswith(_CHECKSUM_TAG):
             return cast(bytes, _decode_response(raw, response))  # FolderWriter accepts any buffer
