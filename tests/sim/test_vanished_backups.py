@@ -1,13 +1,15 @@
-"""Tests that vanished files of the shipped log are noticed in time. tests/sim/backups shortens that interval."""
+"""Tests that a shipped log that vanishes is noticed in time. tests/sim/backups shortens that interval."""
 
 import asyncio
 from unittest.mock import patch
 
 from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.drivers import Transient
 from kvstore.backup.complete.timeline import Part, Timeline
 from kvstore.server.recovery import coverage
 from kvstore.server.recovery.base_writer import RENEW_PARTS
 from kvstore.server.recovery.coverage import FULL_LISTING_SECONDS, Coverage
+from kvstore.server.recovery.progress import STALE_SECONDS
 from tests.sim.backups.cluster import Cluster
 from tests.sim.backups.world import World
 from tests.sim.scripted_cluster import start, until
@@ -35,6 +37,36 @@ def test_lag_rises_within_three_minutes_and_a_base_backup_follows(tmp_path):
 
     world = World(SEED, 0, tmp_path, None)
     store = world.checker.store
+    run(world, script)
+
+
+def test_restart_neither_hides_an_unreachable_destination_nor_invents_one(tmp_path):
+    async def script():
+        cluster = Cluster(world, store, "cluster")
+        world.checker.clusters.append(cluster)
+        [member] = await start(cluster.members)
+        await until(lambda: member.server.shipper.restorable_time and not member.server.shipper.lag_seconds)
+        with patch.object(store, "call", side_effect=Transient("unreachable")):
+            for _ in range(4):  # no process lives long enough to become stale by itself
+                await asyncio.sleep(STALE_SECONDS / 3)
+                member.crash()
+                await start([member])
+            assert member.server.shipper.status().is_stale
+
+        await until(lambda: not member.server.shipper.lag_seconds)
+        await asyncio.sleep(2)
+        member.crash()
+        await asyncio.sleep(2 * STALE_SECONDS)
+        with patch.object(store, "call", side_effect=Transient("unreachable")):
+            await start([member])
+            assert not member.server.shipper.status().is_stale
+
+    world = World(SEED, 0, tmp_path, None)
+    store = world.checker.store
+    run(world, script)
+
+
+def run(world, script):
     with world.installed(), patch.object(coverage, "FULL_LISTING_SECONDS", FULL_LISTING_SECONDS):
         try:
             world.run(script())

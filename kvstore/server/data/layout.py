@@ -10,6 +10,7 @@
                        the public keys that each OIDC issuer last published (server/issuer.py)
     DATA/forced        empty; the last start had --force-new-cluster (recovery/force.py)
     DATA/full-store    the members whose NOSPACE alarms this one disarms once there is room (space/quota.py)
+    DATA/shipping-lag  since when the shipped log lags, while it does (recovery/progress.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
                        the feature level (members/levels/first_level.py)
@@ -28,6 +29,7 @@ LOG_DIRECTORY: Final = "log"
 LOST_ENTRIES_FILE: Final = "lost-entries"
 FORCED_FILE: Final = "forced"
 FULL_STORE_FILE: Final = "full-store"
+LAG_FILE: Final = "shipping-lag"
 RESTORED_DIRECTORY: Final = "restored"
 PART: Final = ".part"  # the suffix of a directory that a restore has not completed
 # This flag is a separate file, because older releases reject unknown fields in member.json.

@@ -8,13 +8,22 @@ The *chain* is the newest backup of the whole state with the *parts*, or files o
 
 Entries have *log times*, and shipped files have *cluster times*. The latter are lower if an operator has set the
 cluster's clock back. Both are in nanoseconds.
+
+A member that cannot list the destination continues the lag that it last knew. A note in its data directory carries that
+lag across a restart.
 """
 
+import asyncio
+from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, final
 
 from kvstore.backup.complete.timeline import started_at
+from kvstore.common.fsync import replace_durably
 from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.server.data.layout import LAG_FILE
 from kvstore.server.recovery.coverage import Coverage
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.recovery.destinations import Destination
 from kvstore.server.recovery.parts import applied_entries
 from kvstore.server.recovery.replay import entry_time
@@ -25,6 +34,8 @@ from raft.storage.base import LogStorage
 STALE_SECONDS: Final = 60.0  # a longer lag counts as stale; the alert KvstoreLogShippingLags uses the same limit
 # The smallest lag that is reported while some write cannot be restored. A lag of 0 means that every write can be.
 LAG_SECONDS_MIN: Final = 0.001
+NOTE_SECONDS: Final = 5.0  # a longer lag is noted on disk; healthy shipping stays below it
+NOTE_POLL_SECONDS: Final = 1.0
 
 
 class _NextWrite(NamedTuple):
@@ -43,7 +54,10 @@ class ShippingProgress:
         self._replica = replica
         self._storage = storage
         self._destination = destination
-        self._started_at = replica.now()
+        self._note_path = replica.config.data_dir / LAG_FILE
+        self._noted_time = self._read_note()  # when the noted lag began, by the wall clock; 0 if there is no note
+        noted_lag = max(replica.wall_clock() - self._noted_time, 0) / 1e9 if self._noted_time else 0.0
+        self._lags_since = replica.now() - noted_lag  # when the last known lag began
         self.coverage: Coverage | None = None  # the listed files; None until the cluster has a shipped log
         self.writer: TimelineWriter | None = None  # set while this member is the one that ships
         self._cached_write = _NOTHING_CACHED  # saves reading the Raft log again while shipping is stuck
@@ -72,13 +86,13 @@ class ShippingProgress:
     def lag_seconds(self) -> float:
         """Return the age of the oldest applied write that cannot be restored, or 0 if there is none.
 
-        If the destination has never been listed, or may be an empty mount point ("unconfirmed"), this is the member's
-        uptime. If a listing is overdue, it is at least the age of the last one.
+        If the destination has never been listed, or may be an empty mount point ("unconfirmed"), the last known lag
+        keeps growing. If a listing is overdue, the lag is at least the age of the last one.
         """
         replica = self._replica
         coverage = self.coverage
         if self._destination.is_unconfirmed or coverage is None or coverage.listed_at is None:
-            return replica.now() - self._started_at  # nothing is known to be restorable
+            return replica.now() - self._lags_since  # nothing is known to be restorable
 
         lag = 0.0
         since = self._unrestorable_since(coverage)
@@ -91,6 +105,31 @@ class ShippingProgress:
         if is_listing_overdue:
             return max(lag, unlisted_seconds)  # the files may have been lost at any time since the last listing
         return lag
+
+    async def keep_note(self) -> None:
+        """Keep the note of the lag up to date, until cancelled."""
+        replica = self._replica
+        while True:
+            lag = self.lag_seconds()
+            self._lags_since = replica.now() - lag
+            time = replica.wall_clock() - int(lag * 1e9) if lag > NOTE_SECONDS else 0
+            if abs(time - self._noted_time) > NOTE_SECONDS * 1e9:
+                with suppress(OSError):  # the next poll tries again
+                    await in_daemon_thread(partial(self._write_note, time))
+                    self._noted_time = time
+            await asyncio.sleep(NOTE_POLL_SECONDS)
+
+    def _read_note(self) -> int:
+        try:
+            return int(self._note_path.read_text(encoding="utf-8"))
+        except (OSError, ValueError):
+            return 0
+
+    def _write_note(self, time: int) -> None:
+        if time:
+            replace_durably(self._note_path, f"{time}\n")
+        else:
+            self._note_path.unlink(missing_ok=True)
 
     def _unrestorable_since(self, coverage: Coverage) -> int | None:
         """Return the log time of the oldest write that cannot be restored, or None if there is none."""

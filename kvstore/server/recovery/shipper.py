@@ -90,6 +90,8 @@ class LogShipper:
     def start(self) -> None:
         if self.destination is not None:
             self._tasks.start(self._supervise(self.destination))
+        if self._is_enabled:
+            self._tasks.start(self._progress.keep_note())
 
     async def _supervise(self, destination: Bucket) -> None:
         await self._caught_up.wait()

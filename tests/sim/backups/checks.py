@@ -202,6 +202,7 @@ class Checker:
             applied = member.server.store.current_revision
             if re.match(r"\w+\(", shipper.last_failure):
                 self._env.complain(f"the shipper of {member.name} has raised {shipper.last_failure}")
+            self._check_lag_persists(member)
             if has_audited and cluster.corrupt_found & self._corrupt.keys() and shipper.restorable_time:
                 self._env.marks["corrupt_reported"] += 1
                 if not shipper.status().problem:
@@ -214,6 +215,22 @@ class Checker:
             if shipper.restorable_time or not lag:  # a lag without a restorable time means that nothing is restorable
                 _owe(cluster, now - lag - CLOCK_ERROR, applied, f"{member.name} reported a lag of {lag:.1f} s")
         self._probe_gaps(cluster)
+
+    def _check_lag_persists(self, member: Member) -> None:
+        """A long lag may shrink only once the member has listed the destination, whether or not it has restarted."""
+        shipper = member.server.shipper
+        coverage = shipper._progress.coverage
+        lag = shipper.lag_seconds
+        since = self._now() - lag
+        if (coverage is None or coverage.listed_at is None) and member.lags_since < math.inf:
+            self._env.marks["lag_outlived_restart"] += 1
+            if since > member.lags_since + PROMISE:
+                self._env.complain(
+                    f"a restart has made failed shipping look healthy: {member.name} reports a lag of {lag:.1f} s, "
+                    f"although it has not seen the lag end that began at {member.lags_since:.1f}"
+                )
+        else:
+            member.lags_since = since if lag > PROMISE else math.inf
 
     def _probe_gaps(self, cluster: Cluster) -> None:
         """Try a restore at once if the file names suggest that a write which must be restorable is missing."""

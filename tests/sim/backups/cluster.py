@@ -173,6 +173,7 @@ class Member(simulated.Member):
         self._down_seconds = 0.0  # after a graceful stop
         self.is_leaving = self.is_removed = False
         self.is_mounted = True
+        self.lags_since = math.inf  # the start of the last lag that the member has reported, if that was long
         self._mount = self.folder / "mount"
         if (share := cluster.store.share) and not self._mount.is_symlink():
             (share / FOLDER).mkdir(parents=True, exist_ok=True)

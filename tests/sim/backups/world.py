@@ -29,6 +29,7 @@ from kvstore.server.recovery import (
     coverage,
     destination_checks,
     part_reader,
+    progress,
     timeline_checks,
     unattended_restore,
     uploads,
@@ -53,6 +54,7 @@ MARKS: Final = (
     *("pruned_base", "pruned_parts", "pruned_job", "job_retried", "snapshot_installed", "restore_failed"),
     *("restored_by_operator", "restored_unattended", "bootstrap_refused", "bootstrapped_again", "clone"),
     *("share", "member_replaced", "corrupt_reported", "corrupt_deleted", "time_beyond_log", "clone_of_idle_cluster"),
+    "lag_outlived_restart",
 )
 _JOB_STEPS: Final = 11  # the calls of `in_daemon_thread` in one backup job
 _OPTIONS: Final = Options(
@@ -420,6 +422,7 @@ class World(Environment):
             writer: run,
             timeline_checks: run,
             uploads: run,
+            progress: run,
             base_writer: run | {"RENEW_PARTS": self.rng.choice([1, 4, 10, 1000])},
             coverage: run | {"FULL_LISTING_SECONDS": AUDIT},
             unattended_restore: run | {"query_views": self._look},
