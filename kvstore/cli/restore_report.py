@@ -32,6 +32,7 @@ def print_caveats(restored: Restored, kind: SourceKind, *, skip_hash_check: bool
     """Print what the source lacked, and what the operator must do before clients connect."""
     if kind == "snapshot":
         _print_caveat("a snapshot's changes have no time, so their age counts from the next change")
+        _print_caveat("a snapshot lacks the number of voters; if you had set it, run `kvctl member voters` again")
     if restored.loaded.lacks_policy:
         effect = "so deleted and overwritten values outlast a compaction; set one with `kvctl history retention`"
         _print_caveat(f"the snapshot has no retention policy, {effect}")

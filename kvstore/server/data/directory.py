@@ -48,6 +48,7 @@ from kvstore.server.members.auto_join import ServerFactory, join
 from kvstore.server.members.bootstrap import agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.member_lists import ReportedMembers
+from kvstore.server.members.rejections import REMOVED_FILE
 from kvstore.server.members.srv_records import with_discovered_peers
 from kvstore.server.members.static_join import Joining, JoinRefused, ask_to_join, other_peer_urls, query_member_list
 from kvstore.settings.config import ServerConfig
@@ -114,6 +115,8 @@ async def open_member(
         opened = await _open_healthy(start.config, opener, channel_factory)
         warn_of_changed_urls(start.config, opened.cluster, identity.member_id)
         reported = await _reported_members(start, opened, channel_factory)
+        # The file keeps supervisors from starting this member. If it is still removed, it writes the file again.
+        (config.data_dir / REMOVED_FILE).unlink(missing_ok=True)
         on_failure.pop_all()
     return replace(opened, reported=reported)
 

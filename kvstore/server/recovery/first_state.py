@@ -9,6 +9,7 @@ restore. If a timeline ends at entry 900 and is restored to entry 700, a later r
 entries were discarded on purpose.
 """
 
+import time
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,7 +19,9 @@ from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import EntryRecord, Origin
+from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.data.restore import RestoreError
+from kvstore.state.cluster import alarms
 from kvstore.state.cluster.members import ClusterTable, Member, cluster_id, replace_members
 
 _CHUNK: Final = 4096  # rows that are read at once
@@ -45,6 +48,20 @@ def write_first_state(store: MvccStore, members: list[Member], bump: int, timeli
         _bump_revision(group, bump, index, term)
     group.commit(index, term)
     return FirstState(new_id, index, term)
+
+
+def operator_notes(store: MvccStore) -> list[str]:
+    """Return what the operator must set again or clear in the new cluster. Call it before the members are replaced."""
+    table = ClusterTable(store)
+    notes = []
+    if voters := table.voters_wanted():
+        notes.append(f"the number of voters is not restored; set it again with `kvctl member voters {voters}`")
+    if any(until > time.time() for until in table.invitations().values()):
+        notes.append("invitations are not restored; create new ones with `kvctl member invite`")
+    for kind in sorted(alarms.raised(store)):
+        name = AlarmType.Name(kind)  # type: ignore[arg-type]
+        notes.append(f"the {name} alarm is still raised; `kvctl alarm disarm` clears it")
+    return notes
 
 
 def _new_cluster_id(store: MvccStore, members: list[Member], bump: int, index: int, term: int) -> int:

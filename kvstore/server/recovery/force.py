@@ -27,7 +27,7 @@ from kvstore.server.data.layout import FORCED_FILE, LOG_DIRECTORY, LOST_ENTRIES_
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import REPEATS as REVISIONS_REPEAT_TEXT
 from kvstore.server.data.restore import RestoreError
-from kvstore.server.recovery.first_state import drop_unfinished, next_lineage
+from kvstore.server.recovery.first_state import drop_unfinished, next_lineage, operator_notes
 from kvstore.server.recovery.log_tail import read_tail
 from kvstore.server.recovery.replay import open_store, replay
 from kvstore.settings.config import ServerConfig
@@ -55,6 +55,7 @@ class _Outcome(NamedTuple):
     own: Member
     former_members: list[Member]
     revision: int
+    notes: list[str]
 
 
 async def force_new_cluster(config: ServerConfig) -> None:
@@ -142,14 +143,13 @@ async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCo
             return None
         if len(former_members) > 1:
             _refuse_repeated_force(config.data_dir)
-        if voters := ClusterTable(store).voters_wanted():
-            log.warning(f"the number of voters is not kept; set it again with `kvctl member voters {voters}`")
+        notes = operator_notes(store)
 
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
         replace_members(group, identity.cluster_id, [own], next_lineage(store), is_same_cluster=True)
         group.commit(copy.index, copy.term)
-        return _Outcome(own, former_members, store.current_revision)
+        return _Outcome(own, former_members, store.current_revision, notes)
 
 
 def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> Member:
@@ -174,12 +174,14 @@ def _refuse_repeated_force(path: Path) -> None:
 
 def _report(path: Path, outcome: _Outcome) -> None:
     """Tell the operator what has been done, and what may have been lost."""
-    own, former_members, revision = outcome
+    own, former_members, revision, notes = outcome
     log.info(
         "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
         removed=[member.name or f"{member.id:x}" for member in former_members if member.id != own.id],
         peer_urls=list(own.peer_urls),
     )
+    for note in notes:
+        log.warning(note)
     if len(former_members) > 1:
         log.warning("keep the removed members stopped: a majority of them would continue as a second cluster")
         revisions_repeat = REVISIONS_REPEAT_TEXT.format(revision=revision)

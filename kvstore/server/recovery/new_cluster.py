@@ -20,15 +20,12 @@ from kvstore.backup.etcd.load import Loaded
 from kvstore.common.times import shown_ns
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.identity import first_members
 from kvstore.server.data.restore import Restored, RestoreError, complete_directory, expiry_notes, new_directory
-from kvstore.server.recovery.first_state import drop_unfinished, write_first_state
+from kvstore.server.recovery.first_state import drop_unfinished, operator_notes, write_first_state
 from kvstore.server.recovery.replay import open_store
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster import alarms
-from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.tasks.totals import bump_tokens
 
 _CHUNK: Final = 4096  # rows that are read at once
@@ -93,11 +90,11 @@ async def _fill_directory(
     members = first_members(config)
     async with open_store(folder) as store:
         drop_unfinished(store)
-        notes += _voter_notes(store)
+        notes += operator_notes(store)
         state = write_first_state(store, members, bump, timeline_ends)
         has_bumped_tokens = bump_tokens(store, bump)  # like revisions, the fencing tokens of tasks must not repeat
         summary = _summary(store)
-        notes += _alarm_notes(store) + expiry_notes(store)
+        notes += expiry_notes(store)
 
     folder.rename(StateFolders(staging_dir).state(state.index))
     own_id = complete_directory(config, staging_dir, state.cluster_id, state.index, state.term)
@@ -112,17 +109,3 @@ def _summary(store: MvccStore) -> Loaded:
     leases = len(store.cluster_rows(schema.LEASE, schema.after(schema.LEASE)))
     has_more_keys = keys > COUNTED_MAX
     return Loaded(store.current_revision, store.compact_revision, min(keys, COUNTED_MAX), leases, has_more_keys)
-
-
-def _voter_notes(store: MvccStore) -> list[str]:
-    voters = ClusterTable(store).voters_wanted()
-    if not voters:
-        return []
-    return [f"the number of voters is not restored; set it again with `kvctl member voters {voters}`"]
-
-
-def _alarm_notes(store: MvccStore) -> list[str]:
-    return [
-        f"the {AlarmType.Name(kind)} alarm is still raised; `kvctl alarm disarm` clears it"  # type: ignore[arg-type]
-        for kind in sorted(alarms.raised(store))
-    ]

@@ -46,6 +46,7 @@ class _Result(NamedTuple):
     restored: Restored
     origin: Summary  # the timeline from which the state was restored
     former_members: list[Member]
+    notes: list[str]  # what is left for the operator to do
 
 
 async def restore_unattended(
@@ -68,6 +69,8 @@ async def restore_unattended(
         raise BootstrapError(f"cannot restore unattended ({RECOVERY_GUIDE}): {error}") from error
     unchecked_dir.rename(restored_dir)
     log.info("restored the cluster", keys=result.restored.loaded.keys, until=shown_ns(result.origin.newest.time))
+    for note in result.notes:
+        log.warning(note)
 
 
 async def _check_result(
@@ -90,10 +93,10 @@ def _restore_latest(config: ServerConfig, root: Bucket, peer_cluster: int) -> _R
     log.warning("this member has no data, so it restores the latest state", timeline=origin.name)
 
     state = _LatestState(config, catalog, origin)
-    restored, _ = restore_from(config, state.rebuild, BUMP_REVISION, catalog.ends())
+    restored, notes = restore_from(config, state.rebuild, BUMP_REVISION, catalog.ends())
     if restored.repeats_tokens:
         log.warning(TOKENS_REPEAT)
-    return _Result(restored, origin, state.former_members)
+    return _Result(restored, origin, state.former_members, notes)
 
 
 def _without_cluster(catalog: Catalog, excluded_id: int) -> Catalog:
@@ -113,7 +116,7 @@ class _LatestState:
         self.former_members: list[Member] = []
 
     async def rebuild(self, folder: Path) -> list[str]:
-        """Create the store in `folder`, and return notes for the operator."""
+        """Create the store in `folder`, and log its warnings. Its other notes are for a manual restore."""
         keys = read_keys(self._config.backup_key_file)
         latest = Target()
         build_store = log_source(self._catalog, self._origin, latest, keys, Meter())
@@ -123,7 +126,7 @@ class _LatestState:
                 log.warning("the restored state lacks writes", reason=note.removeprefix(WARNING))
         async with open_store(folder) as store:
             self.former_members = ClusterTable(store).members()
-        return notes
+        return []
 
 
 async def _check_survivors(

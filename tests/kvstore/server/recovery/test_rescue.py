@@ -321,7 +321,11 @@ def test_a_recovery_that_reuses_revisions_warns(source: Path, tmp_path: Path, ca
     assert "warning" not in restore(tmp_path, source, "--bump-revision=1000", "--mark-compacted").said
     with running(source) as client:
         client.member_add(["http://127.0.0.1:1"], learner=True)
+        client.set_voters(1)
+    (source / "removed").touch()
     with running(source, force_new_cluster="true"):
+        assert not (source / "removed").exists()
+        assert "set it again with `kvctl member voters 1`" in caplog.text
         assert warning in caplog.text
         assert "would continue as a second cluster" in caplog.text
 
@@ -352,6 +356,7 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
         assert "fencing tokens" not in done.said
     assert "set it again with `kvctl member voters 1`" in done.said
     said = restore(tmp_path, tmp_path / "snapshot", "--skip-hash-check").said
+    assert "run `kvctl member voters` again" in said
     for note in ("only etcd's log has", "changes have no time", "has no retention policy", "outlast a compaction"):
         assert note in said
         assert note not in done.said

@@ -165,6 +165,17 @@ def test_member_restores_automatically_after_each_loss_of_its_data(folder: Path,
         ship(tmp_path / "f", folder, "f", backup_on_bootstrap="restore")
 
 
+def test_automatic_restore_says_what_must_be_set_again(folder: Path, tmp_path: Path) -> None:
+    with running(tmp_path / "d", backup_dir=str(folder), backup_on_bootstrap="restore") as client:
+        client.set_voters(1)
+        client.member_invite()
+        put_shipped(client, folder, "d", 2)
+    with capture_logs() as logs:
+        ship(tmp_path / "e", folder, "e", backup_on_bootstrap="restore")
+    for command in ("`kvctl member voters 1`", "`kvctl member invite`"):
+        assert any(command in line["event"] for line in logs)
+
+
 @pytest.mark.parametrize("target", ["link", "."])
 def test_a_restore_fills_an_existing_directory(folder: Path, tmp_path: Path, monkeypatch, target: str) -> None:
     (tmp_path / "disk/lost+found").mkdir(parents=True)
