@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from kvstore.errors import TIMEOUT
-from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.pb.rpc_pb2 import CORRUPT, AlarmRequest, PutRequest
 from kvstore.server.data import sharing
 from kvstore.server.members.leader_calls import READ_STATE
 from kvstore.server.node_settings import node_config
@@ -124,6 +124,23 @@ def test_copy_goes_on_although_a_piece_takes_over_a_minute(monkeypatch: pytest.M
     monkeypatch.setattr(SimLeaderCalls, "ask", ask_slowly)
     trace = simulate(script, settings=SETTINGS | {"snapshot_bytes_per_second": 0}, segment_bytes=1024)
     assert trace.count("took a snapshot") == 1
+
+
+def test_leader_with_a_corrupt_alarm_provides_no_snapshot() -> None:
+    async def script(world: World) -> None:
+        leader, healthy, receiver = await start(world.members)
+        receiver.kill(power=False)
+        await write(leader)
+        alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=leader.id, alarm=CORRUPT)
+        await leader.spawn(leader.server.propose_one(Op.ALARM, alarm.SerializeToString()))
+        healthy.kill(power=False)
+        receiver.start()
+        await asyncio.sleep(10)
+        assert not world.marks["snapshot_installed"]
+        await start([healthy])
+        await until(lambda: receiver.is_published, seconds=60)
+
+    assert "a corrupt member provides no snapshot" in simulate(script, settings=SETTINGS, segment_bytes=1024)
 
 
 def test_leader_replaces_a_killed_source_without_a_quorum() -> None:

@@ -52,6 +52,7 @@ class Members:
     def start_source(self, member: int) -> sharing.StateSource:
         config = SimpleNamespace(snapshot_bytes_per_second=0)
         replica = Mock(member_id=member, config=config, node=SimpleNamespace(term=1), linearizable=AsyncMock())
+        replica.store = self.sides[member].store
         calls = Mock(methods=self.methods[member])
         return sharing.StateSource(replica, calls, self.sides[member].snapshots, self.traffic[member])
 
