@@ -62,6 +62,8 @@ WHAT :=
 # Before version 4.3, make takes a literal # in a function call for a comment.
 MARK := \#\#
 targets = $(shell sed -n 's/^\([a-z0-9-]*\):.*$(MARK) $(1).*/\1/p' Makefile)
+# The value of a variable, unless that is its default in this file
+given = $(if $(filter-out file,$(origin $(1))),$($(1)))
 chosen = $(or $(filter $(1)-$(2) $(2),$(call targets,$(1):)),list-$(1))
 
 .DEFAULT_GOAL := help
@@ -133,7 +135,7 @@ docs: $(DEV_READY) ## build the manual into build/site; a broken link fails
 
 ##@ Verify and measure
 
-sim: $(call chosen,sim,$(or $(WHAT),seeds)) ## simulate N seeds or replay SEED=n; variants with WHAT=name
+sim: $(call chosen,sim,$(or $(WHAT),$(if $(SEED)$(call given,LEVEL),seeds,all))) ## simulate all levels for MINUTES=10 or N seeds; one with LEVEL or WHAT
 
 trace: $(DEV_READY) ## print every event of the simulation of SEED=n (LEVEL=member)
 	@$(BIN)/python -m tests.sim$(SIM_LEVEL) $(or $(SEED),1) --trace $(ARGS)
@@ -185,7 +187,9 @@ more: list-more ## list the targets that are rarely needed
 
 # -- make sim WHAT=name
 
-sim-seeds: $(DEV_READY) ## sim: (default) seeds FIRST..FIRST+N-1, or SEED=n (LEVEL=member or gossip; ARGS=--shrink)
+sim-all: $(DEV_READY) ## sim: (default) new seeds at all levels in turns, until a violation, N seeds or MINUTES of CPU time
+	$(BIN)/python -m tests.sim.levels $(FIRST) $(addprefix --seeds=,$(call given,N)) $(addprefix --minutes=,$(call given,MINUTES))
+sim-seeds: $(DEV_READY) ## sim: one LEVEL (raft, member or gossip), with seeds FIRST..FIRST+N-1 or SEED=n (ARGS=--shrink)
 	$(BIN)/python -m tests.sim$(SIM_LEVEL) $(SEEDS) $(ARGS)
 sim-backups: N = 50
 sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)

@@ -103,17 +103,17 @@ def play(
     code = 0
     try:
         for seed in seeds:
-            _show(f"seed {seed}, violations so far: {totals.violations}")
+            show_progress(f"seed {seed}, violations so far: {totals.violations}")
             outcome = run(seed)
             totals.add(outcome)
             twice = outcome.ok and seed % _TWICE_EVERY == 0
             if twice and run(seed).hash != outcome.hash:
-                _show("")
+                show_progress("")
                 print(f"seed {seed} does not do the same twice")
                 return 1
             if not verbose and outcome.ok:
                 continue
-            _show("")
+            show_progress("")
             print(line(outcome), flush=True)
             if not outcome.ok:
                 print(outcome.violation)
@@ -122,12 +122,12 @@ def play(
                     break
     except KeyboardInterrupt:
         code = INTERRUPTED
-    _show("")
+    show_progress("")
     print(totals.report())
     return 1 if totals.violations else code
 
 
-def _show(text: str) -> None:
+def show_progress(text: str) -> None:
     """Show progress on a terminal, in place of the last text."""
     if sys.stderr.isatty():
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)

@@ -7,6 +7,7 @@ they name the tests of which one must fail. "paper" stands for the tests of the 
 """
 
 import os
+import random
 import re
 import shutil
 import subprocess
@@ -87,7 +88,7 @@ def load_all() -> list[Mutant]:
 
 
 @contextmanager
-def mutated(mutant: Mutant, built: Path | None = None) -> Iterator[Path]:
+def mutated(mutant: Mutant, built: Path | None = None, *, has_all_levels: bool = False) -> Iterator[Path]:
     """Yield a temporary directory with a copy of the simulator and of the code, to which the mutant is applied."""
     with tempfile.TemporaryDirectory(prefix="mutant-") as name:
         root = Path(name)
@@ -99,7 +100,7 @@ def mutated(mutant: Mutant, built: Path | None = None) -> Iterator[Path]:
         # Skip bytecode that is being written, and the compiled modules of `make build`, which would hide the edit.
         ignore = shutil.ignore_patterns("*.pyc.*", "*.so")
         shutil.copytree(ROOT / "raft", root / "raft", ignore=ignore)
-        if mutant.level != "raft":
+        if has_all_levels or mutant.level != "raft":
             shutil.copytree(ROOT / "kvstore", root / "kvstore", ignore=ignore)
             shutil.copy(ROOT / "pyproject.toml", root)
             shutil.copytree(ROOT / "tests", root / "tests", ignore=ignore)
@@ -156,3 +157,24 @@ def hunt(mutant: Mutant, last: int, built: Path | None = None) -> Found:
         assert result.returncode == 0, f"{mutant.name}: {result.stdout}{result.stderr}"
         return Found(0, seconds, "")
     return Found(int(seed[1]), seconds, seed[2])
+
+
+def hunt_at_all_levels(mutant: Mutant, minutes: float) -> Found:
+    """Run `make sim` with this mutant: new seeds, and no hint at the level or the workload. The time is CPU time."""
+    first = str(random.randrange(1, 10**8))
+    with mutated(mutant, has_all_levels=True) as root:
+        result = simulate(root, first, f"--minutes={minutes}", level="levels")
+    spent = re.search(r"violation after \d+ seeds and (\S+) CPU seconds$", result.stdout)
+    assert spent is not None, f"{mutant.name}: {result.stdout}{result.stderr}"
+    replay = re.search(r"^repro: (make sim .*?=(\d+).*)$", result.stdout, re.MULTILINE)
+    if replay is None:
+        return Found(0, float(spent[1]), "")
+
+    seed = int(replay[2])
+    # make must not take the variables of the `make mutants` that has started this program.
+    unmutated = subprocess.run(
+        replay[1], shell=True, cwd=ROOT, env=os.environ | {"MAKEFLAGS": "", "ARGS": ""}, capture_output=True, check=False
+    )
+    if unmutated.returncode:
+        return Found(0, float(spent[1]), f"this fails without the mutant too: {replay[1]}")
+    return Found(seed, float(spent[1]), result.stdout.splitlines()[0])
