@@ -119,12 +119,12 @@ class Access(Workload):
             try:
                 result = await _CALLS[kind](client, name)
             except _DENIALS as error:
-                self.expect(not is_allowed, f"{name} may not call {kind} after the grant: {error!r}")
+                self.expect(not is_allowed, f"{name} may not call {kind} after the grant\n{error!r}")
                 self.mark("access_denied")
             except (*OUTAGES, errors.Compacted):
                 pass
             else:
-                self.expect(is_allowed, f"{name} has called {kind} after the revocation: {result!r}")
+                self.expect(is_allowed, f"{name} has called {kind} after the revocation\n{result!r}")
                 self.mark("access_allowed")
 
         kinds = self.rng.sample(list(_CALLS), 1 if is_allowed else 3)
@@ -136,7 +136,7 @@ class Access(Workload):
 
         async def read() -> None:
             async for item in stream(client, name):
-                self.expect(_SECRET not in repr(item), f"{name} has received {item!r} after the revocation")
+                self.expect(_SECRET not in repr(item), f"{name} has received a secret after the revocation\n{item!r}")
 
         try:
             await persistently(read)

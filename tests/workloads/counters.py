@@ -153,11 +153,14 @@ class Counters(Workload):
         receipts = {kv.key: None for kv in kvs[1:-1]}
         counters = [kv.value[:20] for kv in kvs if kv.key in (_FIRST, _LAST)]
         is_whole = counters == [b"%d" % len(receipts)] * 2 and len(kvs) == len(receipts) + 2
-        self.expect(is_whole or not kvs, f"{read} has {len(kvs)} keys, {len(receipts)} receipts, counters {counters}")
+        self.expect(
+            is_whole or not kvs,
+            f"{read} has seen a part of a transaction\n{len(kvs)} keys, {len(receipts)} receipts, counters {counters}",
+        )
         missing = [key for key, since in self._known_since.items() if since <= oldest and key not in receipts]
-        self.expect(not missing, f"{read} lacks {missing}")
+        self.expect(not missing, f"{read} lacks acknowledged writes\n{missing}")
         refused = sorted(self._refused.intersection(receipts))
-        self.expect(not refused, f"{read} has the refused writes {refused}")
+        self.expect(not refused, f"{read} has seen refused writes\n{refused}")
         for key in receipts:
             self._known_since.setdefault(key, self.testbed.now())
 
@@ -175,7 +178,10 @@ class Counters(Workload):
 
         began = now()
         is_listed = bool([kv async for kv in reader.get_stream(key)])
-        self.expect(began < latest + 1 if is_listed else now() > earliest, f"{key}, TTL {ttl}: listed is {is_listed}")
+        self.expect(
+            began < latest + 1 if is_listed else now() > earliest,
+            f"a list has not obeyed the TTL of {key}\nTTL {ttl}, listed: {is_listed}",
+        )
         try:
             await reader.increment(key, maximum=1, ttl=ttl)
         except OutOfBounds:
@@ -196,7 +202,13 @@ class Counters(Workload):
                     numbers.append(await self._root.append(stream, event, expected=expected))
                 kvs = (await reader.get(f"{stream}/", prefix=True)).kvs
                 stored = [number for number, kv in enumerate(kvs, 1) if kv.value == event]
-                self.expect(stored == numbers, f"{stream} has {event!r} at {stored}, and not at {numbers}")
-                self.expect(expected is None or len(kvs) == 1, f"{stream} has {len(kvs)} first events")
+                self.expect(
+                    stored == numbers,
+                    f"an append to {stream} was not stored as acknowledged\n{event!r} at {stored}, not {numbers}",
+                )
+                self.expect(
+                    expected is None or len(kvs) == 1,
+                    f"{len(kvs)} appends to {stream} have succeeded with the same version",
+                )
 
         await asyncio.gather(append(b"a"), append(b"b"))

@@ -159,4 +159,7 @@ class Deploys(Workload):
         for id_ in self._orders:
             stored = await persistently(partial(self._app.client.get, f"{id_}/", prefix=True))
             # It was charged, packed, and either shipped or refunded.
-            self.expect([kv.value for kv in stored.kvs] == [b"1"] * 3, f"{id_} has written {stored.kvs}")
+            self.expect(
+                [kv.value for kv in stored.kvs] == [b"1"] * 3,
+                f"the steps of {id_} have not committed once each\n{stored.kvs}",
+            )

@@ -99,7 +99,9 @@ class Interruptions(Workload):
         await self._submit(*tasks)
         for task in tasks:
             await self._finished(task.id)
-            self.expect(len(self._starts[task.id]) <= 1, f"{task.id} has started at {self._starts[task.id]}")
+            self.expect(
+                len(self._starts[task.id]) <= 1, f"{task.id} has started again with retries=0\n{self._starts[task.id]}"
+            )
 
     def _exports(self, durations: list[float], **options: object) -> list[Task]:
         export = self._app.functions["export"]

@@ -93,10 +93,12 @@ class Ledger(Workload):
 
     async def check(self) -> None:
         rebuilt = await persistently(lambda: rebuild(self._root))
-        self.expect(not audit(rebuilt), f"in the end, {audit(rebuilt)}")
+        self.expect(not audit(rebuilt), f"a transfer was not atomic\nin the end, {audit(rebuilt)}")
         counts = Counter(json.loads(change.event.kv.value)["id"] for change in rebuilt)
         for id_, allowed in self._allowed_counts.items():
-            self.expect(counts[id_] in allowed, f"{id_} has {counts[id_]} events, not {allowed}")
+            self.expect(
+                counts[id_] in allowed, f"transfer {id_} was not stored once: {counts[id_]} events, not {allowed}"
+            )
 
         async def unprojected() -> list[Change]:
             return rebuilt[len(self._live) :]
@@ -133,7 +135,7 @@ class Ledger(Workload):
     async def _audit_rebuild(self, app: App) -> None:
         live = list(self._live)
         rebuilt = await rebuild(app.client)
-        self.expect(not audit(rebuilt), f"in a rebuilt projection, {audit(rebuilt)}")
+        self.expect(not audit(rebuilt), f"a transfer is not atomic in a rebuilt projection\n{audit(rebuilt)}")
         self.expect(rebuilt[: len(live)] == live, "a rebuilt projection does not begin with the live one")
         await self.think(10)
 

@@ -55,7 +55,9 @@ class Locks(Workload):
         async def follow() -> None:
             async for kv in election.observe():
                 revisions = (kv.create_revision, kv.mod_revision)
-                self.expect(revisions >= self._observed, f"the observer has seen {kv} after {self._observed}")
+                self.expect(
+                    revisions >= self._observed, f"an election's observer has gone back\n{kv} after {self._observed}"
+                )
                 self._observed = revisions
 
         await persistently(follow)
@@ -133,7 +135,7 @@ class Contender:
         if key in queue or revision:
             token = token or queue.get(key, 0)
             is_oldest = token == queue.get(key) == min(queue.values(), default=0)
-            self._expect(is_oldest, f"{key!r} holds with the token {token}, but the queue is {queue}")
+            self._expect(is_oldest, f"{key!r} holds a lock out of turn\ntoken {token}, queue {queue}")
         else:
             lease = await self._client.lease_time_to_live(int(key.rpartition(b"/")[2], 16))
             self._expect(lease.ttl <= 0, f"{key!r} was deleted while it held its lock")
@@ -148,7 +150,7 @@ class Contender:
 
     async def _check_release(self, session: Session) -> None:
         kvs = (await self._client.get(f"{self._name}/{session.lease:x}")).kvs
-        self._expect(not kvs or session.is_lost, f"a contender has left {kvs} in the queue")
+        self._expect(not kvs or session.is_lost, f"a contender has left its key in the queue\n{kvs}")
 
     async def lock_alone(self, _: Session) -> None:
         async with self._client.lock(self._name, ttl=self._ttl) as lock:

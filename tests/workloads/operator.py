@@ -100,7 +100,7 @@ class Operator(Workload):
             function = self.own_app.functions[self.model[id_]["name"]].using(queue=self.queue, **options)
             tasks.append(function.using(delay=FOREVER if state == "delayed" else 0).task(state, row["text"]))
         submitted = await self.calls.submit(tasks)
-        self.expect(not submitted.duplicates, f"free ids were taken: {submitted}")
+        self.expect(not submitted.duplicates, f"new tasks were refused as duplicates\n{submitted}")
 
     async def _wait_for(self, ids: list[str]) -> None:
         for id_ in ids:
@@ -139,11 +139,15 @@ class Operator(Workload):
             # In a paused queue, a run that has begun could never compensate.
             filters["force"] = any(self.model[id_]["name"] == "stray" for id_ in ids)
         report = await command(dry_run=True, **filters)
-        self.expect(sorted(report.ids) == ids, f"a dry run with {filters} reports {report}, not {ids}")
+        self.expect(
+            sorted(report.ids) == ids, f"a dry run has selected the wrong tasks\n{filters}: {report}, not {ids}"
+        )
         if self.rng.chance(0.3):
             ids = filters["among"] = ids[1::2]
         report = await command(**filters)
-        self.expect(sorted(report.ids) == ids, f"a command with {filters} reports {report}, not {ids}")
+        self.expect(
+            sorted(report.ids) == ids, f"a bulk command has changed the wrong tasks\n{filters}: {report}, not {ids}"
+        )
         await self._wait_for([id_ for id_ in ids if self.model[id_]["state"] == "running"])
         for id_ in ids:
             if states == FINISHED:
@@ -165,22 +169,27 @@ class Operator(Workload):
         client = self.rng.choice([self.root, self.own_app.client])  # They may use different members.
         [queue] = await client.tasks.queues(self.queue)
         for state, field in COUNTS.items():
-            self.expect(getattr(queue, field) == len(self._select({}, [state])), f"{queue} miscounts {self.model}")
+            self.expect(
+                getattr(queue, field) == len(self._select({}, [state])),
+                f"a queue miscounts its tasks\n{queue} for {self.model}",
+            )
         for newest_first in (False, True):
             filters = self._draw_filters(STATES)
             tasks = await self._list(client, self.rng.choice([2, 5, 100]), newest_first=newest_first, **filters)
             listed = sorted((task.id, task.state) for task in tasks)
             expected = [(id_, self.model[id_]["state"]) for id_ in self._select(filters)]
-            self.expect(listed == expected, f"the list with {filters} has {listed}, not {expected}")
+            self.expect(listed == expected, f"a list has the wrong tasks\n{filters}: {listed}, not {expected}")
             is_by_time = newest_first or filters.keys() & {"name", "text", "key", "only_astray"}
             order = [-task.submitted_ms if is_by_time else task.id for task in tasks]
-            self.expect(order == sorted(order), f"the list with {filters} has the order {order}")
+            self.expect(order == sorted(order), f"a list is out of order\n{filters}: {order}")
         if tasks:
             moment = self.rng.choice(tasks).submitted_ms / 1000
             later = [task async for task in client.tasks.find_all(since=moment, **filters)]
             earlier = [task async for task in client.tasks.find_all(until=moment, **filters)]
             is_split = all((task in later) == (task.submitted_ms / 1000 >= moment) for task in tasks)
-            self.expect(is_split and later + earlier == tasks, f"{moment} splits a list into {later} and {earlier}")
+            self.expect(
+                is_split and later + earlier == tasks, f"a list was split wrongly at {moment}\n{later} and {earlier}"
+            )
 
     async def _compare_all_queues(self) -> None:
         """Compare lists and counts with a scan, for the queues of any workload that do not change meanwhile."""
@@ -201,7 +210,9 @@ class Operator(Workload):
                     )
                     for tasks in (scan, listed)
                 )
-                self.expect(ids == expected, f"{name} lists {ids} as {state}, but a scan finds {expected}")
+                self.expect(ids == expected, f"{name} lists the wrong tasks as {state}\n{ids}, not {expected}")
                 if state in COUNTS:
                     counted = getattr(queues.get(name), COUNTS[state], 0)
-                    self.expect(counted == len(ids), f"{name} counts {counted} as {state}, but lists {ids}")
+                    self.expect(
+                        counted == len(ids), f"{name} counts {counted} tasks as {state}, but lists others\n{ids}"
+                    )

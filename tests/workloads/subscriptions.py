@@ -106,7 +106,7 @@ class Subscriptions(Workload):
                         await send(client, self.rng.choice([TOPICS[0], *TOPICS]), self.rng.choice(self._keys))
                     running, _ = await client.tasks.find(f"kvstore/subscription/{GROUP}", "running")
                     keys = [task.payload for task in running if task.payload.decode() not in ("", *PREFIXES)]
-                    self.expect(len(set(keys)) == len(keys), f"a key has two assigned messages: {running}")
+                    self.expect(len(set(keys)) == len(keys), f"two messages of one key are assigned at once\n{running}")
                 await self.think(6)
 
     def _new_value(self, key: str) -> bytes:
@@ -117,7 +117,9 @@ class Subscriptions(Workload):
     def _note_stored(self, revision: int, key: str, value: bytes) -> None:
         if key.startswith(self._prefixes):
             known = self._stored.setdefault((revision, key), value)
-            self.expect(known == value, f"{key} has both {known} and {value} at revision {revision}")
+            self.expect(
+                known == value, f"a message has changed: {key} at revision {revision} was {known}, and is {value}"
+            )
 
     async def _publish(self, client: Client, topic: str, key: str) -> None:
         value = self._new_value(f"kvstore/topics/{topic}/{key}")
@@ -140,7 +142,7 @@ class Subscriptions(Workload):
                     return
                 is_known = value in self._stored.values()
                 published = await client.publish(topic, value, key=key, id=value.decode())
-                self.expect(published.repeated or not is_known, f"{value} does not count as repeated")
+                self.expect(published.repeated or not is_known, f"message {value} was published twice with one id")
                 self._note_stored(published.revision, self._sent[value], value)
             await self.think(1)
 
@@ -170,12 +172,17 @@ class Subscriptions(Workload):
                             async for item in consumer:
                                 await self._handle(name, client, consumer, [item])
                     except OUTAGES as error:
-                        self.expect(isinstance(error, Overloaded), f"{name} has not waited through {error!r}")
+                        self.expect(
+                            isinstance(error, Overloaded), f"{name} has not waited through an outage\n{error!r}"
+                        )
 
     async def _consume_batches(self, client: Client, consumer: Any, size: int) -> None:
         async for batch in consumer.batches(size):
             keys = [(message.topic, message.key) for message in batch if message.key]
-            self.expect(len(batch) <= size and len(set(keys)) == len(keys), f"a batch of {size} is {batch}")
+            self.expect(
+                len(batch) <= size and len(set(keys)) == len(keys),
+                f"a batch has more than {size} messages, or a key twice\n{batch}",
+            )
             await self._handle(GROUP, client, consumer, batch)
             if len(batch) < size and not self.testbed.is_stopping:
                 await self.think(3)  # lets messages gather
@@ -188,7 +195,7 @@ class Subscriptions(Workload):
     def _note_delivery(self, name: str, item: Any) -> Delivered:
         message = item if name == GROUP else Message.of(item)
         revision, key = id_ = message.change.revision, message.change.event.kv.key.decode()
-        self.expect(key.startswith(self._prefixes), f"{name} has delivered {id_}")
+        self.expect(key.startswith(self._prefixes), f"{name} has delivered {id_}, to which it does not subscribe")
         self._note_stored(revision, key, message.value)
         delivery = next(self._numbers)
         if id_ not in self._handled[name]:
@@ -245,7 +252,7 @@ class Subscriptions(Workload):
 
         if "compare" in plans:
             is_done = await done([txn.version(receipt).equals(99)])
-            self.expect(not is_done, f"{name} has acknowledged {batch} despite a false comparison")
+            self.expect(not is_done, f"{name} has acknowledged despite a false comparison\n{batch}")
         for delivered in batch:
             delivered.handling.acknowledged_at = min(delivered.handling.acknowledged_at, next(self._numbers))
         is_done = await done(tasks=tasks)
@@ -267,11 +274,16 @@ class Subscriptions(Workload):
             await persistently(partial(self._check_receipts, name, retried[name]))
         for (revision, key), value in self._stored.items():
             is_deletion = not value and key.startswith(KEYS)
-            self.expect(is_deletion or self._sent.pop(value, "") == key, f"{value} at {revision} is extra")
+            self.expect(
+                is_deletion or self._sent.pop(value, "") == key,
+                f"message {value} at {revision} was stored twice, or after a refusal",
+            )
         for prefix in self._prefixes:  # this finds the messages of which neither a publisher nor a consumer has heard
             for kv in (await persistently(partial(self._client.get, prefix, prefix=True))).kvs:
                 known = sum(key == kv.key.decode() and at >= kv.create_revision for at, key in self._stored)
-                self.expect(known == kv.version or self._may_drop, f"{known} messages were delivered of {kv}")
+                self.expect(
+                    known == kv.version or self._may_drop, f"not each message of a key was delivered\n{known} of {kv}"
+                )
 
     async def _backlogs(self) -> list[Any]:
         ours = [info for info in await self._client.tasks.subscriptions() if info.name in self._handled]
@@ -286,8 +298,14 @@ class Subscriptions(Workload):
             handling = self._handled[name].setdefault(id_, Handling("done", 0, 0))
             may_lose_consumers = not self.testbed.is_gentle or "kill_program" in self.testbed.faults
             is_unlucky = self._has_poison and may_lose_consumers and "poison" not in letter.error
-            self.expect(handling.plan in POISONS or is_unlucky, f"{name} has dead-lettered {handling}: {letter}")
-            self.expect(letter.attempts > 2 or handling.plan == "reject", f"{name} had retries left: {letter}")
+            self.expect(
+                handling.plan in POISONS or is_unlucky,
+                f"{name} has dead-lettered a healthy message\n{handling}: {letter}",
+            )
+            self.expect(
+                letter.attempts > 2 or handling.plan == "reject",
+                f"{name} has dead-lettered a message that had retries left\n{letter}",
+            )
             handling.plan = "done"
             await self._client.tasks.retry(letter.id)
             self.mark("dead_letter_retried")
@@ -300,7 +318,7 @@ class Subscriptions(Workload):
         tasks = [task.payload.decode() async for task in self._client.tasks.find_all(queue=name)]
         handled = self._handled[name]
         lost = [id_ for id_ in self._stored if id_ not in handled and id_[0] not in self._gaps[name]]
-        self.expect(not lost, f"{name} has not delivered {lost}")
+        self.expect(not lost, f"{name} has lost messages\n{lost}")
         may_forget = not self.testbed.has_true_time or "time_jump" in self.testbed.faults
         acknowledged_at: dict[str, float] = {}  # both are those of the previous message in each sequence
         committed_at: dict[str, int] = {}
@@ -310,19 +328,31 @@ class Subscriptions(Workload):
             about = f"{name}, {key} at {revision}, {handling}, {receipt}"
             for delivery, is_done in handling.outcomes.items():
                 has_committed = receipt is not None and int(receipt.value) == delivery
-                self.expect(is_done == has_committed or (has_committed and may_forget), f"`done` has lied: {about}")
+                self.expect(
+                    is_done == has_committed or (has_committed and may_forget),
+                    f"`done` has returned the wrong outcome\n{about}",
+                )
             if receipt is not None:
-                self.expect(receipt.version == 1, f"committed twice: {about}")
-                self.expect(tasks.count(receipt.key.decode()) == (handling.plan == "task"), f"wrong tasks: {about}")
+                self.expect(receipt.version == 1, f"a message's writes were committed twice\n{about}")
+                self.expect(
+                    tasks.count(receipt.key.decode()) == (handling.plan == "task"),
+                    f"a message's tasks were not submitted exactly once\n{about}",
+                )
             elif handling.plan != "ack":
-                self.expect(revision in self._gaps[name], f"never committed: {about}")
+                self.expect(revision in self._gaps[name], f"a message's writes were never committed\n{about}")
                 continue
 
             if (revision, key) in retried or (name == GROUP and key in PREFIXES):
                 continue
             sequence = key if name == GROUP else ""
-            self.expect(handling.delivered_at > acknowledged_at.get(sequence, 0), f"delivered too early: {about}")
+            self.expect(
+                handling.delivered_at > acknowledged_at.get(sequence, 0),
+                f"a message was delivered before its predecessor was acknowledged\n{about}",
+            )
             acknowledged_at[sequence] = handling.acknowledged_at
             if receipt is not None:
-                self.expect(receipt.mod_revision > committed_at.get(sequence, 0), f"committed too early: {about}")
+                self.expect(
+                    receipt.mod_revision > committed_at.get(sequence, 0),
+                    f"a message was committed before its predecessor\n{about}",
+                )
                 committed_at[sequence] = receipt.mod_revision

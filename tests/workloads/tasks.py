@@ -138,12 +138,23 @@ class Tasks(Workload):
         now = self.testbed.now
         job = self.jobs[name] if name else self.jobs.setdefault(attempt.id, Job(attempt.id, now(), ["slow"], {}))
         self.testbed.note(f"{job.name} begins attempt {attempt.number} with token {attempt.token}")
-        self.expect(all(attempt.token not in other.runs for other in self.jobs.values()), f"a token is reused: {job}")
+        self.expect(
+            all(attempt.token not in other.runs for other in self.jobs.values()),
+            f"a fencing token was used twice\n{job}",
+        )
         if self.testbed.has_true_time and "debounce" not in job.options:
-            self.expect(now() > job.sent + job.options.get("delay", 0) - 0.1, f"started before its delay: {job}")
-        self.expect(len(attempt.results) == len(job.members), f"got the results {attempt.results}: {job}")
+            self.expect(
+                now() > job.sent + job.options.get("delay", 0) - 0.1, f"a task has started before its delay\n{job}"
+            )
+        self.expect(
+            len(attempt.results) == len(job.members),
+            f"a group's final task has not got one result for each member\n{attempt.results}: {job}",
+        )
         for member, result in zip(job.members, attempt.results, strict=False):
-            self.expect(isinstance(result, int) or job.options["allow_failures"], f"ran after {result!r}: {job}")
+            self.expect(
+                isinstance(result, int) or job.options["allow_failures"],
+                f"a group's final task has run after a failure\n{result!r}: {job}",
+            )
             member.outcomes.append(STATES.get(type(result), result))
 
         run = job.runs[attempt.token] = Run(attempt.number, WORKER.get(), now())
@@ -204,7 +215,10 @@ class Tasks(Workload):
                 except (*OUTAGES, NotCommitted, TimeoutError):
                     pass
                 except PreconditionFailed as error:  # The cluster discards the parts of a group after a minute.
-                    self.expect("its parts must arrive" in error.message and not self.testbed.is_gentle, repr(error))
+                    self.expect(
+                        "its parts must arrive" in error.message and not self.testbed.is_gentle,
+                        f"a valid submission was refused\n{error!r}",
+                    )
                 await self.think(3)
 
         async with self._new_app() as app:
@@ -237,7 +251,10 @@ class Tasks(Workload):
             job.is_stored = False
             owner = self._job_of(await handle.info())
             is_taken = job.options.get("unique_key") == owner.options.get("unique_key") == "report"
-            self.expect(is_taken and owner.seen_finished >= job.sent, f"{job} is a duplicate of {owner}")
+            self.expect(
+                is_taken and owner.seen_finished >= job.sent,
+                f"a task was refused as a duplicate, although its id was free\n{job}, {owner}",
+            )
         else:
             await self._follow(job, handle, submit)
 
@@ -267,7 +284,7 @@ class Tasks(Workload):
                 for number, task in enumerate(tasks):
                     task.id = group_task_id(last.id, number)
                 handle = app.handle(await app.client.tasks.submit_group(tasks, last, part_tasks=self.rng.between(1, 2)))
-        self.expect(not handle.duplicate, f"a new group is a duplicate: {final}")
+        self.expect(not handle.duplicate, f"a new group was refused as a duplicate\n{final}")
         if "cancel" in final.members[0].features:
             await self._follow(final.members[0], app.handle(tasks[0].id))
         await self._follow(final, handle, submit)
@@ -288,7 +305,7 @@ class Tasks(Workload):
             job.seen_finished = self.testbed.now()
         if submit and "id" in job.options and not job.may_be_cancelled:
             repeat = await submit()
-            self.expect(repeat.duplicate and repeat.id == handle.id, f"a repeat is no duplicate: {job}")
+            self.expect(repeat.duplicate and repeat.id == handle.id, f"a repeated submission was not recognised\n{job}")
 
     # Checks
 
@@ -320,19 +337,27 @@ class Tasks(Workload):
                 await persistently(lambda: client.tasks.delete_schedule(SCHEDULE))
         await self.until_none(unfinished)
         stored = {self._job_of(task): task for task in tasks}
-        self.expect(len(stored) == len(tasks), f"stored twice: {[t for t in tasks if t not in stored.values()]}")
+        self.expect(
+            len(stored) == len(tasks), f"a task was stored twice\n{[t for t in tasks if t not in stored.values()]}"
+        )
         kvs = (await persistently(lambda: client.get("tasks/", prefix=True))).kvs
         writes = {kv.key.decode(): (int(kv.value), kv.version) for kv in kvs}
 
         for jobs in self.batches:
-            self.expect(len({job in stored for job in jobs}) == 1, f"stored in part: {jobs}")
+            self.expect(len({job in stored for job in jobs}) == 1, f"a batch or a group was stored in part\n{jobs}")
         for job in self.jobs.values():
             task = stored.get(job)
-            self.expect(job.is_stored in (None, bool(task)) and (task or not job.runs), f"{job} is stored as {task}")
+            self.expect(
+                job.is_stored in (None, bool(task)) and (task or not job.runs),
+                f"a task was lost, or was stored after a refusal\n{job} is stored as {task}",
+            )
             state = task.state if task else ""
             effect = writes.get(EFFECTS + job.name)
             has_written = state == "done" and "pure" not in job.features
-            self.expect(effect == ((int(task.result), 1) if has_written else None), f"{task} has written {effect}")
+            self.expect(
+                effect == ((int(task.result), 1) if has_written else None),
+                f"a task's writes were not committed exactly once\n{task}: {effect}",
+            )
             for cause in ("done", "failed"):
                 if successor := self.jobs.get(f"{job.name}/{cause}"):
                     successor.is_stored = state == cause  # This loop comes to it later.
@@ -340,30 +365,46 @@ class Tasks(Workload):
                 self._check_outcome(job, task, stored)
         total = sum(job in stored for job in self.transactions)
         total += sum("reads" in job.features and task.state == "done" for job, task in stored.items())
-        self.expect(writes.get(TOTAL, (0, 0)) == (total, total), f"{total} updates have left {writes.get(TOTAL)}")
+        self.expect(
+            writes.get(TOTAL, (0, 0)) == (total, total),
+            f"an update was lost or applied twice: {total} have left {writes.get(TOTAL)}",
+        )
         self._check_limits(stored)
         if "priority" in self.features:
             await self._check_backlog()
 
     def _check_outcome(self, job: Job, task: TaskInfo, stored: dict[Job, TaskInfo]) -> None:
         outcome = int(task.result) if task.state == "done" else task.state
-        self.expect(set(job.outcomes) <= {outcome}, f"programs saw another outcome than {outcome}: {job}")
+        self.expect(set(job.outcomes) <= {outcome}, f"a task has had two outcomes\n{outcome} is stored: {job}")
         committed = [job.runs[outcome].number] if task.state == "done" else []
-        self.expect(self.completions[task.id] in ([], committed), f"{self.completions[task.id]} completed {task}")
+        self.expect(
+            self.completions[task.id] in ([], committed),
+            f"an attempt that has not committed was told that it has\n{self.completions[task.id]}: {task}",
+        )
         if task.state == "done":
-            self.expect(outcome == max(job.runs) and not job.runs[outcome].has_raised, f"{outcome} committed: {job}")
+            self.expect(
+                outcome == max(job.runs) and not job.runs[outcome].has_raised,
+                f"an outdated or failed attempt has committed\n{outcome}: {job}",
+            )
         elif task.state == "failed":
-            self.expect(self._may_fail(job, task, stored), f"dead-lettered without a cause: {task} {job}")
+            self.expect(self._may_fail(job, task, stored), f"a task was dead-lettered without a cause\n{task} {job}")
         elif not job.may_be_cancelled:
             self.mark("task_replaced")
             edits = [other for other in stored if "debounce" in other.options and other.acknowledged >= job.sent]
-            self.expect(job in edits and len(edits) > 1 and not job.runs, f"cancelled without a cause: {job}")
+            self.expect(
+                job in edits and len(edits) > 1 and not job.runs, f"a task was cancelled without a cause\n{job}"
+            )
 
         retries = job.options.get("retries", math.inf)
-        self.expect(task.attempt <= (retries + 3 if retries else 1), f"too many attempts: {task} {job}")
+        self.expect(
+            task.attempt <= (retries + 3 if retries else 1),
+            f"a task has had more attempts than its retries allow\n{task} {job}",
+        )
         if retries == 0 and "reads" not in job.features:  # A conflict or a stopping worker puts a task back.
             earlier = [job.runs[token] for token in sorted(job.runs)[:-1]]
-            self.expect(all(run.worker.is_stopping for run in earlier), f"started again with retries=0: {job}")
+            self.expect(
+                all(run.worker.is_stopping for run in earlier), f"a task with retries=0 has started again\n{job}"
+            )
 
     def _may_fail(self, job: Job, task: TaskInfo, stored: dict[Job, TaskInfo]) -> bool:
         options = job.options
@@ -413,11 +454,11 @@ class Tasks(Workload):
             for moment, _, _ in periods:
                 holders = [job for began, ended, job in periods if began <= moment < ended]
                 if len(holders) > limit:
-                    self.expect(False, f"more than {limit} tasks have held {held} at {moment}: {holders}")
+                    self.expect(False, f"more than {limit} tasks have held {held} at {moment}\n{holders}")
             in_line = [job for _, _, job in periods if held.endswith("page") or job.keeps_its_place]
             for first, second in permutations(in_line, 2):
                 if limit == 1 and first.acknowledged < second.sent and max(first.runs) > min(second.runs):
-                    self.expect(False, f"{second} has overtaken {first} for {held}")
+                    self.expect(False, f"a task has overtaken an earlier one for {held}\n{second} before {first}")
 
     async def _check_backlog(self) -> None:
         """Tasks start by priority, and those that a lost worker has only prefetched keep their single attempt."""
@@ -441,4 +482,4 @@ class Tasks(Workload):
             await app.handle(tasks[started[0]].id).result()
         await Worker(app, [BACKLOG], concurrency=1, until_empty=True).run()
         is_ordered = [priorities[number] for number in started] == sorted(priorities, reverse=True)
-        self.expect(is_ordered, f"tasks with the priorities {priorities} have started in the order {started}")
+        self.expect(is_ordered, f"tasks have not started by priority\n{priorities} in the order {started}")

@@ -119,13 +119,19 @@ class Watches(Workload):
                     async with asyncio.timeout(lifetime):
                         await read(client, stream)
             except RevisionError as error:
-                self.expect(self._may_prune and "gone back" not in error.message, f"{stream} has raised {error!r}")
+                self.expect(
+                    self._may_prune and "gone back" not in error.message,
+                    f"a query of the history has failed without a cause\n{stream}: {error!r}",
+                )
                 self.mark("history_refused")
             stream.is_open = False
             await self.think(3)
 
     def _receive(self, stream: Stream, event: Event) -> None:
-        self.expect(event.kv.mod_revision > stream.complete_until, f"{stream} has delivered {event} late or again")
+        self.expect(
+            event.kv.mod_revision > stream.complete_until,
+            f"a stream has delivered an event late or again\n{stream}: {event}",
+        )
         stream.received.append(Write.of(event))
 
     async def _watch(self, client: Client, stream: Stream) -> None:
@@ -143,7 +149,7 @@ class Watches(Workload):
                         self.mark("watch_progress")
                     revision = response.header.revision if response.is_progress else stream.received[-1].revision
                     stream.complete_until = max(stream.complete_until, revision)
-                self.expect(False, f"{stream} has ended")
+                self.expect(False, f"a stream has closed without a cause\n{stream}")
             except Compacted as error:
                 self.mark("watch_compacted")
                 stream.start = start or min(stream.start, watch.next_revision)  # "now" is earlier at a lagging member
@@ -151,7 +157,7 @@ class Watches(Workload):
                 if not (self._may_prune or may_have_begun_late):
                     stream.compacted_at = error.compact_revision
             except OUTAGES as error:
-                self.expect(False, f"{stream} has not resumed after {error!r}")
+                self.expect(False, f"a watch has not resumed after an outage\n{stream}: {error!r}")
 
     async def _follow(self, client: Client, stream: Stream) -> None:
         acknowledged = self._revisions[-1]
@@ -159,11 +165,14 @@ class Watches(Workload):
         async with aclosing(items):
             async for item in items:
                 if isinstance(item, CaughtUp):
-                    self.expect(item.revision >= acknowledged and not stream.complete_until, f"{stream} has {item}")
+                    self.expect(
+                        item.revision >= acknowledged and not stream.complete_until,
+                        f"a stream has begun with a stale or a second state\n{stream}: {item}",
+                    )
                     stream.complete_until = item.revision
                 else:
                     self._receive(stream, item.event)
-        self.expect(False, f"{stream} has ended")
+        self.expect(False, f"a stream has closed without a cause\n{stream}")
 
     async def _query(self, client: Client, stream: Stream) -> None:
         prefix = stream.prefix
@@ -199,8 +208,10 @@ class Watches(Workload):
             expected = self._select(stream.prefix, stream.only, stream.start)
             self._compare(stream, stream.received, expected[: len(stream.received)])
             due = min([write.revision for write in expected[len(stream.received) :]], default=math.inf)
-            self.expect(due > stream.complete_until, f"{stream} has skipped revision {due}")
-            self.expect(not 0 < stream.compacted_at < due, f"{stream} has failed, but has missed nothing")
+            self.expect(due > stream.complete_until, f"a stream has skipped revision {due}\n{stream}")
+            self.expect(
+                not 0 < stream.compacted_at < due, f"a watch has failed as compacted, but has missed nothing\n{stream}"
+            )
             if stream.is_open and due < math.inf:
                 behind.append(stream)
         return behind

@@ -75,7 +75,7 @@ class Workflows(Workload):
         """Check that a value is the same in all attempts. A replay without effects has no token, and may invent it."""
         if current().token:
             first = self.outcomes.setdefault(what, value)
-            self.expect(value == first, f"{what} was {first}, and is now {value}")
+            self.expect(value == first, f"{what} has changed from {first} to {value}")
         return value
 
     async def run(self) -> None:
@@ -145,7 +145,10 @@ class Workflows(Workload):
             with suppress(*OUTAGES):
                 async for run in check_runs(code.app):
                     must_stop = version in INCOMPATIBLE and 0 in self.astray[run.id]
-                    self.expect((run.verdict == "astray") == must_stop, f"the replay of {version!r} says {run}")
+                    self.expect(
+                        (run.verdict == "astray") == must_stop,
+                        f"the replay of {version!r} has given the wrong verdict\n{run}",
+                    )
             for number in range(len(self.versions)):
                 self.versions[number] = version
                 await self.think(5 if version == "patched" else 1)
@@ -154,7 +157,7 @@ class Workflows(Workload):
         with suppress(*OUTAGES):
             async for run in self.store.tasks.find_all(queue=NAME, state="failed"):
                 is_expected = any(self.astray[run.id]) if run.is_astray else "is broken" in run.error
-                self.expect(is_expected, f"a run has failed: {run}")
+                self.expect(is_expected, f"a run has failed without a cause\n{run}")
                 script = self.scripts[run.parent or run.id]
                 if script.is_cancelled and are_requests_delayed:  # a late request would undo the cancellation
                     continue
@@ -179,7 +182,10 @@ class Workflows(Workload):
             await self._check_step(label, keys)
         shared = (await persistently(partial(self.store.get, SHARED))).value or b""
         winners = [label for label in keys if self.executions[label][0].kind == "shared"]
-        self.expect(sorted(shared.decode().split()) == winners, f"the shared key is {shared} after {winners}")
+        self.expect(
+            sorted(shared.decode().split()) == winners,
+            f"steps have not updated a shared key once each\n{shared} after {winners}",
+        )
         for label, script in self.scripts.items():
             if id_ := label if label == script.root else self.outcomes.get(f"the id of {label}"):
                 handle = self.code.app.handle(id_)
@@ -193,13 +199,16 @@ class Workflows(Workload):
         key = keys.get(label)
         if key or label in self.outcomes:
             is_right = key and key.version == 1 and int(key.value) == last.number and last.state == "returned"
-            self.expect(is_right, f"{label} has written {key} in {self.executions[label]}")
+            self.expect(is_right, f"the step {label} has not committed exactly once\n{key} in {self.executions[label]}")
             self.expect(self.outcomes.get(label, last.number) == last.number, f"{label} has returned another result")
         if last.kind == "effects":
             self.expect((f"{label}/task" in keys) == bool(key), f"{label} has committed apart from its task")
             topic = await persistently(partial(self.store.get, txn.message(NAME, "", key=label).key))
             revisions = [message.create_revision for message in topic.kvs if message.version == 1]
-            self.expect(revisions == ([key.mod_revision] if key else []), f"{label} has published {topic.kvs}")
+            self.expect(
+                revisions == ([key.mod_revision] if key else []),
+                f"the step {label} has not published exactly once\n{topic.kvs}",
+            )
 
     def _check_run(self, label: str, run: TaskInfo, keys: dict[str, Any]) -> None:
         script = self.scripts[label]
@@ -213,9 +222,12 @@ class Workflows(Workload):
             self.expect(json.loads(run.result) == result, f"{label} has returned {run.result}, not {result}")
             self.expect(run.unread_signals == script.spare_signals, f"{label} has {run.unread_signals} unread signals")
             status = max((at for at, kind in enumerate(script.operations) if kind == "values"), default=None)
-            self.expect(json.loads(run.status or "null") == status, f"{label} has the status {run.status}")
+            self.expect(
+                json.loads(run.status or "null") == status,
+                f"{label} does not have the last status that it set\n{run.status}",
+            )
         last = max(committed, key=lambda step: keys[step].mod_revision, default="")
-        self.expect(run.state == "done" or script.is_cancelled, f"{label} is {run.state}")
+        self.expect(run.state == "done" or script.is_cancelled, f"{label} is {run.state} without a cause")
         if steps and run.state == "cancelled":
             self.mark("run_compensated")
             self.expect(last == f"{label}/undo", f"{label} has not compensated after {steps}")
@@ -231,11 +243,16 @@ class Workflows(Workload):
             if end := next((entry for entry in journal[at + 1 :] if entry.key == start.key), None):
                 is_early = end.time_ms < due_ms and end.state != "cancelled"
                 # A worker that holds the run measures the time with its own clock.
-                self.expect(not (is_early and self.testbed.has_true_time), f"{run.id}: {end} is early for {start}")
+                self.expect(
+                    not (is_early and self.testbed.has_true_time),
+                    f"a timer of {run.id} has fired early\n{end} for {start}",
+                )
             elif start.kind == "wait" and run.state == "done":
                 signal = self.outcomes[f"the signal of {run.id} within {start.wait:.3f} s"]
                 sent = next(entry for entry in journal if (entry.name, entry.data) == ("go", b"%d" % signal))
-                self.expect(sent.time_ms <= due_ms, f"{run.id}: {sent} is too late for {start}")
+                self.expect(
+                    sent.time_ms <= due_ms, f"{run.id} has taken a signal that came too late\n{sent} for {start}"
+                )
 
 
 class Code:
@@ -279,7 +296,9 @@ class Code:
                 await self._sleep(label)
             case "signal" | "impatient" | "endless":
                 result = await (self._wait_impatiently(label, at) if kind == "impatient" else wf.wait_for("go"))
-                self.expect(result == script.signals(before=at), f"{label} has received the signal {result}")
+                self.expect(
+                    result == script.signals(before=at), f"{label} has received the signal {result} out of order"
+                )
             case "child" | "endless child":
                 child = await wf.child(self.workflow.using(id=label) if at % 2 else self.workflow, label, [])
                 self.workload.settle(f"the id of {label}", child.id)

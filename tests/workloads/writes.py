@@ -118,7 +118,7 @@ class Subject:
                     self._unknown_states.append(state)
             else:
                 self._note(f"has written {state!r}")
-                self.expect(is_right(result), f"the write has returned {result!r}")
+                self.expect(is_right(result), f"a write has returned a wrong result\n{result!r}")
                 self.workload.mark("write_returned")
                 has_taken_effect = True
 
@@ -151,7 +151,7 @@ class Subject:
     async def check(self) -> None:
         state = await self.persistently(self.read)
         allowed = [self._state, *self._unknown_states]
-        self.expect(state in allowed, f"its state is {state!r}, and not one of {allowed}")
+        self.expect(state in allowed, f"a write was lost, applied twice or applied late\n{state!r} is not in {allowed}")
 
     def expect(self, condition: object, complaint: str) -> None:
         self.workload.expect(condition, "\n    ".join([f"{self.name}: {complaint}", *self._history[-10:]]))

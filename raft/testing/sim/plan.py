@@ -4,6 +4,7 @@ import gc
 import traceback
 from collections import Counter
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Final
 
 from raft.runtime import Runtime
@@ -15,6 +16,34 @@ from raft.testing.sim.workload import Request, draw_requests
 from raft.testing.sim.world import World
 
 SECONDS: Final = 40.0  # the virtual time during which there are faults
+# What it means if an assertion fails in one of these functions, or in what it calls
+_BROKEN: Final = {
+    "invariants.check": "a node's state is inconsistent, or a term has two leaders",
+    "invariants._check_configurations": "a node's configurations do not follow from each other",
+    "invariants._check_leader": "a leader's record of its log or of its followers is wrong",
+    "invariants.check_delta": "a node has taken back its term, its vote or its progress",
+    "invariants.promised": "a node has promised something that is not on its disk yet",
+    "invariants.voted": "a node has voted twice in one term",
+    "invariants.applied": "two nodes have applied different entries at one index",
+    "invariants.installed": "a node has installed a snapshot that differs from the committed log",
+    "invariants._check_leader_completeness": "a leader lacks a committed entry",
+    "invariants._check_log_matching": "two logs agree on an entry, but not on those before it",
+    "invariants._check_committed": "two nodes have committed different entries at one index",
+    "invariants._check_durable": "a committed entry is not on the disks of a majority",
+    "checker.applied_state": "two nodes' states differ at one index",
+    "checker.elected": "a leader was elected without a quorum",
+    "checker.configured": "two successive configurations have quorums that do not overlap",
+    "checker.compacts": "a log was compacted beyond the durable state",
+    "checker.bounds": "a node's memory has exceeded its limit",
+    "checker.append_bounds": "an append has exceeded its size limit",
+    "disk._recovered": "the log after a crash is not what was saved",
+    "disk._follow_compaction": "the log has lost its configuration in a compaction",
+    "process.start": "a restarted node's log does not fit its state",
+    "history.written": "a write was ordered before one that had already completed",
+    "history.confirmed": "a read was stale",
+    "history.check": "a register is not linearizable",
+    "world.recover": "the cluster has not recovered after the faults",
+}
 
 
 @dataclass(frozen=True)
@@ -111,4 +140,11 @@ def _describe(error: Exception) -> tuple[str, str]:
     frames = traceback.extract_tb(error.__traceback__)
     last = frames[-1]
     where = " < ".join([f"{frame.name}:{frame.lineno}" for frame in reversed(frames[-4:])])
-    return f"{type(error).__name__}: {error}\n  in {where}", f"{type(error).__name__} in {last.name}"
+    checks = (
+        [f"{Path(frame.filename).stem}.{frame.name}" for frame in frames] if isinstance(error, AssertionError) else []
+    )
+    broken = next(
+        (_BROKEN[check] for check in reversed(checks) if check in _BROKEN),
+        "a node has failed an assertion, or has raised an exception",
+    )
+    return f"{broken}\n{type(error).__name__}: {error}\n  in {where}", f"{type(error).__name__} in {last.name}"

@@ -211,7 +211,9 @@ def run(seed: int) -> Outcome:
             finally:
                 outcome.seconds = world.cluster.loop.time()
                 world.cluster.close()
+        except AssertionError as error:
+            outcome.violation = str(error) or "an assertion has failed"
         except Exception as error:  # every exception is a finding
-            outcome.violation = f"{type(error).__name__}: {error}"
+            outcome.violation = f"the run has ended with an unexpected {type(error).__name__}\n{error}"
     outcome.real_seconds = time.perf_counter() - began
     return outcome

@@ -125,7 +125,10 @@ def check_users(world: World, added: set[str]) -> list[str]:
             users = {user: set(one.roles) for user, one in _own(table.users)}
             roles = {role: {one.key: one.permType for one in of.keyPermission} for role, of in _own(table.roles)}
             if (users, roles) != (truth.users, truth.roles):
-                found.append(f"{member.name} {what} {users} and {roles}, the log {truth.users} and {truth.roles}")
+                found.append(
+                    f"{member.name} {what} other users or roles than its log gives\n"
+                    f"{users} and {roles}, not {truth.users} and {truth.roles}"
+                )
         if store.auth.revision != kept.revision:
             found.append(f"{member.name} shows auth revision {store.auth.revision}, its row says {kept.revision}")
     return found

@@ -176,21 +176,21 @@ def check_requests(operations: list[Asked], truth: Truth) -> list[str]:
     for asked in operations:
         done = truth.done.get(asked.request_id, [])
         if len(done) > 1:
-            complaints.append(f"took effect {len(done)} times: {asked}")
+            complaints.append(f"write {asked.request_id} was applied {len(done)} times\n{asked}")
         if asked.outcome is Outcome.FAILED:
             if done and done[-1] != asked.error:
-                complaints.append(f"refused, but the log has it with {done[-1]}: {asked}")
+                complaints.append(f"write {asked.request_id} was refused, but is in the log\n{done[-1]}: {asked}")
         elif asked.outcome is Outcome.OK and _is_write(asked):
             if not done:
-                complaints.append(f"acknowledged, but not in the log: {asked}")
+                complaints.append(f"write {asked.request_id} was acknowledged, and is lost\n{asked}")
             elif isinstance(done[-1], KvError) or _bare(done[-1]) != _bare(asked.response):
-                complaints.append(f"answered {asked.response}, the model {done[-1]}: {asked}")
+                complaints.append(f"write {asked.request_id} got a wrong response\nnot {done[-1]}: {asked}")
             elif asked.method != "Compact" and not truth.is_same_state(asked.revision, done[-1].header.revision):
-                complaints.append(f"the model says revision {done[-1].header.revision}: {asked}")
+                complaints.append(f"write {asked.request_id} got a wrong revision\nnot {done[-1].header}: {asked}")
     known = {asked.request_id for asked in operations}
     strangers = [request_id for request_id in truth.done if request_id not in known]
     if strangers:
-        complaints.append(f"nobody asked for {strangers[:5]}")
+        complaints.append(f"the log has writes that no client has sent\n{strangers[:5]}")
     return complaints
 
 
@@ -225,26 +225,26 @@ def check_reads(operations: list[Asked], truth: Truth) -> list[str]:
             continue
         revision = asked.revision
         if revision > model.revision:
-            complaints.append(f"a revision that is not there, the last is {model.revision}: {asked}")
+            complaints.append(f"a response has a revision beyond the last one, {model.revision}\n{asked}")
         elif asked.method == "Range":
             request = pb.RangeRequest()
             request.CopyFrom(asked.request)
             if request.revision > revision:
-                complaints.append(f"a header older than what it tells: {asked}")
+                complaints.append(f"a response's header is older than its data\n{asked}")
                 continue
             request.revision = request.revision or revision
             expected = model.range(request)
             if _bare(expected) != _bare(asked.response):
-                complaints.append(f"read {asked.response}, the model {expected}: {asked}")
+                complaints.append(f"a read has not returned the state at its revision\nnot {expected}: {asked}")
         elif asked.kind == "read txn":
             expected_txn = _txn_at(model, asked.request, revision)
             if _bare(expected_txn) != _bare(asked.response):
-                complaints.append(f"read {asked.response}, the model {expected_txn}: {asked}")
+                complaints.append(f"a txn has not read the state at its revision\nnot {expected_txn}: {asked}")
         elif asked.method == "HashKV":
             key = (asked.response.hash_revision, asked.response.compact_revision)
             other = hashes.setdefault(key, asked)
             if other.response.hash != asked.response.hash:
-                complaints.append(f"hashes of {key} differ: {other} {asked}")
+                complaints.append(f"two hashes of revision {key[0]} differ\n{other} {asked}")
     model.compacted = compacted
     return complaints
 
@@ -277,10 +277,10 @@ def check_read_errors(operations: list[Asked], truth: Truth, applied_at: dict[in
         if asked.error == COMPACTED and not any(
             to > revision and applied_at[index] / SECOND <= asked.returned for to, index in truth.compactions
         ):
-            complaints.append(f"compacted by nobody: {asked}")
+            complaints.append(f"a read was refused as compacted, although its revision was not\n{asked}")
         newest = answers.newest_before(asked.invoked)
         if asked.error == FUTURE_REVISION and not asked.request.serializable and revision <= newest:
-            complaints.append(f"{newest} had been answered: {asked}")
+            complaints.append(f"a read was refused as in the future, after a response with revision {newest}\n{asked}")
     return complaints
 
 
@@ -294,10 +294,10 @@ def check_order(operations: list[Asked], truth: Truth) -> list[str]:
         newest = 0 if unbounded else answers.newest_before(asked.invoked - asked.age_max)
         own = truth.origin.get(asked.revision) == asked.request_id
         if asked.revision < newest or (own and asked.revision == newest):
-            complaints.append(f"revision {newest} was answered before this began: {asked}")
+            complaints.append(f"a response is stale: revision {newest} was known before its request\n{asked}")
         origin = by_id.get(truth.origin.get(asked.revision, ""))
         if origin is not None and origin.invoked > asked.returned:
-            complaints.append(f"told of revision {asked.revision} before it was asked for: {asked}")
+            complaints.append(f"a response has revision {asked.revision}, whose write was sent later\n{asked}")
     return complaints
 
 
@@ -309,14 +309,16 @@ async def check_run(world: World) -> None:
         _check_store(world, member, truth.model)
     world.complain(*check_requests(operations, truth), *check_reads(operations, truth), *check_order(operations, truth))
     world.complain(*check_read_errors(operations, truth, world.applied_at))
-    world.complain(*check_watch_logs(world.watches, truth, truth.model.compacted))
+    for details in check_watch_logs(world.watches, truth, truth.model.compacted):
+        world.complain(f"a watch has not got exactly its events\n{details}")
     world.history.operations = [
         one for one in operations if not (one.kind == "bad" or (one.outcome is Outcome.UNKNOWN and not one.wrote))
     ]
     try:
-        world.complain(*check_linearizable(world.history))
+        for details in check_linearizable(world.history):
+            world.complain(f"a key is not linearizable\n{details}")
     except Undecided as undecided:
-        world.complain(f"undecided: {undecided}")
+        world.complain(f"the check of linearizability has not finished\n{undecided}")
     _mark_history(world, operations, truth)
     for member in world.members:
         await _check_history(world, member, truth.model)
@@ -326,10 +328,14 @@ def _check_store(world: World, member: Member, model: Model) -> None:
     store = member.server.store
     revisions = store.current_revision, store.compact_revision
     if revisions != (model.revision, model.compacted):
-        world.complain(f"{member.name} is at {revisions}, the model at {model.revision, model.compacted}")
+        world.complain(
+            f"{member.name} has other revisions than its log gives\n{revisions}, not {model.revision, model.compacted}"
+        )
     for key, kv in model.keys.items():
         if kv_pb2.KeyValue.FromString(store.get_latest(key) or b"") != kv:
-            world.complain(f"{member.name} has {key!r} as {store.get_latest(key)!r}, the model {kv}")
+            world.complain(
+                f"{member.name} has another value of {key!r} than its log gives\n{store.get_latest(key)!r}, not {kv}"
+            )
 
 
 async def _check_history(world: World, member: Member, model: Model) -> None:

@@ -341,7 +341,7 @@ class Client:
             if error.code in DEFINITE or error == NOT_ENOUGH_STARTED:
                 asked.outcome = Outcome.FAILED
             elif error.code not in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
-                world.complain(f"{error!r} for {asked}")
+                world.complain(f"a request has failed with an unexpected error\n{error!r} for {asked}")
             return None
         finally:
             asked.returned = world.loop.now / SECOND

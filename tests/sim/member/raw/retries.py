@@ -85,11 +85,13 @@ class Retrier:
             if is_same or answer != KEY_REUSED:
                 self._check_error(asked, answer)
         elif not is_same or _told(pb.PutResponse.FromString(answer)) != _told(asked.response):
-            self._world.complain(f"a repeat was answered {pb.PutResponse.FromString(answer)}: {asked}")
+            self._world.complain(
+                f"a repeat has not got the first response\n{pb.PutResponse.FromString(answer)}: {asked}"
+            )
 
     def _check_error(self, asked: Asked, error: KvError) -> None:
         if error == KEY_REUSED or (error == KEY_OUT_OF_TIME and self._is_time_steady):
-            self._world.complain(f"{error!r} for {asked}")
+            self._world.complain(f"a repeat has failed with an unexpected error\n{error!r} for {asked}")
 
     async def _call(self, method: str, request: bytes, key: str) -> bytes | KvError:
         link = self._rng.choice(self._world.members).link

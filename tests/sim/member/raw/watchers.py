@@ -124,4 +124,4 @@ class Watcher:
         elif response.watch_id in self._logs:
             self._logs[response.watch_id].took(response)
         else:
-            self._world.complain(f"a response for no watch of the stream: {response}")
+            self._world.complain(f"a stream has got a response for none of its watches\n{response}")
