@@ -24,7 +24,7 @@ from tests.sim.gossip import seeds as gossip
 from tests.sim.member import plan as member
 
 MINUTES: Final = 10.0
-PROGRAMS_PER_SEED: Final = 20  # a single one takes only milliseconds
+PROGRAMS_PER_SEED: Final = 5  # a single one is much shorter than the seeds of other levels
 
 
 class Level(NamedTuple):
@@ -48,8 +48,10 @@ def _run_member(seed: int, *workloads: str) -> str:
 
 
 LEVELS: Final = {
-    "raft": Level(10, lambda seed: raft.run(raft.Plan.of(seed)).violation, "LEVEL=raft SEED={}"),
-    "member": Level(35, _run_member, "LEVEL=member SEED={}"),
+    "raft": Level(9, lambda seed: raft.run(raft.Plan.of(seed)).violation, "LEVEL=raft SEED={}"),
+    "member": Level(30, _run_member, "LEVEL=member SEED={}"),
+    # Only a few of the member level's seeds draw this workload, and they are short.
+    "restarts": Level(35, lambda seed: _run_member(seed, "restarts"), "LEVEL=member SEED={} ARGS=--workloads=restarts"),
     "backups": Level(20, lambda seed: backups.run(seed).violation, "WHAT=backups SEED={}"),
     "front-door": Level(3, lambda seed: front_door.run(seed).violation, "WHAT=front-door SEED={}"),
     "programs": Level(2, _run_programs, f"WHAT=programs FIRST={{}} N={PROGRAMS_PER_SEED}"),
@@ -83,7 +85,9 @@ def play(levels: Mapping[str, Level], first: int, seeds_max: float, minutes: flo
     for name in levels:
         print(f"{name:<12} {seeds[name]:>5} seeds {seconds[name]:>7.1f} CPU seconds")
     # This total includes the imports.
-    print(f"{'a' if code == 1 else 'no'} violation after {seeds.total()} seeds and {time.process_time():.1f} CPU seconds")
+    print(
+        f"{'a' if code == 1 else 'no'} violation after {seeds.total()} seeds and {time.process_time():.1f} CPU seconds"
+    )
     return code
 
 

@@ -6,6 +6,7 @@ import logging
 import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
+from itertools import count
 from unittest.mock import patch
 
 import pytest
@@ -21,6 +22,7 @@ from tests.sim.member.plan import KINDS, WORKLOADS, Outcome, Plan, run
 from tests.sim.member.raw.checks import Truth
 from tests.sim.member.raw.leases import check_leases
 from tests.sim.member.raw.records import LeaseLog
+from tests.sim.member.restarts.workload import EPISODES, Episode, Script
 from tests.sim.member.world import World, new_world
 from tests.support.seed import seeds
 from tests.workloads.base import Workload
@@ -66,6 +68,15 @@ def process():
     ids=lambda plan: f"{plan.workloads[0]}-{plan.seed}",
 )
 def test_workload_has_no_violation(plan: Plan, process) -> None:
+    outcome = process.submit(run, plan).result()
+    assert outcome.ok, f"{outcome.violation}\nrepro: {cli.repro(plan)}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("episode", EPISODES, ids=lambda episode: episode.play.__name__)
+def test_episode_of_restarts_has_no_violation(episode: Episode, process) -> None:
+    plans = (Plan.of(seed, workloads=["restarts"]) for seed in count(100 * seeds("MEMBER_SEED")[0]))
+    plan = next(plan for plan in plans if Script.of(plan.options).episodes[0] == episode)
     outcome = process.submit(run, plan).result()
     assert outcome.ok, f"{outcome.violation}\nrepro: {cli.repro(plan)}"
 
@@ -140,7 +151,7 @@ def test_error_in_a_supervised_program_fails_the_run(program) -> None:
         async def run(self) -> None:
             self.testbed.supervise("worker", program)
 
-    with pytest.raises(AssertionError, match=r"worker.*planted"):
+    with pytest.raises(AssertionError, match=r"(?s)worker.*planted"):
         run_alone(Faulty)
 
 
@@ -151,7 +162,7 @@ def test_work_that_never_finishes_fails_the_run() -> None:
         async def check(self) -> None:
             await self.until_none(lambda: asyncio.sleep(0, "order 7"))
 
-    with pytest.raises(AssertionError, match=r"no liveness.*\nendless awaits order 7"):
+    with pytest.raises(AssertionError, match=r"the checks did not finish.*\nendless awaits order 7"):
         run_alone(Endless)
 
 

@@ -18,7 +18,7 @@ from raft.codec import decode_batch, encode_batch
 from raft.messages import Message
 from raft.testing.sim.clock import SimClock
 from raft.testing.sim.options import Options
-from raft.types import NodeId
+from raft.types import NO_NODE, NodeId
 
 Link: TypeAlias = tuple[NodeId, NodeId]  # sender, to
 
@@ -29,15 +29,17 @@ _REMEMBERED: Final = 256  # how many old messages are kept for a replay
 class Hold:
     """Holds messages to a node, in order, instead of letting them arrive."""
 
-    __slots__ = ("held", "kinds", "to")
+    __slots__ = ("held", "kinds", "sender", "to")
 
-    def __init__(self, to: NodeId, kinds: tuple[type, ...]) -> None:
+    def __init__(self, to: NodeId, kinds: tuple[type, ...], sender: NodeId = NO_NODE) -> None:
         self.to = to
+        self.sender = sender  # NO_NODE means all
         self.kinds = kinds  # the message types to hold; empty means all
         self.held: list[Message] = []
 
     def takes(self, message: Message) -> bool:
-        return message.to == self.to and (not self.kinds or isinstance(message, self.kinds))
+        is_on_link = message.to == self.to and self.sender in (NO_NODE, message.sender)
+        return is_on_link and (not self.kinds or isinstance(message, self.kinds))
 
 
 @final
@@ -69,9 +71,9 @@ class SimNetwork:
     def reconnect(self, links: list[Link]) -> None:
         self._cuts.subtract(links)
 
-    def hold(self, to: NodeId, kinds: tuple[type, ...] = ()) -> Hold:
+    def hold(self, to: NodeId, kinds: tuple[type, ...] = (), sender: NodeId = NO_NODE) -> Hold:
         """From now on, let messages to `to` wait for `release`."""
-        hold = Hold(to, kinds)
+        hold = Hold(to, kinds, sender)
         self._holds.append(hold)
         return hold
 

@@ -13,6 +13,7 @@ Running a seed:
 What runs:
     testbed.py      the processes, clients and users of the programs in tests/workloads
     raw/            the workloads of the raw etcd client, and the model that checks them
+    restarts/       the workload of an operator who restarts members while others are unwell
     link.py         a plain gRPC connection to one member
     faults/         the faults, and the nemesis that injects them
 

@@ -13,8 +13,8 @@ from typing import Final
 from raft.testing.sim.campaign import Totals, line, play
 from raft.testing.sim.shrink import read_numbers, write_numbers
 from tests.sim.member.marks import MARKS
-from tests.sim.member.options import draw
 from tests.sim.member.plan import KINDS, SECONDS, WORKLOADS, Plan, run
+from tests.sim.member.restarts.workload import HARMLESS, Restarts
 
 COMMAND: Final = ".venv/bin/python -m tests.sim.member"
 HEAD: Final = f"{'ms':>11} {'':>4} {'event':<14} {'role':>6} {'applied/commit/last rev':<24} detail"
@@ -27,6 +27,8 @@ def main(arguments: list[str]) -> int:
     first, _, last = options.seeds.partition("..")
     if not (first + last).isdecimal() or int(last or first) < int(first):
         parser.error(f"{options.seeds} is neither SEED nor FIRST..LAST")
+    if Restarts.name in options.workloads and (len(options.workloads) > 1 or set(options.on) - HARMLESS):
+        parser.error(f"the workload {Restarts.name} runs alone, and with no more than {', '.join(sorted(HARMLESS))}")
     required = set(options.on).union(*(WORKLOADS[name].requires for name in options.workloads))
     for name in options.workloads:
         if conflicts := required & WORKLOADS[name].excludes:
@@ -99,7 +101,7 @@ def _one(plan: Plan, options: argparse.Namespace) -> int:
     outcome = run(plan, trace)
     if options.trace or not outcome.ok:
         print("\n".join([HEAD, *(trace if options.trace else trace[-_TRACE_TAIL:])]))
-    print(draw(plan.seed, plan.kinds))
+    print(plan.options)
     print(line(outcome), outcome.violation, f"repro: {repro(plan)}", sep="\n")
     return int(not outcome.ok)
 

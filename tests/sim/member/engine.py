@@ -88,6 +88,9 @@ class Table:
     def copy(self) -> "Table":
         return Table(self.keys[:], self.values.copy())
 
+    def rewrite(self, old: bytes, new: bytes) -> None:
+        self.values = {key: value.replace(old, new) for key, value in self.values.items()}
+
     def encode(self) -> bytes:
         return b"".join([_LENGTHS.pack(len(key), len(self.values[key])) + key + self.values[key] for key in self.keys])
 
@@ -172,6 +175,12 @@ class RowsOnDisk:
         for rows in self._rows.values():
             rows.crash(rng)
 
+    def rewrite(self, old: bytes, new: bytes) -> None:
+        """Flush all rows, and replace a part of their values."""
+        for rows in self._rows.values():
+            rows.flush(len(rows.unflushed))
+            rows.durable.rewrite(old, new)
+
 
 @final
 class MemoryIterator:
@@ -223,6 +232,9 @@ class MemoryEngine:
         self._process = process
         self._rows = rows
         self._table = rows.durable.copy()
+
+    def rewrite(self, old: bytes, new: bytes) -> None:
+        self._table.rewrite(old, new)
 
     def get(self, row: bytes) -> bytes | None:
         return self._table.values.get(row)

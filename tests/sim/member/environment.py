@@ -49,6 +49,7 @@ class Environment:
         self._trace = trace
         self.calm = False  # True once the faults are over
         self.complaints: list[str] = []
+        self.warnings: list[tuple[Process, str]] = []  # those that the processes have logged
         # Parts of errors that may be logged. A member's fatal error is judged when its process exits.
         self.expected_errors = [" dies: ", " dies while applying"]
         self.network = Network(options, self.loop, self.injected)
@@ -102,7 +103,8 @@ class Environment:
         if isinstance(error, Violation):
             self.complain(str(error))
         else:
-            self.complain(f"{process.name}: {message}: {error!r}\n{''.join(traceback.format_exception(error))}")
+            details = "".join(traceback.format_exception(error))
+            self.complain(f"{process.name} has an unhandled {type(error).__name__}\n{message}\n{details}")
 
     def note(self, event: str, detail: str = "", *, member: str = "-", term: str = "-", log: str = "") -> None:
         """Add an event to the trace and the hash. `Member.note` supplies the `member`, `term` and `log` columns."""
@@ -117,7 +119,7 @@ class Environment:
         self.marks[name] += 1
 
     def complain(self, *texts: str) -> None:
-        for text in texts[: 10 - len(self.complaints)]:
+        for text in [text for text in texts if text not in self.complaints][: 10 - len(self.complaints)]:
             self.complaints.append(text)
             self.note("violation", text.splitlines()[0])
 
@@ -148,6 +150,8 @@ class Environment:
         process = self.loop.current
         if not process.alive or self.threads.is_outside:
             return
+        if level == "warning":
+            self.warnings.append((process, text))
         if level in _LOUD and not any(expected in text for expected in self.expected_errors):
             self.complain(f"{process.name} logged an error: {text}")
         elif "gentle" in self.options.kinds and "worker lease expired" in text:

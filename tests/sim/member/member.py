@@ -34,7 +34,7 @@ from tests.sim.member.clocks import WALL, wrong_offset
 from tests.sim.member.engine import MemoryEngine, RowsOnDisk, frozen_rows_at
 from tests.sim.member.environment import Environment
 from tests.sim.member.link import Link
-from tests.sim.member.network import SimLeaderCalls, SimTransport
+from tests.sim.member.network import RepairChannel, SimLeaderCalls, SimTransport
 
 _LOG: Final = Path("log")
 
@@ -70,7 +70,7 @@ class Member:
         options = env.options
         self.env = env
         self._on_server = on_server
-        self._on_end = on_end
+        self.on_end = on_end
         self._has_real_disk = has_real_disk
         self._has_real_transport = has_real_transport
         self.network = env.network
@@ -115,10 +115,9 @@ class Member:
             initial_cluster=tuple((name, (f"http://{name}:2380",)) for name in names),
             initial_cluster_given=True,
             initial_cluster_state="new" if joins is None else "existing",
-            max_learners=2,
             heartbeat_interval=options.heartbeat_ms,
             election_timeout=options.election_ms,
-            **options.settings,
+            **{"max_learners": 2, **options.settings},
         )
 
     # Process lifecycle
@@ -143,17 +142,20 @@ class Member:
             raise _Exit from error
 
         try:
-            serving = ServingMember(self.config, await self._open_server(process), "native", on_fatal)
-            self.methods = serving._rpc.local
-            await serving.serve(self._stopping, lambda: self.note("ready"))
-            assert not serving.is_corrupt
-            await serving.close()
+            while True:
+                serving = ServingMember(self.config, await self._open_server(process), "native", on_fatal)
+                self.methods = serving._rpc.local
+                await serving.serve(self._stopping, lambda: self.note("ready"))
+                await serving.close()
+                self._open = None  # `close` has released it
+                if not serving.is_corrupt or self._stopping.is_set():
+                    break
+                self.server = self.methods = None  # opening the directory again repairs it
         except _Exit as error:
             self._failed(process, error.__cause__)
         except (StorageError, PowerCut, BootstrapError) as error:
             self._failed(process, error)
         else:
-            self._open = None  # `close` has released it
             self.env.loop.root.call_soon(self._stopped, process)
 
     async def _open_data(self) -> OpenMember:
@@ -162,10 +164,14 @@ class Member:
             slice_ns=options.slice_steps, clock=count().__next__, count_walked_min=2, large_bytes=options.large_bytes
         )
         open_log = None
+        channels = make_peer_channel
         if not self._has_real_disk:
             store_options = replace(store_options, engine=self._open_rows, peek=self._peek_rows)
             open_log = self._open_log
-        data = await open_member(self.config, open_log, store_options, before_bootstrap=check_backups)
+            channels = partial(RepairChannel, self.network, self.process)
+        data = await open_member(
+            self.config, open_log, store_options, channel_factory=channels, before_bootstrap=check_backups
+        )
         return replace(data, bootstraps_with_features=False) if options.starts_at_level_0 else data
 
     async def _open_server(self, process: Process) -> OpenedServer:
@@ -194,7 +200,7 @@ class Member:
 
     def _died(self, process: Process, error: BaseException) -> None:
         if self.process is process:
-            self._on_end(self, "died", error)
+            self.on_end(self, "died", error)
 
     def kill(self, power: bool) -> None:
         """Kill the process as kill -9 does. With `power`, simulate a power cut instead."""
@@ -256,7 +262,7 @@ class Member:
             process.kill()
             self._files.kill()
             self._gone(power=False)
-            self._on_end(self, "stopped", None)
+            self.on_end(self, "stopped", None)
 
     # Simulated disk, store and timing
 
@@ -299,9 +305,15 @@ class Member:
 
         self.before_apply = once
 
+    def rewrite(self, old: bytes, new: bytes) -> None:
+        """Change the stored values behind the member's back, as a bug or bad memory would."""
+        self._rows.rewrite(old, new)
+        if self.server is not None:
+            self.server.store.engine.rewrite(old, new)
+
     def _power_gone(self, process: Process) -> None:
         if self.process is process:
-            self._on_end(self, "power_gone", None)
+            self.on_end(self, "power_gone", None)
 
     def _open_rows(self, path: Path) -> Any:
         assert self.process is not None
@@ -334,7 +346,7 @@ class Member:
 
     @property
     def serves(self) -> bool:
-        return self.env.tcp.is_listening(self.address) and not self._stopping.is_set()
+        return self.server is not None and self.env.tcp.is_listening(self.address) and not self._stopping.is_set()
 
     @property
     def is_published(self) -> bool:

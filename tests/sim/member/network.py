@@ -20,11 +20,13 @@ from raft.testing.loop import MILLISECOND, SECOND, Process, SimLoop
 from raft.testing.sim.network import Hold, Link, SimNetwork
 from raft.transport.base import Receive, Transport
 from raft.transport.grpc import PeerIdentity
-from raft.types import NodeId
+from raft.types import NO_NODE, NodeId
 from tests.sim.member.options import Options
 
 MICROSECOND: Final = MILLISECOND // 1000
 ASK_SECONDS: Final = 5.0  # the time until a call to an unreachable peer fails; on a real connection, keepalives do that
+_FRAME_BYTES: Final = 16_384
+_SMALL_BYTES: Final = 4096  # a slow link does not delay smaller responses, nor Raft's messages
 
 
 class Lost(Exception):
@@ -64,6 +66,8 @@ class Network:
         self._asked: dict[asyncio.Future[Any], Process] = {}  # pending calls, and the process that serves each
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self.piece_bytes = options.piece_bytes
+        self.rates: dict[NodeId, int] = {}  # the bytes per second at which a node receives the data of calls
+        self._free_at: Counter[NodeId] = Counter()  # when each of these slow links can take the next frame
 
     @property
     def clogged(self) -> dict[Link, int]:
@@ -78,9 +82,9 @@ class Network:
         self._sim.reconnect(links)
         self._met.clear()  # connections do not survive a partition, so identities are verified again
 
-    def hold(self, to: NodeId, kinds: tuple[type, ...]) -> Hold:
-        """Hold back messages of these types to the node `to`, until `release` is called."""
-        return self._sim.hold(to, kinds)
+    def hold(self, to: NodeId, kinds: tuple[type, ...], sender: NodeId = NO_NODE) -> Hold:
+        """Hold back messages of these types to the node `to`, from `sender` or from all, until `release` is called."""
+        return self._sim.hold(to, kinds, sender)
 
     def release(self, hold: Hold) -> None:
         self._sim.release(hold)
@@ -114,11 +118,23 @@ class Network:
         self._at_root(self._delay(), self._begin, sender, to, work, answer)
         try:
             async with timeouts.timeout(timeout):
-                return await answer
+                response = await answer
+                if isinstance(response, bytes):
+                    await self.carry(sender.identity.node_id, len(response))
+                return response
         except TimeoutError:
             raise Lost("nothing was heard") from None
         finally:
             self._asked.pop(answer, None)
+
+    async def carry(self, to: NodeId, size: int) -> None:
+        """Take the time that a slow link needs for this many bytes. Concurrent calls share it frame by frame."""
+        for offset in range(0, size, _FRAME_BYTES):
+            if to not in self.rates or size < _SMALL_BYTES:
+                return
+            span = min(_FRAME_BYTES, size - offset) * SECOND // self.rates[to]
+            self._free_at[to] = max(self._free_at[to], self.loop.now) + span
+            await asyncio.sleep((self._free_at[to] - self.loop.now) / SECOND)
 
     def _at_root(self, delay: int, callback: Callable[..., object], *arguments: Any) -> None:
         self.loop.at(self.loop.now + delay, callback, *arguments, context=self.loop.root.context)
@@ -131,6 +147,8 @@ class Network:
             self._vanish(answer)
         elif end is None or not end.process.alive:
             self._at_root(self._delay(), _fail, answer, "the connection is refused")
+        elif end.process.busy_until > self.loop.now + 2 * ASK_SECONDS * SECOND:  # it responds to no keepalive either
+            self._vanish(answer)
         elif self._accepted(sender, end):
             self._asked[answer] = end.process
             end.process.call_soon(self._work, sender, end, work, answer)
@@ -237,6 +255,7 @@ class SimTransport(Transport):
             arrival = await network.ask(self, to, lambda end: end.snapshots().begin(header))
             for position, offset, size in pieces(header.files, arrival.offsets, network.piece_bytes):
                 data = reader.read(header.files[position].name, offset, size)
+                await network.carry(to, size)
                 await network.ask(self, to, lambda end, at=(position, offset, data): arrival.write(*at))
             await network.ask(self, to, lambda end: arrival.finish(), timeout=10 * ASK_SECONDS)
         except BaseException as error:
@@ -301,18 +320,42 @@ class SimLeaderCalls(LeaderCalls):
         transport.calls = self
 
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
-        try:
-            answer = await self._network.ask(
-                self._transport, member, lambda end: _answer(end, method, request), timeout
-            )
-        except Lost as error:
-            raise (TIMEOUT if "nothing" in str(error) else TIMEOUT_CONNECTION_LOST).fresh() from None
-        if isinstance(answer, KvError):
-            raise answer.fresh()
-        return bytes(answer)
+        return await _call(self._network, self._transport, member, method, request, timeout)
 
     async def close(self) -> None:
         pass
+
+
+@final
+class RepairChannel:
+    """Stands in for the gRPC channel of a member that repairs its store, and so has no transport yet."""
+
+    def __init__(self, network: Network, process: Process, url: str, options: object) -> None:
+        self._network = network
+        self._process = process
+
+    def unary_unary(self, path: str, *codecs: None) -> Callable[..., Coroutine[Any, Any, bytes]]:
+        async def call(request: bytes, timeout: float, metadata: list[tuple[str, str]]) -> bytes:
+            _, cluster_id, sender, receiver, instance = [int(value, 16) for _, value in metadata]
+            transport = SimTransport(self._network, self._process, PeerIdentity(cluster_id, sender, instance))
+            return await _call(self._network, transport, receiver, path.rpartition("/")[2], request, timeout)
+
+        return call
+
+    async def close(self) -> None:
+        pass
+
+
+async def _call(
+    network: Network, sender: SimTransport, to: NodeId, method: str, request: bytes, timeout: float
+) -> bytes:
+    try:
+        answer = await network.ask(sender, to, lambda end: _answer(end, method, request), timeout)
+    except Lost as error:
+        raise (TIMEOUT if "nothing" in str(error) else TIMEOUT_CONNECTION_LOST).fresh() from None
+    if isinstance(answer, KvError):
+        raise answer.fresh()
+    return bytes(answer)
 
 
 async def _answer(end: SimTransport, method: str, request: bytes) -> bytes | KvError:

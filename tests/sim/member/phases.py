@@ -23,6 +23,7 @@ from tests.sim.member.member import Member
 from tests.sim.member.raw.base import RawWorkload
 from tests.sim.member.raw.checks import check_run
 from tests.sim.member.raw.membership import Membership
+from tests.sim.member.restarts.workload import Restarts
 from tests.sim.member.testbed import SimTestbed
 from tests.sim.member.world import World, until
 from tests.workloads.base import OUTAGES, Workload, persistently
@@ -43,12 +44,14 @@ class Phases:
         world = self._world
         await self._finish("the set-up", self._set_up())
         running = self._each(lambda workload: workload.run())
-        nemesis = Nemesis(world, self._testbed)
-        await nemesis.run(faults, seconds)
-
-        self._testbed.is_stopping = True
-        await self._finish("the recovery", self._recover(nemesis))
-        await self._finish("the workloads", running)
+        if any(isinstance(workload, Restarts) for workload in self._workloads):
+            await running  # it causes its own faults, and each of its steps has a deadline
+        else:
+            nemesis = Nemesis(world, self._testbed)
+            await nemesis.run(faults, seconds)
+            self._testbed.is_stopping = True
+            await self._finish("the recovery", self._recover(nemesis))
+            await self._finish("the workloads", running)
         await self._finish("the checks", self._each(lambda workload: workload.check()))
 
         self._testbed.kill_programs()
@@ -67,7 +70,7 @@ class Phases:
             for member in self._world.members:
                 lines.append(f"{member.name} {member.server.status() if member.serves else 'is down'}")
             lines += self._testbed.waiting_lines()
-            raise Violation("\n".join([f"no liveness: {what} did not finish within {TIMEOUT_SECONDS:.0f} s", *lines]))
+            raise Violation("\n".join([f"{what} did not finish within {TIMEOUT_SECONDS:.0f} s without faults", *lines]))
         done.pop().result()
 
     async def _set_up(self) -> None:
@@ -88,9 +91,7 @@ class Phases:
 
     async def _recover(self, nemesis: Nemesis) -> None:
         world = self._world
-        # As in etcd, the alarm of a member that is down stays until an operator disarms it.
-        may_lose_members = world.options.kinds.isdisjoint({"gentle", "full_store"})
-        if self._testbed.has_fixed_members and may_lose_members and world.rng.chance(0.3):
+        if self._testbed.has_fixed_members and not self._testbed.is_gentle and world.rng.chance(0.3):
             minority = world.rng.sample(world.members, len(world.members) // 2)
             for member in minority:
                 member.note("crash", "until the others have recovered")

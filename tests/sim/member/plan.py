@@ -12,14 +12,19 @@ from tests import workloads as programs
 from tests.sim.member import raw
 from tests.sim.member.environment import Violation
 from tests.sim.member.faults.nemesis import MEMBER_FAULTS, PROGRAM_FAULTS, Fault
-from tests.sim.member.options import CONDITIONS, draw
+from tests.sim.member.options import CONDITIONS, Options, draw
 from tests.sim.member.phases import Phases
+from tests.sim.member.restarts.workload import HARMLESS, Restarts
 from tests.sim.member.world import new_world
 from tests.workloads.base import Workload
 
 SECONDS: Final = 15.0  # the duration of the faults, in virtual time
-WORKLOADS: Final = {name: programs.load(name, home.__name__) for home in (programs, raw) for name in home.NAMES}
+WORKLOADS: Final = {
+    **{name: programs.load(name, home.__name__) for home in (programs, raw) for name in home.NAMES},
+    Restarts.name: Restarts,
+}
 KINDS: Final = (*CONDITIONS, *MEMBER_FAULTS, *PROGRAM_FAULTS)
+_RESTARTS_SHARE: Final = 0.2  # of the seeds
 _GENTLE: Final = {"gentle", "users", "pruning", "slow_link", "small_limits", "burst", "compaction", "kill_program"}
 
 
@@ -42,6 +47,8 @@ class Plan:
     ) -> "Plan":
         """Draw a plan. The arguments override what the seed says."""
         chosen = [WORKLOADS[name] for name in workloads] or _draw_workloads(seed, set(on))
+        if Restarts in chosen:
+            return cls(seed, (Restarts.name,), frozenset((_draw_kinds(seed) | set(on)) & HARMLESS - set(off)), seconds)
         required = {*on, *(kind for workload in chosen for kind in workload.requires)}
         excluded = {*off, *(kind for workload in chosen for kind in workload.excludes)}
         kinds = (_draw_kinds(seed) - excluded) | required
@@ -52,6 +59,11 @@ class Plan:
         if "wrong_clock" in kinds:
             kinds.discard("skew")
         return cls(seed, tuple(workload.name for workload in chosen), frozenset(kinds - set(off)), seconds)
+
+    @property
+    def options(self) -> Options:
+        options = draw(self.seed, self.kinds)
+        return Restarts.vary(options) if Restarts.name in self.workloads else options
 
     @property
     def faults(self) -> list[Fault]:
@@ -65,6 +77,8 @@ class Plan:
 
 
 def _draw_workloads(seed: int, required: set[str]) -> list[type[Workload]]:
+    if required <= HARMLESS and SimRng(seed, "restarts").chance(_RESTARTS_SHARE):
+        return [Restarts]
     rng = SimRng(seed, "workloads")
     chosen: list[type[Workload]] = []
     excluded: set[str] = set()
@@ -107,7 +121,7 @@ class Outcome:
 def run(plan: Plan, trace: list[str] | None = None) -> Outcome:
     began = time.process_time()
     violation = ""
-    with new_world(draw(plan.seed, plan.kinds), trace) as world:
+    with new_world(plan.options, trace) as world:
         try:
             world.run(Phases(world, [WORKLOADS[name] for name in plan.workloads]).run(plan.faults, plan.seconds))
         except Violation as error:

@@ -53,6 +53,8 @@ class World(Environment):
         self.log: dict[int, Entry] = {}  # the entries that any member has applied, by index
         self._after: dict[int, tuple[int, int, int]] = {}  # index -> (revision, compact revision, time) after it
         self._leaders: dict[int, NodeId] = {}  # by term
+        self.on_commit: list[Callable[[Entry], None]] = []  # called when the first member applies an entry
+        self.on_server: list[Callable[[Member, KvServer], None]] = []  # called when a member has opened its data
         self.rng = options.stream("world")
         self.members = [self.make_member(number) for number in range(1, options.members + 1)]
         self.by_name = {member.name: member for member in self.members}
@@ -94,17 +96,20 @@ class World(Environment):
             if member.before_apply is not None:
                 await member.before_apply(entries)
             for entry in entries:
+                if entry.index not in self.log:
+                    for callback in self.on_commit:
+                        callback(entry)
                 known = self.log.setdefault(entry.index, entry)
                 self.applied_at.setdefault(entry.index, self.loop.now)
                 if (known.term, known.kind, known.data) != (entry.term, entry.kind, entry.data):
-                    self.complain(f"{member.name} applies {entry}, another has applied {known}")
+                    self.complain(f"two members have applied different entries at {entry.index}\n{entry} and {known}")
             await apply(entries)
 
         def observed_applied(index: int, term: int) -> None:
             store = server.store
             now = (store.current_revision, store.compact_revision, store.last_entry_time)
             if self._after.setdefault(index, now) != now:
-                self.complain(f"{member.name} is at {now} after {index}, another at {self._after[index]}")
+                self.complain(f"two members' states differ after entry {index}\n{now} and {self._after[index]}")
             for revision in range(len(self.is_raw) + 2, store.current_revision + 1):
                 events = store.engine.scan(schema.event_row(revision, 0), schema.event_row(revision + 1, 0)).rest()
                 self.is_raw[revision] = any(LOW in event for _, event in events)
@@ -136,6 +141,8 @@ class World(Environment):
         if member.boots > 1 and server.store.applied_index < max(self.log, default=0):
             self.mark("replayed")
         member.note("starts", f"boot {member.boots}, applied {server.store.applied_index}")
+        for callback in self.on_server:
+            callback(member, server)
 
     def _observe_snapshots(self, server: KvServer) -> None:
         server.store.on_swap.append(lambda: self.mark("snapshot_installed"))
@@ -220,7 +227,9 @@ class World(Environment):
     def _changed(self, member: Member, status: Status) -> None:
         member.note("changed", f"leader {self.name_of(status.leader_id)}")
         if status.role is Role.LEADER and self._leaders.setdefault(status.term, member.id) != member.id:
-            self.complain(f"{member.name} leads term {status.term}, so did {self.name_of(self._leaders[status.term])}")
+            self.complain(
+                f"term {status.term} has two leaders: {member.name} and {self.name_of(self._leaders[status.term])}"
+            )
 
     def join(self, member: Member) -> None:
         member.note("joins")
@@ -262,7 +271,7 @@ class World(Environment):
         if injected:
             self.mark("died_of_its_disk")
         else:
-            self.complain(f"{member.name} died: {error!r}")
+            self.complain(f"{member.name} has exited without a cause\n{error!r}")
         member.kill(power=False)
         self._back_later(member)
 

@@ -173,7 +173,12 @@ def hunt_at_all_levels(mutant: Mutant, minutes: float) -> Found:
     seed = int(replay[2])
     # make must not take the variables of the `make mutants` that has started this program.
     unmutated = subprocess.run(
-        replay[1], shell=True, cwd=ROOT, env=os.environ | {"MAKEFLAGS": "", "ARGS": ""}, capture_output=True, check=False
+        replay[1],
+        shell=True,
+        cwd=ROOT,
+        env=os.environ | {"MAKEFLAGS": "", "ARGS": ""},
+        capture_output=True,
+        check=False,
     )
     if unmutated.returncode:
         return Found(0, float(spent[1]), f"this fails without the mutant too: {replay[1]}")

@@ -106,7 +106,6 @@ async def compaction(testbed: SimTestbed, rng: SimRng) -> None:
 async def full_store(testbed: SimTestbed, rng: SimRng) -> None:
     """Fill the store for a few seconds. The members must reclaim the space, and disarm their alarms."""
     client = testbed.root
-    boots = {member.id: member.boots for member in testbed.world.members}
     lease = await persistently(lambda: client.lease_grant(3600))  # its end also fences a put that comes late
     with suppress(NoSpace):
         for number in range(10):
@@ -115,12 +114,5 @@ async def full_store(testbed: SimTestbed, rng: SimRng) -> None:
     await testbed.world.wait(rng.log_uniform(1, 6))
     with suppress(LeaseNotFound):
         await persistently(lambda: client.lease_revoke(lease.id))
-    while alarms := (await persistently(client.alarms)).alarms:
-        for alarm in alarms:
-            # The log does not say who has raised an alarm, so a restarted member may leave its own to the operator.
-            if any(
-                member.id == alarm.member_id and member.boots > boots[member.id] for member in testbed.world.members
-            ):
-                with suppress(*OUTAGES):
-                    await client.alarm_disarm(alarm)
+    while (await persistently(client.alarms)).alarms:
         await asyncio.sleep(0.5)
