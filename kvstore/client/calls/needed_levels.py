@@ -68,6 +68,8 @@ def _of_submission(request: pb.TaskSubmitRequest) -> Iterable[Need]:
 
 def _of_completion(request: pb.TaskCompleteRequest) -> Iterable[Need]:
     yield from _of_commit(request)
+    if request.HasField("checkpoint"):
+        yield levels.WORKFLOWS, "workflows"
     if request.checkpoint.is_status:
         yield levels.RUN_STATUS, "set_status"
     if request.acks:
