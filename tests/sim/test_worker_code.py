@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.client.errors import InvalidRequest
+from kvstore.pb.tasks_pb2 import Task, TaskLimits, TaskWorkRequest
 from kvstore.services.tasks.worker.refused import TASKS_MAX
 from kvstore.tasks import App, TaskFailed, Worker
 from tests.sim.scripted_cluster import simulate, start, until
@@ -125,3 +126,34 @@ def test_refused_task_waits_only_for_a_busy_worker_that_it_fits(kind):
         assert done.index(2) > done.index(1)
 
     simulate(script)
+
+
+@pytest.mark.parametrize(
+    ("field", "error"), [("run_timeout_ms", "longer than 1 s"), ("heartbeat_timeout_ms", "no heartbeat for 1 s")]
+)
+def test_cluster_enforces_supplied_limits_only_for_their_attempt(field, error):
+    async def script(world):
+        [member] = await start(world.members)
+        client = App(member.address).client
+        await client.tasks.submit([Task(id="a", backoff_ms=1)])
+        stream = client.tasks.work((await client.lease_grant(HOURS)).id, ["default"], 1, reports_starts=True)
+        attempts = asyncio.Queue()
+
+        async def read():
+            async for response in stream:
+                for attempt in response.attempts:
+                    attempts.put_nowait(attempt)
+
+        reading = asyncio.create_task(read())
+        assert await stream.start(await attempts.get(), TaskLimits(**{field: 1000}))
+        assert await stream.start(await asyncio.wait_for(attempts.get(), 10), TaskLimits(retries=1))
+        await asyncio.sleep(10)
+        info = await client.tasks.get("a")
+        assert (info.state, info.attempt) == ("running", 2)
+        assert error in info.error
+
+        stream._outbox.put_nowait(TaskWorkRequest(is_beat=True, starting=[1], limits=[{field: 2**62}]))
+        with pytest.raises(InvalidRequest, match="100 years"):
+            await asyncio.wait_for(reading, 10)
+
+    simulate(script, members=1)
