@@ -222,15 +222,16 @@ class Checker:
         coverage = shipper._progress.coverage
         lag = shipper.lag_seconds
         since = self._now() - lag
-        if (coverage is None or coverage.listed_at is None) and member.lags_since < math.inf:
+        known_since = max(member.lag_starts)
+        if (coverage is None or coverage.listed_at is None) and known_since < math.inf:
             self._env.marks["lag_outlived_restart"] += 1
-            if since > member.lags_since + PROMISE:
+            if since > known_since + PROMISE:
                 self._env.complain(
                     f"a restart has made failed shipping look healthy: {member.name} reports a lag of {lag:.1f} s, "
-                    f"although it has not seen the lag end that began at {member.lags_since:.1f}"
+                    f"although it has not seen the lag end that began at {known_since:.1f}"
                 )
         else:
-            member.lags_since = since if lag > PROMISE else math.inf
+            member.lag_starts.append(since if lag > PROMISE else math.inf)
 
     def _probe_gaps(self, cluster: Cluster) -> None:
         """Try a restore at once if the file names suggest that a write which must be restorable is missing."""

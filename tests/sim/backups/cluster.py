@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -173,7 +174,8 @@ class Member(simulated.Member):
         self._down_seconds = 0.0  # after a graceful stop
         self.is_leaving = self.is_removed = False
         self.is_mounted = True
-        self.lags_since = math.inf  # the start of the last lag that the member has reported, if that was long
+        # When each of the last reported lags began, or infinity for a short one. They span the time to note a lag.
+        self.lag_starts = deque([math.inf], maxlen=5)
         self._mount = self.folder / "mount"
         if (share := cluster.store.share) and not self._mount.is_symlink():
             (share / FOLDER).mkdir(parents=True, exist_ok=True)
