@@ -8,7 +8,7 @@ from bench import report
 from bench.builds import BUILDS
 from bench.measure import Effort
 from bench.report import Line, Result
-from bench.rows import HEADLINES, PUBLISHED, Row
+from bench.rows import IN_README, PUBLISHED, Row
 from tests.support.figures import note, note_missing
 
 FULL: Final = Effort(seed=5000)  # each stage has its own length of a turn
@@ -59,8 +59,19 @@ def table(results: list[Result], rows: list[Row] = PUBLISHED) -> str:
 
 
 def headline(results: list[Result]) -> str:
-    """Return the table of the README."""
-    return report.markdown(HEAD, [_cells(results, row) for row in HEADLINES])
+    """Return the table of the README, which leaves the intervals and our own rates to the manual."""
+    rows = []
+    for row in IN_README:
+        peer = report.peer_value(report.best_peer(results, row), row.unit)
+        rows.append([row.what, peer, *[_factor(report.line(results, row, build)) for build in BUILDS]])
+    return report.markdown(HEAD, rows)
+
+
+def _factor(line: Line) -> str:
+    if line.ratio is None:
+        return "no ratio"
+    factor = f"{line.ratio.value:.2f}\N{MULTIPLICATION SIGN}"
+    return f"{factor}, inconclusive" if line.ratio.is_inconclusive else f"**{factor}**"
 
 
 def _cells(results: list[Result], row: Row) -> list[str]:

@@ -409,10 +409,11 @@ PUBLISHED: Final = named(  # the table of the manual; the other rows run only if
     *(*BATCHES, "topics-append"),
     *("workflows-1", "workflows-50"),
 )
-HEADLINES: Final = named(  # the table of the README
+HEADLINES: Final = named(  # the rows on which a release is compared with the one before
     *("go-put-1", "go-put-50", "go-get-50", "go-kubernetes"),
     *("tasks-celery-complete-20", "topics-group-10", "workflows-1", "workflows-50"),
 )
+IN_README: Final = named("go-put-1", "go-put-50", "go-get-50", "tasks-celery-complete-20", "topics-group-10")
 
 
 def chosen(text: str) -> list[Row]:

@@ -123,10 +123,8 @@ def test_both_tables_come_from_the_packed_rounds() -> None:
     run = full_run()
     found = publish.unpacked([publish.packed([one for one in run if one["round"] == number]) for number in range(3)])
     readme, page = (draw(found).replace("\N{MULTIPLICATION SIGN}", "x") for draw in (publish.headline, publish.table))
-    assert (
-        "| puts, 50 clients | etcd 100/s | **2.00x** (2.00 to 2.00), 200/s | **3.00x** (3.00 to 3.00), 300/s |"
-        in readme
-    )
+    assert "| puts, 50 clients | etcd 100/s | **2.00x** | **3.00x** |" in readme
+    assert "| etcd 100/s | **2.00x** (2.00 to 2.00), 200/s | **3.00x** (3.00 to 3.00), 300/s |" in page
     assert "| **0.33x** (0.33 to 0.33), 300 MiB | `rss-idle` |" in page
     assert page.count("x**") == 2 * sum(bool(row.peers) for row in PUBLISHED)
     assert "| 300.00 to 300.00, lower is better | `topics-batch-1` |" in page
@@ -134,7 +132,8 @@ def test_both_tables_come_from_the_packed_rounds() -> None:
 
 def test_published_row_is_inconclusive_if_its_interval_includes_1() -> None:
     run = [one | {"rate": 90 + 20 * one["round"]} if one["system"] == "plain" else one for one in full_run()]
-    assert "| 1.09\N{MULTIPLICATION SIGN} (0.69 to 1.72), inconclusive, 110/s |" in publish.headline(run)
+    assert "| 1.09\N{MULTIPLICATION SIGN} (0.69 to 1.72), inconclusive, 110/s |" in publish.table(run)
+    assert "| 1.09\N{MULTIPLICATION SIGN}, inconclusive |" in publish.headline(run)
 
 
 @pytest.mark.parametrize(

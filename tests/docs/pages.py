@@ -25,9 +25,7 @@ def blocks(page: Path, *languages: str) -> list[str]:
 
 def commands(page: Path) -> list[tuple[str, str]]:
     """Return the page's shell commands, each with the output that the page shows for it, or "" if it shows none."""
-    found = (
-        [(one, "") for one in re.findall(r"\| `(kvctl [^`]+)`", page.read_text())] if page.name == "README.md" else []
-    )
+    found = []
     for block in blocks(page, "sh", "console"):
         text = re.sub(r"\\\n\s*", "", block)
         if text.startswith("$ "):

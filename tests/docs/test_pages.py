@@ -32,7 +32,8 @@ from tests.support.programs import shared_kvctl
 from tests.support.quiet.plugin import Quiet
 from tools.pages import filled
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+README = ROOT / "README.md"
+PAGES = [README, *sorted((ROOT / "docs").rglob("*.md"))]
 OTHER_PAGES = [*ROOT.glob("*.md"), ROOT / "deploy" / "README.md", *HARNESS_PAGES]
 SHARING_A_MEMBER = [page for page in PAGES if page.parent.name != "operations"]
 ON_PYPI = [ROOT / "kvstore" / "README.md", ROOT / "deploy" / "client" / "README.md"]
@@ -154,15 +155,24 @@ def test_python_examples_run_and_print_the_documented_output(
         assert at >= 0, f"not printed: {expected}\n{done.stdout}"
 
 
+def test_readme_shows_the_program_that_it_tells_the_reader_to_run() -> None:
+    [path] = re.findall(r"`python (examples/\S+)`", README.read_text())
+    assert blocks(README, "python") == [(ROOT / path).read_text()]
+
+
 @pytest.mark.slow
-def test_worker_of_the_readme_places_no_order(folder: Path, member: Member, quiet: Quiet) -> None:
-    program = blocks(ROOT / "README.md", "python")[0]
-    [command] = re.findall(r"kvstore worker shop:app", program)
-    with SyncClient(member.target) as client:
-        before = client.get("orders/", prefix=True).kvs
-        done = typed(["bash", "-ec", f"cat > shop.py; {command} --until-empty"], program, folder, member, quiet)
-        assert done.returncode == 0, done.stderr
-        assert client.get("orders/", prefix=True).kvs == before
+def test_watch_of_the_readme_replays_the_changes_and_then_waits(tmp_path: Path) -> None:
+    [command] = re.findall(r"^(kvctl watch .*?) +#", README.read_text(), re.MULTILINE)
+    with Cluster(1, tmp_path) as cluster, SyncClient(cluster.endpoints) as client:  # other pages compact their member
+        arguments = [f"{sys.prefix}/bin/kvctl", f"--endpoints={cluster.endpoints[0]}", *shlex.split(command)[1:]]
+        client.put("color", "before")
+        with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True, env=clean_environment()) as watch:
+            try:
+                assert "before\n" in iter(watch.stdout.readline, "")
+                client.put("color", "after")
+                assert "after\n" in iter(watch.stdout.readline, "")
+            finally:
+                watch.kill()
 
 
 def test_examples_use_the_newest_defaults_and_the_default_endpoints() -> None:

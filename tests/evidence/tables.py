@@ -67,7 +67,7 @@ def _simulation(runs: Runs) -> str:
 
 
 def _bench(draw: Callable[[list], str], runs: Runs) -> str:
-    return f"{draw(bench.unpacked([attempt.figures for attempts in runs for attempt in attempts]))}\n\n{RATIOS}"
+    return draw(bench.unpacked([attempt.figures for attempts in runs for attempt in attempts]))
 
 
 def _against(runs: Runs) -> str:
@@ -93,7 +93,7 @@ def _noted(page: str, place: str, jobs: str, combine: Callable[..., str], head: 
 
 TABLES = [
     Table("README.md", "bench", "bench", partial(_bench, bench.headline)),
-    Table(BENCHMARKS, "bench", "bench", partial(_bench, bench.table)),
+    Table(BENCHMARKS, "bench", "bench", lambda runs: f"{_bench(bench.table, runs)}\n\n{RATIOS}"),
     Table(BENCHMARKS, "against", "against", _against),
     Table(
         "docs/reference/other-measurements.md",

@@ -1,0 +1,23 @@
+import asyncio
+
+from kvstore.tasks import App, Worker, current
+
+app = App(defaults="0.7")
+
+
+@app.task(queue="shipping")
+def ship(number: int) -> None:
+    current().put(f"orders/{number}", "shipped")  # commits exactly once
+
+
+async def main() -> None:
+    async with app.transaction() as change:  # all three, or none
+        change.put("orders/1042", "paid")
+        change.message("new-orders", "1042")
+        change.submit(ship, 1042)
+    await Worker(app, until_empty=True).run()
+    print((await app.client.get("orders/1042")).value)  # b'shipped'
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
