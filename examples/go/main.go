@@ -14,6 +14,7 @@ import (
 	"io"
 	"log"
 	"os"
+	"sync"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -26,8 +27,8 @@ import (
 
 const pause = 200 * time.Millisecond
 
-// A handler returns what to commit for an attempt.
-type handler func(*pb.TaskAttempt) (*pb.TaskCompleteRequest, error)
+// A handler returns what to commit for an attempt. Its context ends if the attempt must stop.
+type handler func(context.Context, *pb.TaskAttempt) (*pb.TaskCompleteRequest, error)
 
 var (
 	etcd  *clientv3.Client
@@ -49,7 +50,7 @@ func main() {
 	tasks = pb.NewTasksClient(etcd.ActiveConnection())
 
 	group := &pb.Subscription{Name: "greeter", Pattern: "signups"}
-	if _, err := call(tasks.SetSubscription, &pb.TaskSetSubscriptionRequest{Subscription: group, Keep: true}); err != nil {
+	if _, err := call(context.Background(), tasks.SetSubscription, &pb.TaskSetSubscriptionRequest{Subscription: group, Keep: true}); err != nil {
 		log.Fatal(err)
 	}
 	go serve("kvstore/subscription/greeter", consume)
@@ -57,7 +58,7 @@ func main() {
 }
 
 // greet runs the task greet(name).
-func greet(attempt *pb.TaskAttempt) (*pb.TaskCompleteRequest, error) {
+func greet(_ context.Context, attempt *pb.TaskAttempt) (*pb.TaskCompleteRequest, error) {
 	var args []string
 	var kwargs map[string]any
 	err := json.Unmarshal(attempt.Task.Payload, &[]any{&args, &kwargs})
@@ -69,7 +70,7 @@ func greet(attempt *pb.TaskAttempt) (*pb.TaskCompleteRequest, error) {
 }
 
 // consume handles a message of the topic.
-func consume(attempt *pb.TaskAttempt) (*pb.TaskCompleteRequest, error) {
+func consume(ctx context.Context, attempt *pb.TaskAttempt) (*pb.TaskCompleteRequest, error) {
 	if attempt.Change == nil {
 		return nil, fmt.Errorf("%w: messages were pruned before they were read", errInvalid)
 	}
@@ -82,7 +83,7 @@ func consume(attempt *pb.TaskAttempt) (*pb.TaskCompleteRequest, error) {
 		return nil, err
 	}
 	// The id comes from the message, so a repeated attempt finds the task of the first one.
-	result, err := submitAndWait(&pb.Task{Id: "greet/" + attempt.Task.Id, Queue: "greetings", Name: "greet", Payload: payload})
+	result, err := submitAndWait(ctx, &pb.Task{Id: "greet/" + attempt.Task.Id, Queue: "greetings", Name: "greet", Payload: payload})
 	if err != nil {
 		return nil, err
 	}
@@ -102,13 +103,13 @@ func openEnvelope(value []byte) ([]byte, map[string]string) {
 }
 
 // submitAndWait submits a task and returns its result.
-func submitAndWait(task *pb.Task) ([]byte, error) {
-	submitted, err := call(tasks.Submit, &pb.TaskSubmitRequest{Tasks: []*pb.Task{task}})
+func submitAndWait(ctx context.Context, task *pb.Task) ([]byte, error) {
+	submitted, err := call(ctx, tasks.Submit, &pb.TaskSubmitRequest{Tasks: []*pb.Task{task}})
 	if err != nil {
 		return nil, err
 	}
 	for {
-		found, err := call(tasks.Get, &pb.TaskGetRequest{Id: submitted.Ids[0], Wait: true})
+		found, err := call(ctx, tasks.Get, &pb.TaskGetRequest{Id: submitted.Ids[0], Wait: true})
 		if err != nil {
 			return nil, err
 		}
@@ -121,10 +122,10 @@ func submitAndWait(task *pb.Task) ([]byte, error) {
 	}
 }
 
-// serve works on a queue for ever. It keeps its lease across connections, and takes a new one if that has expired.
+// serve works on a queue for ever. Its lease and its attempts outlast a connection, and end when the lease expires.
 func serve(queue string, handle handler) {
 	for {
-		lease, err := call(func(ctx context.Context, ttl int64, _ ...grpc.CallOption) (*clientv3.LeaseGrantResponse, error) {
+		lease, err := call(context.Background(), func(ctx context.Context, ttl int64, _ ...grpc.CallOption) (*clientv3.LeaseGrantResponse, error) {
 			return etcd.Grant(ctx, ttl)
 		}, 10)
 		if err != nil {
@@ -138,22 +139,25 @@ func serve(queue string, handle handler) {
 			for range renewals { // etcd's client logs warnings unless they are read.
 			}
 		}()
+		leased, stopAttempts := context.WithCancel(context.Background())
+		var running sync.Map // The CancelFunc of each attempt, by its fencing token.
 		for {
-			err = work(&pb.TaskWorkRequest{Worker: int64(lease.ID), Queues: []string{queue}, Capacity: 1}, handle)
+			err = work(leased, &pb.TaskWorkRequest{Worker: int64(lease.ID), Queues: []string{queue}, Capacity: 1}, &running, handle)
 			if !isTransient(err) {
 				break
 			}
 			time.Sleep(pause)
 		}
+		stopAttempts()
 		if status.Code(err) != codes.NotFound {
 			log.Fatal(err)
 		}
 	}
 }
 
-// work handles the attempts of one stream, and returns the reason why the stream has closed.
-func work(registration *pb.TaskWorkRequest, handle handler) error {
-	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
+// work starts and stops attempts as one stream says, and returns the reason why the stream has closed.
+func work(leased context.Context, registration *pb.TaskWorkRequest, running *sync.Map, handle handler) error {
+	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(leased))
 	defer cancel()
 	stream, err := tasks.Work(ctx)
 	if err != nil {
@@ -166,17 +170,33 @@ func work(registration *pb.TaskWorkRequest, handle handler) error {
 			return err
 		}
 		for _, attempt := range response.Attempts {
-			run(attempt, handle)
+			if _, found := running.Load(attempt.Token); found {
+				continue // A new stream resends the attempts that are still running.
+			}
+			attemptCtx, stop := context.WithCancel(leased)
+			running.Store(attempt.Token, stop)
+			// Only a loop that keeps reading notices in time that the stream has closed.
+			go func() {
+				defer running.Delete(attempt.Token)
+				defer stop()
+				run(attemptCtx, attempt, handle)
+			}()
+		}
+		for _, token := range response.Cancelled {
+			if stop, found := running.Load(token); found {
+				stop.(context.CancelFunc)()
+			}
 		}
 	}
 }
 
-// run completes or fails an attempt.
-func run(attempt *pb.TaskAttempt, handle handler) {
-	completion, err := handle(attempt)
+// run completes or fails an attempt. It reports also one that was stopped, to free its slot.
+func run(ctx context.Context, attempt *pb.TaskAttempt, handle handler) {
+	completion, err := handle(ctx, attempt)
+	ctx = context.WithoutCancel(ctx)
 	if err == nil {
 		completion.Id, completion.Token = attempt.Task.Id, attempt.Token
-		_, err = call(tasks.Complete, completion)
+		_, err = call(ctx, tasks.Complete, completion)
 	}
 	if err == nil {
 		log.Print("completed ", attempt.Task.Id)
@@ -185,18 +205,18 @@ func run(attempt *pb.TaskAttempt, handle handler) {
 	log.Print("failed ", attempt.Task.Id, ": ", err)
 	failure := &pb.TaskFailRequest{Id: attempt.Task.Id, Token: attempt.Token, Error: err.Error(), IsFinal: errors.Is(err, errInvalid)}
 	// FailedPrecondition means that the attempt is already over.
-	if _, err := call(tasks.Fail, failure); err != nil && status.Code(err) != codes.FailedPrecondition {
+	if _, err := call(ctx, tasks.Fail, failure); err != nil && status.Code(err) != codes.FailedPrecondition {
 		log.Fatal(err)
 	}
 }
 
-// call repeats a request until the cluster has accepted or refused it. The request must be idempotent.
-func call[Request, Response any](method func(context.Context, Request, ...grpc.CallOption) (Response, error), request Request) (Response, error) {
+// call repeats a request until the cluster has accepted or refused it, or ctx ends. The request must be idempotent.
+func call[Request, Response any](ctx context.Context, method func(context.Context, Request, ...grpc.CallOption) (Response, error), request Request) (Response, error) {
 	for {
-		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
-		response, err := method(ctx, request)
+		limited, cancel := context.WithTimeout(ctx, 15*time.Second)
+		response, err := method(limited, request)
 		cancel()
-		if !isTransient(err) {
+		if !isTransient(err) || ctx.Err() != nil {
 			return response, err
 		}
 		time.Sleep(pause)

@@ -15,7 +15,7 @@ const TRANSIENT = [UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL,
 
 const definitions = loadSync("kvstore/v1/tasks.proto", {
   includeDirs: [path.join(__dirname, "../../proto")],
-  longs: String, // A number would round lease ids, which have 64 bits.
+  longs: String, // A number would round lease ids and fencing tokens, which have 64 bits.
   enums: String,
   defaults: true,
 });
@@ -46,13 +46,13 @@ function greet({ task }) {
 }
 
 /** Handles a message of the topic. */
-async function consume({ task, change }) {
+async function consume({ task, change }, signal) {
   if (!change) throw new InvalidInput("messages were pruned before they were read");
   const { body, headers } = openEnvelope(change.event.kv.value);
   if (!headers.run) throw new InvalidInput('the message has no header "run"');
   const payload = Buffer.from(JSON.stringify([[body.toString()], {}]));
   // The id comes from the message, so a repeated attempt finds the task of the first one.
-  const result = await submitAndWait({ id: `greet/${task.id}`, queue: "greetings", name: "greet", payload });
+  const result = await submitAndWait({ id: `greet/${task.id}`, queue: "greetings", name: "greet", payload }, signal);
   // The signal commits with the acknowledgement, so it is sent exactly once.
   return { keysTxn: { success: [{ requestSignal: { id: headers.run, name: "greeted", data: result } }] } };
 }
@@ -73,50 +73,60 @@ function parse(json) {
   }
 }
 
-/** Submits a task and returns its result. */
-async function submitAndWait(task) {
+/** Submits a task and returns its result. Once `signal` is aborted, it sends no further `get`. */
+async function submitAndWait(task, signal) {
   const { ids } = await call("submit", { tasks: [task] });
   for (;;) {
+    signal.throwIfAborted();
     const { status } = await call("get", { id: ids[0], wait: true });
     if (status.state === "DONE") return status.result;
     if (["FAILED", "CANCELLED"].includes(status.state)) throw new Error(`the task is ${status.state}: ${status.error}`);
   }
 }
 
-/** Works on a queue for ever. It keeps its lease across connections, and takes a new one if that has expired. */
+/** Works on a queue for ever. Its lease and its attempts outlast a connection, and end when the lease expires. */
 async function serve(queue, handle) {
   for (;;) {
     const lease = etcd.lease(10).on("lost", (error) => console.log("lost the lease:", error.message));
     const worker = await lease.grant().catch(() => sleep(PAUSE_MS));
     if (!worker) continue;
+    const running = new Map(); // The AbortController of each attempt, by its fencing token.
     try {
       for (;;) {
-        await retry((member) => work(member, { worker, queues: [queue], capacity: 1 }, handle));
+        await retry((member) => work(member, { worker, queues: [queue], capacity: 1 }, running, handle));
         await sleep(PAUSE_MS);
       }
     } catch (error) {
       if (error.code !== NOT_FOUND) throw error;
+      for (const controller of running.values()) controller.abort();
       lease.release();
     }
   }
 }
 
-/** Handles the attempts of one stream, until that closes. */
-async function work(member, registration, handle) {
+/** Starts and stops attempts as one stream says, until that closes. */
+async function work(member, registration, running, handle) {
   const metadata = new grpc.Metadata();
   metadata.set("hasleader", "true");
   const stream = member.work(metadata);
   stream.write(registration);
-  for await (const { attempts } of stream) {
-    for (const attempt of attempts) await run(attempt, handle);
+  for await (const { attempts, cancelled } of stream) {
+    for (const attempt of attempts) {
+      if (running.has(attempt.token)) continue; // A new stream resends the attempts that are still running.
+      const controller = new AbortController();
+      running.set(attempt.token, controller);
+      // This is not awaited, because only a loop that keeps reading notices in time that the stream has closed.
+      run(attempt, handle, controller.signal).finally(() => running.delete(attempt.token));
+    }
+    for (const token of cancelled) running.get(token)?.abort();
   }
 }
 
 /** Completes or fails an attempt. */
-async function run(attempt, handle) {
+async function run(attempt, handle, signal) {
   const { task: { id }, token } = attempt;
   try {
-    await call("complete", { id, token, ...(await handle(attempt)) });
+    await call("complete", { id, token, ...(await handle(attempt, signal)) });
     console.log("completed", id);
   } catch (error) {
     console.log(`failed ${id}: ${error.message}`);

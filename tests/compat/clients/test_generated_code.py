@@ -23,6 +23,7 @@ from tests.compat.clients.programs import BUILD_SECONDS, HERE, TEST_SECONDS
 from tests.kvstore.tasks.workers import working
 from tests.support.cluster import Cluster
 from tests.support.quiet.plugin import Quiet
+from tests.support.relay import Link, Relay
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(TEST_SECONDS)]
@@ -117,6 +118,46 @@ async def test_example_signals_each_run_once_through_restarts(example: list[str]
             await client.publish("signups", b"\0{no envelope\nAnn")
             (error,) = await until(lambda: dead_letters(app))
             assert 'no header "run"' in error
+
+
+async def test_example_keeps_its_attempt_across_connections_and_stops_it_if_cancelled(
+    example: list[str], tmp_path: Path
+) -> None:
+    with Cluster(1, tmp_path / "cluster") as cluster:
+        async with App(cluster.endpoints[0]) as app, Relay(cluster.members[0].target) as relay:
+            tasks = app.client.tasks
+            await tasks.set_queue("greetings", paused=True)  # so the handler of a message waits
+            run = await app.submit(app.workflow(name="welcome")(welcome))
+
+            async def start_message(name: str) -> str:
+                """Return the message's id once its handler has submitted the greeting."""
+                await app.client.publish("signups", name, headers={"run": run.id})
+
+                async def greetings() -> list[str]:
+                    return [one.id async for one in tasks.find_all(queue="greetings") if name.encode() in one.payload]
+
+                (greeting,) = await until(greetings)
+                return greeting.removeprefix("greet/")
+
+            async def is_done(message: str) -> bool:
+                return (await tasks.get(message)).state == "done"
+
+            with running([*example, relay.at]):
+                cancelled = await start_message("Bob")
+                await tasks.cancel(cancelled)
+                message = await start_message("Ann")  # needs the only slot
+
+                closed = set(relay.links)
+                for link in closed:
+                    link.close()
+                await until(lambda: count_work_streams(relay.links - closed) == 2)  # one for each queue
+                await tasks.set_queue("greetings", paused=False)
+                await until(lambda: is_done(message))
+                assert (await tasks.get(message)).attempt == 1
+
+
+def count_work_streams(links: set[Link]) -> int:
+    return sum(call.path.endswith("/Work") for link in links for call in link.calls.values())
 
 
 async def greet(app: App, payload: bytes) -> str:
