@@ -140,7 +140,10 @@ class OutOfBounds(PreconditionFailed):
 
 
 class NotANumber(PreconditionFailed):
-    """The value of the key to increment is not a decimal integer of 64 bits."""
+    """The value of the key to increment is not a decimal integer of 64 bits. Nothing was changed.
+
+    That includes a value that is empty, or has spaces, a plus sign or leading zeros.
+    """
 
 
 class VersionConflict(PreconditionFailed):
@@ -278,7 +281,11 @@ class NotLeader(ClientError):
 
 
 class KvstoreWarning(UserWarning):
-    """The category of all warnings that kvstore issues with Python's `warnings` module."""
+    """The category of all warnings that kvstore issues with Python's `warnings` module.
+
+    To raise them as errors in pytest, pass `-W error::kvstore.client.KvstoreWarning`. Python's own `-W` cannot name a
+    class of an installed package, so give it the base class: `-W error::UserWarning`.
+    """
 
 
 _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {

@@ -107,6 +107,10 @@ class KeyCalls:
         idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
 
         After an error with `outcome_unknown`, the key may have been written.
+
+        Any call with an `idempotency_key` has a timeout of at most four minutes. It raises `IdempotencyKeyReused` if
+        the key was used with other arguments, and `Unimplemented`, without sending anything, if the cluster does not
+        support such keys.
         """
         if ttl is not None or keep_ttl:
             expiring: Any = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
@@ -272,7 +276,8 @@ class KeyCalls:
         timeout: the seconds to wait for each part of the response.
 
         If the connection breaks, the stream resumes on another member. If its revision is compacted after the first
-        key, it continues from kvstore's history. Older servers raise `Unimplemented`.
+        key, it continues from kvstore's history, unless that is pruned. A compaction before the first key, or on etcd,
+        makes it fail. Older servers raise `Unimplemented`.
         """
         timeout = timeout or self._calls.timeout
         # A read of the current state must omit expired keys, even though it is pinned to a revision below.

@@ -2,6 +2,8 @@
 
 A timed key begins with the cluster time of the first attempt. The cluster can thus tell the key's age, and refuses a
 repeat that comes too late. Any other key is opaque: once the cluster has forgotten it, a repeat counts as a new write.
+
+An empty key is refused over HTTP. Over gRPC it counts as no key, and the member logs it once.
 """
 
 from functools import cache

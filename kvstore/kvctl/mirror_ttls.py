@@ -6,6 +6,9 @@ reading it from the source. A deadline is the Unix time at which a key expires.
 A copy must not expire between two refreshes, so its TTL has a minimum. For example, a key with 3 seconds left is copied
 with 30. If a client renews the original, the next refresh renews the copy. If the original expires, the watch delivers
 a delete. The copy's own TTL takes effect only when the mirror has stopped or cannot reach a cluster.
+
+A key that has expired or been deleted by the time it is copied gets the minimum too, so that its copy disappears even
+if the mirror stops before the delete arrives.
 """
 
 import asyncio

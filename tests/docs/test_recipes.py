@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import ROOT
+from tests.docs.pages import ROOT, blocks
 from tests.support.cluster import Cluster, clean_environment
 from tests.support.quiet.plugin import Quiet
 
@@ -46,14 +46,26 @@ wait(lambda: runs[-1][0] != first)
 wait(lambda: client.get("reports/last").count)
 """,
     "Live configuration": """
+import threading
+copies = []
+def follow():
+    while True:
+        try:
+            for news in current_news():
+                copies.append(dict(news))
+        except errors.ClientError:
+            time.sleep(1)
+client.put("news/color", "green")
+threading.Thread(target=follow, daemon=True).start()
+wait(lambda: copies == [{b"news/color": b"green"}])
 os.kill(LEADER, 9)
-wait(lambda: client.get("settings/color").count)
-client.txn(then=[txn.put("settings/color", "red"), txn.put("settings/size", "M")])
-wait(lambda: settings.values == {"color": "red", "size": "M"})
-client.delete("settings/color")
-wait(lambda: settings.values == {"size": "M"})
-client.compact(client.put("settings/size", "L").header.revision)
-wait(lambda: settings.values == {"size": "L"})
+wait(lambda: client.get("news/color").count)
+client.txn(then=[txn.put("news/color", "red"), txn.put("news/size", "M")])
+wait(lambda: copies[-1] == {b"news/color": b"red", b"news/size": b"M"})
+client.delete("news/color")
+wait(lambda: copies[-1] == {b"news/size": b"M"})
+client.compact(client.put("news/size", "L").header.revision)
+wait(lambda: copies[-1] == {b"news/size": b"L"})
 """,
     "A rate limit": """
 import threading
@@ -109,7 +121,10 @@ def test_recipe_runs_and_passes_its_check(name: str, cluster: Cluster, tmp_path:
             member.start()
             member.wait_ready()
     section = PAGE.split(f"\n## {name}\n")[1].split("\n## ")[0]
-    [program] = re.findall(r"^```python\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
+    if name == "Live configuration":  # this recipe links to its program
+        program = "\n".join(blocks(ROOT / "docs/guides/watches.md", "python"))
+    else:
+        [program] = re.findall(r"^```python\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
     url = "kvstore://" + ",".join(member.target for member in cluster.members)
     check = f"\nimport time\nfrom kvstore.client import txn\nLEADER = {cluster.wait_leader().pid}{WAIT}{CHECKS[name]}"
     done = subprocess.run(

@@ -59,6 +59,9 @@ class HistoryCalls:
         after: start after this change or (revision, sub), for pagination.
 
         If the connection breaks, the stream resumes on another member.
+
+        It warns if it continues after a revision that lies in the future, or that a restore with `--bump-revision` has
+        skipped, because the reader may have seen changes that are lost.
         """
         first, end = _selected_range(key, range_end, prefix, from_key)
         request = pb.ReadHistoryRequest(

@@ -22,7 +22,7 @@ class TtlChange:
     ttl: float | None  # in seconds, or None if the TTL was removed
     user: str
     time_ns: int  # Unix time of the log entry
-    follows_gap: bool = False  # changes just before this one were not kept
+    follows_gap: bool = False  # changes just before this one were not kept; kvctl prints [...] for them
 
     @classmethod
     def of(cls, message: history_pb2.TtlChange) -> TtlChange:

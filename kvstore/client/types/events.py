@@ -21,7 +21,7 @@ class Event:
     kv: KeyValue  # for a DELETE, only `key` and `mod_revision` are set
     prev_kv: KeyValue | None
     expired: bool = field(default=False, repr=False)  # a DELETE because the key's TTL ran out
-    ttl: float | None = field(default=None, repr=False)  # seconds; a PUT's new TTL, or the TTL that expired
+    ttl: float | None = field(default=None, repr=False)  # seconds; what a PUT set or kept, or the TTL that expired
     ttl_user: str = field(default="", repr=False)  # the user who set that TTL
 
     @classmethod

@@ -39,6 +39,8 @@ async def debug_log(
     The command is read-only. Corruption is reported on stderr, with exit code 1. If the member is running, its latest
     entries may be missing.
 
+    With -w json, it prints a summary and then one object per line, as `debug state` does.
+
     Examples:
 
     kvctl debug log data/a

@@ -38,6 +38,8 @@ async def export(
     not a valid path inside the directory are skipped. They are listed on stderr, and the exit code is 5. Only a JSON
     Lines file has room for TTLs.
 
+    A key that has expired or been deleted since the exported revision has no TTL in the file, and kvctl warns of it.
+
     Examples:
 
     kvctl export --prefix site/ ./site

@@ -80,6 +80,8 @@ async def import_(
 
     After an interruption, run the same command again to resume.
 
+    The file of --acked has one JSON line for each acknowledged put, with `name`, `key` (base64) and `revision`.
+
     Examples:
 
     kvctl import ./site --prefix site/

@@ -1,4 +1,9 @@
-"""Reads NAME=VALUE files like python-dotenv, Node's dotenv or Java, which differ in comments, quotes and escapes."""
+"""Reads NAME=VALUE files like python-dotenv, Node's dotenv or Java, which differ in comments, quotes and escapes.
+
+`A=x#y` is `x#y` in Python and `x` in Node. So the format `env` warns about the values that either reads differently,
+and refuses a value in backticks. No format expands variables, and a `${` causes a warning. Unlike in the two libraries,
+a line with only a name and no `=` is invalid.
+"""
 
 import io
 import re

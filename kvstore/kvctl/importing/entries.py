@@ -6,6 +6,10 @@ and `value_utf8` instead.
     etcd, kvstore   {"key": "YQ==", "value": "Yg==", "create_revision": 2, "mod_revision": 2}
     Consul          {"key": "a", "value": "Yg==", "flags": 0}
     by hand         {"key_utf8": "a", "value_utf8": "b"}
+
+Revisions are ignored, and a value that is not a string is stored as JSON. Consul's flags and other fields that are not
+stored cause a warning. --base64 and --no-base64 apply to the whole file, so to edit one entry of a dump, rename its
+`value` to `value_utf8`.
 """
 
 import time

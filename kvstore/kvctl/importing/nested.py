@@ -1,6 +1,9 @@
 """Flattens nested documents: each value is stored under a key that is its path in the document.
 
 {"db": {"hosts": ["a", "b"]}} becomes db/hosts/0 = a and db/hosts/1 = b. A section is a mapping or a list.
+
+Null becomes an empty value, with a warning, and an empty list or mapping becomes [] or {}. JSON that is a single value
+is stored under the prefix itself. If two paths give the same key, the user must choose another --separator.
 """
 
 from kvstore.kvctl.importing.records import Format, Problem, Reading, Record, Records, Unreadable, text_record

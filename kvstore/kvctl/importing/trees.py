@@ -1,6 +1,8 @@
 """The tree of a nested document, and its parsers for JSON and TOML.
 
 The tree keeps line numbers, duplicate keys and the text of numbers.
+
+TOML's integers are stored in decimal, and its times to the microsecond, with a warning if that drops digits.
 """
 
 import json

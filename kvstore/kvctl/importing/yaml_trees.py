@@ -1,6 +1,8 @@
 """Parses YAML into the tree of trees.py, with its aliases and merge keys resolved.
 
 An alias (`*defaults`) repeats an earlier value. A merge key (`<<: *defaults`) copies the pairs of another mapping.
+
+Aliases may add about 16 MiB, and more to a large file. `!!binary` is decoded, and tags such as `!Ref` are invalid.
 """
 
 import base64

@@ -1,4 +1,5 @@
 // Displays values: JSON with indentation, and a topic's messages with their headers.
+// JSON is indented up to 128 KiB, and large numbers keep all their digits.
 
 import { html, nothing } from "../lit-html.js";
 import { beginning, fromUtf8, utf8 } from "../lib/bytes.js";

@@ -1,4 +1,6 @@
 // One key in the diff view: how its value changed, and a button that restores the old value.
+// The button never writes an internal key. A restored key keeps its current lease, and a deleted key comes back without
+// one. The key gets the old value's TTL, counted from the restore, or keeps its current TTL if the old one is unknown.
 
 import { html, nothing } from "../lit-html.js";
 import { timeToLive } from "../lib/api.js";

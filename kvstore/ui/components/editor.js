@@ -1,4 +1,6 @@
 // The form that writes a key. It saves with compare-and-swap, so it never overwrites a change that the user has not seen.
+// It starts with the stored text. With escapes, a backslash is written twice. A key below kvstore/ needs a
+// confirmation, because saving it can publish a message or move an offset.
 
 import { html, nothing } from "../lit-html.js";
 import { isOutcomeUnknown } from "../lib/api.js";

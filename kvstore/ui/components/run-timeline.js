@@ -1,4 +1,5 @@
 // The timeline of a workflow run: a row with a bar for each step, wait, child and signal.
+// It shows 50 rows at first, and the run's page the newest 50 children, but the search covers the whole journal.
 
 import { html, nothing } from "../lit-html.js";
 import { fromBase64, utf8 } from "../lib/bytes.js";

@@ -1,4 +1,6 @@
 // A list of tasks or of workflow runs with its filters, which are the parameters of the URL.
+// A list refreshes itself, unless it is a search. Once a queue is named, "Retry all" also appears for its astray runs
+// and for the dead letters of one key.
 
 import { html, nothing } from "../lit-html.js";
 import { call } from "../lib/api.js";

@@ -1,5 +1,6 @@
 // Calls the member's JSON API with the permissions of the logged-in user. The token is kept in memory only, so closing
 // or reloading the tab logs the user out.
+// A request times out after 30 seconds, unless it reads the history.
 
 import { fromBase64, toBase64 } from "./bytes.js";
 

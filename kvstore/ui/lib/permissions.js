@@ -1,5 +1,7 @@
 // What the user may change, so that views offer only those buttons. The member still checks every request.
 // Keys and the names of queues are byte strings.
+// Only the role root gets the buttons for quotas and for pausing a queue. A user who may read only some queues sees
+// their tasks and runs, and the queues of the listed tasks.
 
 import { readAccess } from "./api.js";
 import { fromBase64 } from "./bytes.js";

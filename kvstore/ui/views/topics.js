@@ -1,4 +1,5 @@
 // The Topics view: topics and their messages, the subscriptions of both kinds, and the dead letters of a subscription.
+// The keys of each topic are counted every 30 seconds.
 
 import { html, nothing } from "../lit-html.js";
 import { call, callPages, keyValue } from "../lib/api.js";

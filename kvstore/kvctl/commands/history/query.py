@@ -77,6 +77,8 @@ async def history_log(
 ) -> None:
     """Print who changed what and when, including compacted changes.
 
+    In the simple format, users and TTLs go to stderr, with control characters as escapes.
+
     Examples:
 
     kvctl history log config/ --prefix --from "2h ago"
@@ -117,6 +119,8 @@ async def history_state(
     limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
 ) -> None:
     """Print the keys as of a revision or a time, even one before the last compaction.
+
+    Like `history diff`, it prints on stderr which revision a time has selected, except with -w json.
 
     Examples:
 

@@ -26,7 +26,7 @@ async def history_replay(
 ) -> None:
     """Rebuild all keys from their changes alone, into the table `keys` of a new SQLite file.
 
-    The table `ttls` has their TTLs in seconds. Nothing is written to the cluster.
+    The table `ttls` has their TTLs in seconds, or NULL for an unknown TTL. Nothing is written to the cluster.
 
     Examples:
 
@@ -58,6 +58,11 @@ async def history_verify(
 
     On a mismatch, the command prints the first differing key and exits with code 1. TMPDIR needs space for all keys.
     With --cluster, it also checks that all members have the same changes on disk.
+
+    Like `history replay`, it needs permission to read every key, starts from the oldest state that all keys still have,
+    and prints a SHA-256 digest of all keys. If limits have pruned messages, all topics are replayed only from the
+    latest revision up to which one is pruned. Only --cluster checks older changes, such as those of a kept prefix. It
+    names the first revision that differs. A member that reads corrupt data exits, and its log names the file.
 
     Examples:
 

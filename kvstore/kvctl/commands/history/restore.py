@@ -67,6 +67,11 @@ async def history_restore(
     subscriptions and stream versions. A key gets the TTL that it had, which starts again. A key that differs only in
     its TTL is listed and left alone. A workflow run does not repeat a step whose writes this undoes.
 
+    If a key is deleted in the meantime, the others are restored, and the exit code is 1 if differences remain. A key
+    whose TTL the history does not know is restored without one, with a warning. A revision includes the calls of
+    `expire` up to the next revision, so give a time to go back before such a call. Only the first 10,000 keys are
+    compared for their TTLs alone.
+
     Examples:
 
     kvctl history restore config/ --at "yesterday 18:00"
