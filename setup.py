@@ -4,6 +4,15 @@ Compiling needs a C compiler and Python's headers. MYPYC_OPT_LEVEL=0 makes it qu
 
 mypyc reads a copy of the sources to which `annotated` has added what only the compiler needs to know. The wheel has the
 original sources beside the compiled modules, so tracebacks show their lines. `corrected` fixes two bugs in the C code.
+
+COMPILE_KVSTORE=1 works for an sdist too. A member's `starting` log line names its build in the field `build`.
+
+Programs can use either build, and can subclass, copy and pickle (with protocol 2 or newer) the classes that `raft`
+exports. Two differences remain, because compiled code enforces annotations and calls its own functions directly:
+
+- In `raft`, an index, a term or a node ID must be an `int`, and the methods that a program implements must return the
+  types that they are annotated with. Otherwise the compiled build raises TypeError, where the plain one may continue.
+- Internal functions, constants and classes cannot be replaced or subclassed, and `inspect` cannot read every signature.
 """
 
 import ast

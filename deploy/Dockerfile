@@ -1,5 +1,9 @@
 # One member of a cluster. Build it from the project's root: docker build -f deploy/Dockerfile -t kvstore .
-# docs/operations/deploy.md explains how to build it without an image registry or a package index.
+# `make docker COMPILE_KVSTORE=0` builds it with the plain build.
+#
+# On a machine that reaches Debian's mirrors but no image registry, run `make docker-base` as root while Docker is running.
+# It builds the base images with debootstrap, which must be installed, and fetches the wheels. This then needs no package
+# index: docker build -f deploy/Dockerfile --build-arg PIP_NO_INDEX=1 -t kvstore .
 FROM python:3.11 AS build
 ARG PIP_NO_INDEX
 WORKDIR /src
@@ -33,6 +37,9 @@ WORKDIR /var/lib/kvstore
 VOLUME /var/lib/kvstore
 EXPOSE 2379 2380
 # This requests /health of process 1, so a healthy member can reach a majority. It needs no login.
+# The check finds the port in the member's flags, variables and settings file, and prefers one without TLS. If the port
+# requires a client certificate, it presents the member's own, or that of KVCTL_CERT and KVCTL_KEY. With --rpc=grpcio and no
+# HTTP port, it runs `kvctl endpoint health`, which needs a login if authentication is on.
 HEALTHCHECK --interval=10s --timeout=10s --start-period=30s CMD ["python", "-m", "kvstore.cli.health", "1"]
 # Defaults for a single member. KVSTORE_* variables override ETCD_*; flags in a CMD would override both.
 # The peer address is IPv4 because localhost also resolves to ::1, which a container without IPv6 cannot listen on.

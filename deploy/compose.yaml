@@ -2,6 +2,12 @@
 # Five members:     docker compose -f deploy/compose.yaml --env-file deploy/five.env up --build
 # Add one later:    docker compose -f deploy/compose.yaml up new
 # Check the status: kvctl --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 endpoint status -w table
+#
+# The fourth and fifth member have the ports 42379 and 52379, and `new` has 62379.
+#
+# The container of a removed member stays idle and unhealthy. Delete it, and then its volume:
+#                   docker compose -f deploy/compose.yaml rm --stop m3
+# With `docker run --restart`, Docker instead restarts a removed member until you stop the container.
 
 x-member: &member
   image: kvstore

@@ -16,13 +16,11 @@ from kvstore.mvcc import entry_cost, store, ttls
 from kvstore.mvcc.history import kept
 from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.rpc.options import ServerOptions
-from kvstore.rpc.server import rate_limits
 from kvstore.rpc.server.http1 import Http1Limits
 from kvstore.server import lease_shares, open_streams, passwords
 from kvstore.server.data import backups
 from kvstore.server.maintenance import alarms
 from kvstore.server.members.changes import learner_joins
-from kvstore.server.requests import batcher
 from kvstore.server.space import history_pruning
 from kvstore.server.space import quota as space_quota
 from kvstore.server.tasks import cron
@@ -36,10 +34,10 @@ from kvstore.services.tasks import service as task_service
 from kvstore.services.topics import definitions, dispatch
 from kvstore.services.topics import messages as topic_messages
 from kvstore.settings.config import ServerConfig
-from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
+from kvstore.state import checks, cluster_time, queue_commands, quota_commands, receipts
 from kvstore.state.tasks import options, reads
 from kvstore.state.tasks.admission import limits
-from kvstore.state.tasks.commands import appends, clearing, duplicates, staging, timers
+from kvstore.state.tasks.commands import appends, duplicates, staging
 from kvstore.state.tasks.ledger import assignment
 from kvstore.state.tasks.tables import journals
 
@@ -71,7 +69,7 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "`--quota-backend-bytes` ({})": [size(space_quota.DEFAULT_BYTES)],
     "`--voters-max` ({})": [DEFAULTS.voters_max],
     "| learners | {}; `--max-learners` ({})": [learner_joins.JOINED_LEARNERS_MAX, DEFAULTS.max_learners],
-    "at a time | {} | A backup whose reader stalls for {} minutes": [backups.BACKUPS_MAX, backups.STALL_SECONDS / 60],
+    "at a time | {}. A backup whose reader stalls for {} minutes": [backups.BACKUPS_MAX, backups.STALL_SECONDS / 60],
     "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
     "backup key file | {}": [codec.KEYS_MAX],
     "raised by clients | {}": [alarms.ALARMS_MAX],
@@ -83,14 +81,13 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "watches on one stream | {}": [WatchLimits().watches_per_stream_max],
     "ms to {} years": [YEARS_MAX],
     "an expired key can be read | {} s": [store.EXPIRY_GRACE_NS / 1e9],
-    "one log entry deletes | {} keys or {}": [expiry.EXPIRED_KEYS_MAX, size(expiry.EXPIRED_BYTES_MAX)],
-    "for one put | {} | The first and the latest {}": [ttls.CHANGES_MAX, ttls.CHANGES_MAX - 1],
-    "| leases | {} | With authentication, each user may have {} %": [lease.LEASES_MAX, 100 // lease_shares.SHARE_PARTS],
+    "for one put | {}. The first and the latest {}": [ttls.CHANGES_MAX, ttls.CHANGES_MAX - 1],
+    "| leases | {}. With authentication, each user may have {} %": [lease.LEASES_MAX, 100 // lease_shares.SHARE_PARTS],
     "one lease for {} bytes": [lease.QUOTA_DIVISOR * lease.LEASE_BYTES],
     "a lease's TTL | {} s": [checks.LEASE_TTL_MAX],
     # Idempotency keys
     "to {} printable ASCII": [idempotency.KEY_LENGTH_MAX],
-    "at least {} minutes of cluster time | It is forgotten after at most {}": [
+    "at least {} minutes of cluster time. It is forgotten after at most {}": [
         GENERATION_MINUTES,
         2 * GENERATION_MINUTES,
     ],
@@ -120,6 +117,7 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "at most {} s apart": [staging.IDLE_SECONDS],
     "queues; workers; schedules | {}; {}; {}": [limits.QUEUES_ALL_MAX, limits.WORKERS_MAX, limits.SCHEDULES_MAX],
     "{} per worker, {} per cluster": [task_checks.CAPACITY_MAX, queue_commands.RUNNING_MAX],
+    "every queue may still run {}": [assignment.SHARE],
     "queues per worker | {}": [task_checks.QUEUES_MAX],
     "rate limit | {} to {} per second": [task_checks.RATE_MIN, task_checks.RATE_MAX],
     "task list | {} tasks or {}": [task_lists.LISTED_MAX, size(reads.PAGE_BYTES)],
@@ -150,46 +148,29 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "a message id | {} minutes": [client_topics.ID_SECONDS / 60],
     "dead letters | {} days": [options.KEEP_DEAD_LETTER_MS / DAY_MS],
     # History
-    "kept prefixes and topics | {} | Each may have {}": [kept.KEPT_MAX, kept.KEPT_PREFIX_BYTES_MAX],
-    "their own retention age | {} | Each may have {}": [history_pruning.PREFIXES_MAX, history_pruning.PREFIX_BYTES_MAX],
+    "kept prefixes and topics | {}. Each may have {}": [kept.KEPT_MAX, kept.KEPT_PREFIX_BYTES_MAX],
+    "their own retention age | {}. Each may have {}": [history_pruning.PREFIXES_MAX, history_pruning.PREFIX_BYTES_MAX],
     "request id | {} characters": [writes.REQUEST_ID_LENGTH_MAX],
     "of an erasure | {} bytes": [history.ERASE_KEY_BYTES_MAX],
     # Quotas
     "users with a quota | {} each": [quota_commands.QUOTAS_MAX],
     "the prefix of a quota | {} bytes": [quota_commands.PREFIX_BYTES_MAX],
-    "one log entry counts | {} keys or {}": [quota_commands.STEP_KEYS, size(quota_commands.STEP_BYTES)],
-    "attempt counter | {}; {}; {} bytes": [
-        draining.OFFSET_BYTES_MAX,
-        draining.LOCK_BYTES_MAX,
-        draining.ATTEMPTS_BYTES_MAX,
-    ],
-    "delayed refusals | {} per client, {} per member": [rate_limits.DELAYED_MAX, rate_limits.ALL_DELAYED_MAX],
     # Authentication
     "a user or a role | {}": [size(manage.NAME_BYTES_MAX)],
     "a password | {} bytes": [passwords.BYTES_MAX],
     "permissions of one role | {}": [auth_changes.PERMISSIONS_MAX],
     "| all users and roles | {}": [size(auth_changes.TABLE_BYTES_MAX)],
-    # Tasks in one log entry
-    "one entry starts | {}": [queue_commands.STARTS_MAX],
-    "removes after a seek | {}": [clearing.STEP_MAX],
-    "in the cluster | {} | Tasks wait, but every queue may still run {}": [
-        queue_commands.RUNNING_MAX,
-        assignment.SHARE,
-    ],
-    "copy or remove | {}": [size(timers.DUE_BYTES_MAX)],
-    "checkpoint deletes | {} entries or {}": [task_rules.DROPPED_MAX, size(task_rules.DROPPED_BYTES_MAX)],
-    "accepted earlier | {}": [2 * limits.QUEUES_ALL_MAX],
     # Transactions that write
-    "to {} requests that arrived together": [batcher.ENTRY_REQUESTS_MAX],
-    "operations read | {} keys and {} | {} keys and {}": [*SHARE, *ENTRY],
-    "count twice | {} keys and {} | {} keys and {}": [*SHARE, *ENTRY],
-    "copies | {} | {}": [size(entry_cost.SHARE_COPIED_BYTES), size(entry_cost.ENTRY_COPIED_BYTES)],
+    "always examine {} keys and {}": [*SHARE],
+    "together share {} keys and {}": [*ENTRY],
     # Connections
     "half of that limit, at most {}": [descriptors.RESERVE_MAX],
-    "| gRPC and other HTTP/2 | {}": [ServerOptions().connections_max],
-    "| HTTP/1.1 and WebSocket | {}": [Http1Limits().connections_max],
+    "{} gRPC connections and {} HTTP/1.1": [ServerOptions().connections_max, Http1Limits().connections_max],
     "has stalled for {} s": [Http1Limits().still_seconds],
-    "| overflow HTTP/1.1 connections | {}, each for {} s": [Http1Limits().overflow_max, Http1Limits().overflow_seconds],
+    "{} further connections may each send one `GET` within {} s": [
+        Http1Limits().overflow_max,
+        Http1Limits().overflow_seconds,
+    ],
     # Streams
     "(each method by itself) | {} | {}": [*open_streams.SLOTS],
     "| `Diff` | {} | {}": [*open_streams.SLOTS_BY_METHOD["/kvstore.v1.History/Diff"]],

@@ -12,22 +12,15 @@ from tools.pages import filled
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/settings.md"
 MIB: Final = 1 << 20
-KINDS: Final = {
-    "text": "text",
-    "path": "path",
-    "urls": "URLs",
-    "cluster": "name=URL, ...",
-    "int": "number",
-    "bool": "true, false",
-    "duration": "duration",
-}
 
 
-def value(setting: Setting) -> str:
-    """Describe the values that a setting accepts."""
+def description(setting: Setting) -> str:
+    """Return the help text, and the values that the setting accepts if it has a fixed choice."""
+    text = setting.help.replace("<", "&lt;")  # no HTML
     if setting.kind.startswith("choice:"):
-        return ", ".join(f"`{choice}`" for choice in setting.kind.removeprefix("choice:").split("|"))
-    return KINDS[setting.kind]
+        choices = ", ".join(f"`{choice}`" for choice in setting.kind.removeprefix("choice:").split("|"))
+        return f"{text} One of {choices}."
+    return text
 
 
 def default(setting: Setting) -> str:
@@ -42,17 +35,16 @@ def served() -> str:
     parts = []
     own = [one for one in SETTINGS.values() if one.accepts is None and not one.alias]
     for panel, settings in groupby(own, key=lambda setting: setting.panel):
-        parts += [f"### {panel}", "", "| setting | value | default | description |", "|---|---|---|---|"]
-        for one in settings:
-            text = one.help.replace("<", "&lt;")  # no HTML
-            parts.append(f"| `{one.flag}` | {value(one)} | {default(one)} | {text} |")
+        parts += [f"### {panel}", "", "| setting | default | description |", "|---|---|---|"]
+        parts += [f"| `{one.flag}` | {default(one)} | {description(one)} |" for one in settings]
         parts.append("")
     return "\n".join(parts)
 
 
 def of_etcd() -> str:
     """Return the tables of etcd's feature gates, aliases, and unsupported or ignored settings."""
-    gates = [f"| `{gate}` | {f'`{flag}`' if flag else 'no effect'} |" for gate, flag in GATES.items()]
+    gates = [f"| `{gate}` | `{flag}` |" for gate, flag in GATES.items() if flag]
+    idle_gates = ", ".join(f"`{gate}`" for gate, flag in GATES.items() if not flag)
     names = [f"| `{one.flag}` | `{one.alias}` |" for one in SETTINGS.values() if one.alias]
     refused = [
         f"| `{one.flag}` | {', '.join(f'`{text}`' for text in one.accepts if text) or 'empty'} |"
@@ -62,6 +54,7 @@ def of_etcd() -> str:
     return "\n".join(
         [
             *("| feature gate | equivalent setting |", "|---|---|", *gates),
+            *("", textwrap.fill(f"These feature gates have no effect: {idle_gates}.", 120)),
             *("", "| alias | setting |", "|---|---|", *names),
             *("", "These etcd settings are not supported. Any value other than those listed prevents startup:", ""),
             *("| setting | accepted values |", "|---|---|", *refused),

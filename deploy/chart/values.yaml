@@ -4,9 +4,16 @@ image:
   pullPolicy: IfNotPresent
 
 # Number of members; prefer an odd number. A new member joins automatically and becomes a voter once it has all data.
+# Members beyond the setting voters-max (7) stay learners.
+#
+# The pod of a member that was just removed, or was down at its removal, stays unready for two minutes, which leaves time for
+# a scale-down to delete it. It then joins as a new member. Its old data stays in /var/lib/kvstore/data.removed until you
+# delete it, or until the pod's next removal replaces it.
 replicas: 3
 
 # The Helm revision whose upgrade may restart members while another one is down. It is a number so that it lapses by itself.
+# A hook checks this once, because Kubernetes restarts the pods from the highest number down and does not look at lower ones.
+# With the feature gate MaxUnavailableStatefulSet, Kubernetes itself restarts no pod while another is down.
 uncheckedRevision: 0
 
 storage:
@@ -57,7 +64,10 @@ serviceAccounts:
 
 backup:
   schedule: "0 3 * * *" # empty disables backups
+  # The job applies `keep` only after it has verified a new backup, and counts only days that have a backup. If the claim is
+  # too small and `keep` is not 0, it deletes older backups until one and a half times the store's size is free.
   keep: 30 # keeps this many of the newest backups, and the last one of this many days; 0 keeps all
+  # Changing the size of an existing claim needs a storage class that can enlarge volumes.
   size: "" # default: the size of the existing claim, or else 70Gi, which holds 30 backups of 2 GiB
   keySecret: "" # name of a Secret whose entry `key` encrypts the backups: 64 hexadecimal digits
 

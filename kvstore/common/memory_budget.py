@@ -14,6 +14,14 @@ the replicated state.
 
 Uploads, which are requests that have arrived only in part, have a second budget, so that they cannot starve responses.
 A transport counts them with `Backlog.hold`.
+
+When that budget is full, the uploads that have gone the longest without new data are dropped and not carried out. A
+call or stream fails with RESOURCE_EXHAUSTED, an HTTP request gets status 429 or a reset of its HTTP/2 stream, and a
+WebSocket is closed.
+
+While its client does not read, a watch, an Observe, a stream of renewals or a worker keeps its unsent messages. A
+RangeStream or a history query keeps a slot and one message; a diff also keeps up to 5 MB of keys, and a sorted range
+its whole result. The oldest backlogs are dropped first.
 """
 
 import sys

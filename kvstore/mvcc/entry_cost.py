@@ -4,6 +4,17 @@ The limits on compares and on ignore_value decide whether a request is applied, 
 are therefore constants, count only live keys, and take effect at LEVEL_ISOLATION. The limit on responses only decides
 whether the caller gets its response. Every request has a share of its own, which it uses before the entry's common
 allowance, so an expensive request cannot make ordinary ones fail. See docs/reference/limits.md.
+
+The limits apply to KV.Txn, Keys.Txn and Put, and to the transactions in Tasks.Submit, Complete and CompleteMany. An
+entry holds up to 1,000 requests. There are three separate allowances:
+
+- The keys that compares examine, and the values that ignore_lease, increments and TTL operations read.
+- The keys that ranges examine, even with count_only. Sorted keys and old revisions count twice. The ranges and prev_kvs
+  of a response must also fit into the member's memory budget.
+- The values that ignore_value copies: 16 KiB for each request, and 64 MiB for the entry.
+
+If a request may read a lot, the member measures it before proposing it. Its response can still exceed a limit, if the
+keys grow after the measurement or other requests use the common allowance.
 """
 
 from typing import Final, final

@@ -27,6 +27,48 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class PrefixQuota(_message.Message):
     """Limits on the keys with a prefix. A write that would exceed a limit fails with RESOURCE_EXHAUSTED. A limit of 0, the
     default, means no limit.
+
+    Keys:
+    - The usage is exact and the same on all members. A key whose TTL has expired counts until it is deleted.
+    - The net effect of a transaction counts, so it may replace one key by another in a full prefix. The deleted keys that
+      are read for this have the same limits as compares.
+    - The empty prefix covers all keys, including the locks, messages and subscription offsets under "kvstore/".
+    - A prefix that already has more than 1,000 keys or 2 MiB is counted in the background, in steps of that size, also
+      after a restore from a snapshot in etcd's format. Meanwhile the limits apply to the keys counted so far.
+
+    Topics:
+    - The backlog of "kvstore/topics/clicks/" is the topic's unacknowledged messages, and its message ids, which expire
+      within 20 minutes. That of "kvstore/topics/shop." is the unacknowledged messages of all topics whose names begin
+      with "shop."; their ids count as keys. A prefix that is shorter than "kvstore/topics/" has no backlog.
+    - Each message key counts as a key.
+    - While a group has set a stuck key aside, all messages since that key's offset count. Dead letters count for
+      subscriptions instead.
+    - Draining is never refused by a topic's quota, nor during NOSPACE until the store has twice its quota.
+      Acknowledgements, dead letters, and the offset, lock and attempt counter of an ordered subscription (up to 32, 300
+      and 50,000 bytes) are written even above a prefix's limit, unless a quota of subscriptions stops them or the store
+      has twice its quota. Instead, a new ordered subscription is refused if its offset would not fit.
+    - The writes that a consumer passes to `done` are checked like any others, but not against a backlog that the
+      subscription itself reads.
+
+    Task queues:
+    - The usage is exact. A task counts with its arguments, its error or result, its journal, and 300 bytes.
+    - Finished tasks can exceed their limit by those that may not be pruned yet: the last minute's, and those whose group
+      is unfinished.
+    - A submission does not count against itself, so one large group can take the backlog far above its limit. Others
+      count against each of a group's parts. If a part is refused, the earlier ones count until they are discarded a
+      minute later.
+    - A full quota refuses new tasks and larger schedules, and a task whose failure handler's queue is full. It refuses a
+      signal unless that wakes a suspended run.
+    - Results, steps, children, and the tasks that a schedule, a completion or a consumer's `done` creates count, but only
+      a nearly full store refuses them.
+
+    Subscriptions:
+    - The backlog is the dead letters, plus 300 bytes for each subscription and each message in a group's queue.
+    - A group's messages stay in their topic until it has a consumer. The result of a message may have 300 bytes.
+    - While the dead letters and one group's errors of retries are above the limit, further errors are cut to their last
+      200 characters, and say so.
+    - Once the keys have twice the limit and 256 KiB, the locks and attempt counters of ordered subscribers are refused
+      like other keys.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -189,7 +231,23 @@ Global___ClusterLimits: _TypeAlias = ClusterLimits  # noqa: Y015
 
 @_typing.final
 class UserQuota(_message.Message):
-    """Limits on one user, which each member enforces separately. A limit of 0, the default, means no limit."""
+    """Limits on one user, which each member enforces separately. A limit of 0, the default, means no limit.
+
+    Deleting a user keeps its quota, which applies to a later user of the same name. With authentication, logins and
+    requests without a valid token count for their connection. All connections through Unix sockets count as one.
+
+    A request above the rate gets the time to retry in the trailer `grpc-retry-pushback-ms`, except with --rpc=grpcio, or
+    in HTTP's header `Retry-After`. `make bench WHAT=fairness` measures the latency of a quiet user beside a flood.
+
+    Each of these counts as one watch: a watch, also that of a waiting Lock, Campaign or Observe call; a RangeStream; a
+    read, state, diff or follow of the history; the download of a snapshot or backup; a consumer of a group; and a worker,
+    which needs one more while its event loop is blocked. An ordered subscriber counts as three. Streams of lease renewals
+    and of health checks do not count. What is open stays open when the limit is lowered.
+
+    Python's workers, consumers and subscribers log a refusal and retry every 2 to 3 s, and so does a `follow` that resumes
+    after a failover. A new `follow`, and any other read, raises QuotaExceeded. A subscriber that has to wait for another
+    one's turn needs room for a watch, or it raises WatchCanceled.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -6,7 +6,8 @@ from kvstore.pb import quota_pb2 as kvstore_dot_v1_dot_quota__pb2
 
 
 class QuotasStub:
-    """Set and Remove need feature level 3.
+    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    backups and the periodic corruption check.
     """
 
     def __init__(self, channel):
@@ -33,7 +34,8 @@ class QuotasStub:
 
 
 class QuotasServicer:
-    """Set and Remove need feature level 3.
+    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    backups and the periodic corruption check.
     """
 
     def List(self, request, context):
@@ -94,7 +96,8 @@ def add_QuotasServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Quotas:
-    """Set and Remove need feature level 3.
+    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    backups and the periodic corruption check.
     """
 
     @staticmethod

@@ -31,7 +31,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class QuotasStub:
-    """Set and Remove need feature level 3."""
+    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    backups and the periodic corruption check.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -55,7 +57,9 @@ class QuotasStub:
 
 @_typing.type_check_only
 class QuotasAsyncStub(QuotasStub):
-    """Set and Remove need feature level 3."""
+    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    backups and the periodic corruption check.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     List: _aio.UnaryUnaryMultiCallable[_quota_pb2.ListQuotasRequest, _quota_pb2.ListQuotasResponse]  # type: ignore[assignment]
@@ -75,7 +79,9 @@ class QuotasAsyncStub(QuotasStub):
     """
 
 class QuotasServicer(metaclass=_abc_1.ABCMeta):
-    """Set and Remove need feature level 3."""
+    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    backups and the periodic corruption check.
+    """
 
     @_abc_1.abstractmethod
     def List(

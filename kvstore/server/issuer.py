@@ -2,6 +2,10 @@
 
 The keys are fetched in a thread: at the start, periodically, and when a token names an unknown key. The last good set
 is kept in the data directory, so a member serves on while the issuer is down, even after a restart.
+
+The set is in oidc-keys.json or oidc-second-keys.json. The first call with a new key waits up to 3 s for the fetch.
+While the issuer is down, the member retries every 10 s, and a token with an unknown key gets UNAVAILABLE. The issuer's
+documents may have at most 1 MiB and 100 keys.
 """
 
 import asyncio

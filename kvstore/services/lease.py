@@ -5,6 +5,9 @@ Renewals are in keep_alive.py, and queries in lease_queries.py. The number of le
     without authentication   grants beyond LEASES_MAX are refused (`_admit_to_total_limit`)
     with authentication      beyond a threshold, each user still gets a small share, so that none can lock out the rest
                              (`_reserve_share`)
+
+`kvctl lease list` and `only_readable` show a user the leases whose keys it may all read, and its own workers' leases.
+They show leases without keys only if the user may read the keys of all leases.
 """
 
 from collections.abc import Callable

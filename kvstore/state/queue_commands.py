@@ -8,6 +8,16 @@ The applier commits several log entries at once, as a *write group*. For each gr
     committed              once the rows are in the store
 
 The *ledger* is the state in memory: queues, workers and running attempts. Until the commit, it is ahead of the store.
+
+The work of one log entry on tasks is bounded:
+
+- It starts at most 10,000 attempts. The others start with the following entries, each within 0.1 s.
+- After a seek, it removes at most 1,000 messages. The group delivers nothing until later entries have removed the rest.
+- Its timers copy or remove at most 16 MiB of payloads, results and journals. The other timers fire in the next entry.
+- A timer or a checkpoint deletes at most 1,000 journal entries or 4 MiB. A new timer deletes the others, or the worker
+  sends another checkpoint.
+- The final task of a group that was accepted earlier may take the number of queues up to 20,000. Beyond that it is
+  cancelled with that reason, and can be retried.
 """
 
 from collections.abc import Callable

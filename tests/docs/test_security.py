@@ -12,6 +12,18 @@ from tests.support.quiet.plugin import Quiet
 from tests.support.waiting import wait_for
 
 ALL = "m1 m2 m3"
+CONSUME_AS_SHOP = """cd ~/kvstore-tls; python - <<'PROGRAM'
+from pathlib import Path
+from kvstore.client import SyncClient
+from kvstore.rpc import ChannelTls
+
+tls = ChannelTls(ca_file=Path("trusted.crt"), cert_file=Path("shop.crt"), key_file=Path("shop.key"))
+with SyncClient("https://10.0.0.1:2379", tls=tls) as client:
+    client.publish("orders", "a cat", key="ann")
+    with client.consume("billing", topic="orders") as messages:
+        print(next(iter(messages)).value)
+PROGRAM
+"""
 
 
 @pytest.mark.slow
@@ -75,9 +87,13 @@ def set_up_tls(site: Machines) -> None:
 def authorize(site: Machines) -> None:
     site.paste("admin", "security#authentication-and-rbac", "Authentication Enabled", typed="forgotten\nforgotten\n")
     site.paste("admin", "security#permissions")
-    site.paste("admin", "security#permissions:2", r"(?s)permission denied.*\nrefused\n")
+    site.paste("admin", "security#connect-from-python", r"\[b'open'\]\ndenied\n")
+    site.paste("admin", "teams#grant-a-single-queue-or-topic")
+    shop = "kvctl --cert ~/kvstore-tls/shop.crt --key ~/kvstore-tls/shop.key"
+    site.run("admin", f"""{shop} task submit welcome '["ann"]' --queue emails""")
     site.run("admin", "kvctl task list --queue emails", "welcome")
-    site.paste("admin", "security#connect-from-python", r"\[b'open'\]\nb'a cat'\ndenied\n")
+    site.run("admin", f"{shop} snapshot save ~/stolen.db || echo refused", r"(?s)permission denied.*\nrefused\n")
+    site.run("admin", CONSUME_AS_SHOP, r"b'a cat'\n")
 
 
 def rotate_the_ca(site: Machines) -> None:

@@ -4,6 +4,21 @@
     LockRequest(name=b"job")             a write of all keys under job/
 
 A queue or a subscription counts as the key that controls access to it.
+
+- A queue counts as the key kvstore/tasks/NAME, a subscription as kvstore/subscriptions/NAME, and a topic as the prefix
+  kvstore/topics/NAME/. A request that names a task counts for its queue.
+- A range is recorded if it overlaps a rule's prefix, and left out only if it lies within one.
+- Revoking a lease or listing its keys counts for all keys, deleting or listing schedules for all queues, and a list of
+  queues, topics or subscriptions for all of them.
+- Other requests without a key, such as logins, compactions and lease renewals, match only rules without prefixes.
+
+These writes return data, so they also match the rules for reads. Their events keep the kind `write`.
+
+- A transaction, also in Submit or Complete, reads its comparisons and ranges.
+- A request with `prev_kv`, or an increment, reads its keys.
+- SetSubscription and SetOrderedSubscription read the subscribed keys or topics.
+- Work, the registration of a worker or consumer, reads its queues, and the keys or topics that its subscriptions have
+  at that time. It reads all keys if a subscription does not exist yet.
 """
 
 from collections.abc import Iterator, Mapping

@@ -2,6 +2,44 @@
 
 {"ts":"...","member":"a","kind":"write","action":"etcdserverpb.KV/Put","user":"ann","address":"...",
  "request":{"key":"k"},"outcome":"ok","revision":7}
+
+The manual (docs/operations/audit-log.md) explains the common fields. These are the further rules:
+
+    action            `HTTP` for an HTTP request that is no RPC. Requests over WebSockets appear as their RPCs.
+    user              A refused OIDC token names its user if its signature and claims are valid, and `error` has the
+                      reason. A failed login names no unknown user, because that name may be a mistyped password.
+    address           The client's, also through the gateway and --relays.
+    forwarded_for     Trust only what your own proxy has appended.
+    idempotency_key   Each attempt of a write is an event. Attempts with the same key are applied once.
+    request           IDs of members and leases are hexadecimal. A key that is not UTF-8 is in `key_base64`.
+    truncated         The request had more than 1,000 parts, or a key or name longer than 1,024 bytes. Every rule for
+                      its kind then counts as matching its keys.
+    outcome           `unknown` for a write that timed out or lost its client.
+    code, error       The gRPC or HTTP status. The message is left out if it might quote a value.
+    succeeded         The branch that a transaction took.
+    outcomes          The outcome of each attempt of CompleteMany, if any is not `ok`.
+
+The member adds to `request` the task's `queue` for Cancel, Retry, Get and Journal, and the keys or topics of a
+consumer's `subscriptions` for Work. If a rule's prefix covers a queue, Complete, CompleteMany, Fail and signals get
+`queue` too.
+
+The values of keys, elections and messages, increments, the payloads, headers, results and errors of tasks, signals and
+journal entries are never recorded. Lines are ASCII, with JSON's escapes for everything else.
+
+On a stream of keep-alives, the first renewal of each lease is an event, and on a worker's stream its registration. The
+expiry of an open stream's token is no event. Neither is a request that names no method or is rejected before it is
+complete, such as malformed JSON or an oversized message.
+
+These administrative events have actions that are not simply the client's RPC:
+
+    kvstore.v1.Leader/Join     A member joins with --join.
+    AutopilotPromote, AutopilotDemote, AutopilotRemove
+                               The autopilot changes a member. There is no user.
+    BackupJob                  The outcome of each run. kvstore.v1.Tasks/Submit or SetSchedule has named the user.
+    Restore, ForceNewCluster   These have `os_user`, `sudo_user` and `host` instead of a user. `kvstore restore` leaves
+                               its event in the new data directory, for the member to log at its first start.
+
+The download of a backup or snapshot is logged when it starts and when it ends.
 """
 
 from functools import lru_cache

@@ -1,4 +1,4 @@
-"""The permissions of docs/operations/security.md cover one subscription, and not its neighbours."""
+"""The permissions of docs/operations/teams.md cover one subscription, and not its neighbours."""
 
 from pathlib import Path
 

@@ -3,6 +3,25 @@
 Each method has a *lane* with a window of its own, because the time of a get says nothing about that of a login.
 Calls wait in the lines of a *lane group*. The lanes of writes form one group, so that a connection's writes stay in
 order. Every other lane is a group by itself. A line takes its turns in the lane of its oldest call.
+
+The manual (docs/operations/overload.md) has the main rules. These are the rarer cases:
+
+- Calls wait whether they came through gRPC, a relay or the JSON gateway. A follower forwards only the writes that have
+  had their turn. A waiting call is dropped if its caller has gone.
+- Logins count as callers without a user. Connections through Unix sockets count as one connection. Users behind one
+  connection of a proxy share that connection's turns at being read.
+- A connection's line of writes has those of keys, messages and tasks, transactions, and the revocation of leases.
+- Reads with `max-staleness`, like serializable ones, do not wait behind the other calls of their methods. A call that
+  inspects or repairs a member does not wait behind reads and writes.
+- A call that waits for a lock, an election or a task's result holds up no other call meanwhile.
+- A full room refuses the newest calls on the busiest connections of the largest user.
+
+Turns do not help in these cases:
+
+- Long reads share the time, whatever they cost. If that makes each too slow for its deadline, few of them succeed.
+- If calls suddenly cost much more than before, the others wait for those that were already let in.
+- A request is read completely before it waits. Large uploads that begin at once share their connection, so all of them
+  arrive late.
 """
 
 import asyncio

@@ -11,6 +11,20 @@ From LEVEL_TASK_INDEX on, an id or a name is looked up in the queues that its us
 
 For example, if queue `a` has a task `x`, then a task `x` that is submitted to queue `b` is stored as `qualified("b",
 "x")`. Its *plain* id is still `x`. A user who may use only `b` finds it under either id.
+
+Runs and children are tasks too. As a user sees it:
+
+- An id that a program derives from a qualified one loses `kvstore/id/`.
+- The filter `prefix="order-"` matches a task under its qualified id too. A prefix is compared with the qualified id
+  itself only if it begins with `kvstore/id/`.
+- With several matches, deleting a task fails. So does cancelling, retrying or signalling it with kvctl or
+  `exact=False`. Other requests take the task for which Submit has returned this id, or else fail.
+- If the only task with an id is another team's, a request for it is denied.
+- With several matches, pausing or deleting a schedule fails unless a queue is given. Deletion takes the only one that
+  the user may change.
+- Setting a schedule replaces the one in the same queue. In a new queue, it moves the one with that name that the user
+  may change, and fails if there are several. Root moves none out of the reach of the user who created it, but adds a
+  second one.
 """
 
 from functools import partial
