@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from kvstore.cli import key
 from kvstore.cli.help import Command, Group
 from kvstore.cli.options import VERSION_OPTION, option
 from kvstore.cli.replay import replay
@@ -63,6 +64,7 @@ app.command(
 app.command(cls=Command)(restore)
 app.command(cls=Command)(worker)
 app.command(cls=Command)(replay)
+app.add_typer(key.app, name="key")
 
 
 @app.command(cls=Command)

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from kvstore.cli import etcd
 from kvstore.common.urls import ANY_HOSTS, is_secure, unix_path
 from kvstore.settings.config import ServerConfig, resolve
-from kvstore.settings.flags import LOCAL_CLIENT
+from kvstore.settings.flags import LOCAL_SECURE_CLIENT
 from kvstore.settings.tls import TlsFiles
 from kvstore.settings.values import SettingsError
 
@@ -42,7 +42,7 @@ def member_config(command_line: list[str], environment: Mapping[str, str]) -> Se
             break
     # `resolve` refuses --listen-client-urls without --advertise-client-urls. The check does not use the advertised
     # URLs, so any default will do.
-    defaults = {"advertise-client-urls": LOCAL_CLIENT}
+    defaults = {"advertise-client-urls": LOCAL_SECURE_CLIENT}
     return resolve(flags, environment, defaults)
 
 
@@ -62,7 +62,7 @@ def health_url(config: ServerConfig) -> str | None:
     return urls[0] if urls else None
 
 
-def _tls_context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
+def _tls_context(files: TlsFiles | None, environment: Mapping[str, str]) -> ssl.SSLContext:
     """Return a TLS context that does not verify the member's certificate.
 
     The certificate may not be valid for the local address. Skipping the check is safe, because the request contains no
@@ -71,7 +71,7 @@ def _tls_context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLCont
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    if files.client_auth:  # present kvctl's client certificate if there is one, and otherwise the member's own
+    if files and files.client_auth:  # present kvctl's certificate if there is one, and otherwise the member's own
         cert = _kvctl_variable("CERT", environment) or files.cert_file
         key = _kvctl_variable("KEY", environment) or files.key_file
         context.load_cert_chain(cert, key)
@@ -94,7 +94,7 @@ def request_health(url: str, config: ServerConfig, environment: Mapping[str, str
         else:
             host = "127.0.0.1" if parts.hostname in ANY_HOSTS else parts.hostname
             connection.sock = socket.create_connection((host, parts.port or 0), TIMEOUT_SECONDS)
-        if config.client_tls is not None and is_secure(url):
+        if is_secure(url):
             connection.sock = _tls_context(config.client_tls, environment).wrap_socket(connection.sock)
         accepted_hosts = sorted(config.host_whitelist) or ["localhost"]  # the member may refuse other Host headers
         connection.request("GET", "/health", headers={"Host": accepted_hosts[0]})

@@ -2,6 +2,7 @@
 
     kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT          kvstores:// and https:// use TLS
     kvstores://HOST?cacert=PATH&cert=PATH&key=PATH       the port is 2379 unless it is given
+    kvstores://HOST?credentials=FOLDER                   those three files, from `kvstore key credentials`
     kvstores://HOST?token-file=PATH                      a token of an OpenID Connect issuer, instead of a user
 
 Error messages never include the password.
@@ -18,9 +19,10 @@ from urllib.parse import unquote
 URL_VARIABLE: Final = "KVSTORE_URL"
 TOKEN_FILE_VARIABLE: Final = "KVSTORE_TOKEN_FILE"
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
+CREDENTIAL_FILES: Final = {"cacert": "ca.crt", "cert": "tls.crt", "key": "tls.key"}  # as in a Kubernetes Secret
 
 _KVSTORE_SCHEMES: Final = {"kvstore": "http", "kvstores": "https"}
-_TLS_PARAMETERS: Final = ("cacert", "cert", "key")
+_TLS_PARAMETERS: Final = ("cacert", "cert", "key", "credentials")
 _FORM: Final = "kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT"
 _BAD_PARAMETER: Final = (
     f"only a kvstores:// URL takes parameters, and these are {', '.join(_TLS_PARAMETERS)}; any URL takes token-file"
@@ -39,8 +41,8 @@ _NEEDS_PARSING: Final = re.compile(
 )
 # The "?" before the parameters, as opposed to a "?" in a password.
 _QUERY_START: Final = re.compile(
-    r"""  \? (?= (?:cacert|cert|key|token-file) = )   # a known parameter follows
-        | \? (?= [^@]* $ )                            # no "@" follows, so the login is over
+    r"""  \? (?= (?:cacert|cert|key|credentials|token-file) = )   # a known parameter follows
+        | \? (?= [^@]* $ )                                        # no "@" follows, so the login is over
     """,
     re.VERBOSE,
 )
@@ -62,7 +64,7 @@ class ClientUrl:
     user: str = ""
     password: str = field(default="", repr=False)
     token_file: Path | None = None
-    files: dict[str, Path] = field(default_factory=dict)  # the TLS files, by the names in `_TLS_PARAMETERS`
+    files: dict[str, Path] = field(default_factory=dict)  # the TLS files, by the keys of `CREDENTIAL_FILES`
     is_plain: bool = False  # the scheme is kvstore://, which rules out TLS
 
 
@@ -167,7 +169,10 @@ def _add_parameter(url: ClientUrl, scheme: str | None, parameter: str) -> None:
         uses_tls = scheme in ("kvstores", "https")
         if not path or not uses_tls:
             raise ValueError(_BAD_PARAMETER)
-        url.files[name] = Path(unquote(path))
+        if name == "credentials":
+            url.files |= {kind: Path(unquote(path), file) for kind, file in CREDENTIAL_FILES.items()}
+        else:
+            url.files[name] = Path(unquote(path))
     elif scheme in _KVSTORE_SCHEMES:  # any other URL may be shared with programs that have parameters of their own
         raise ValueError(_BAD_PARAMETER)
 

@@ -107,6 +107,12 @@ async def _open_serve_and_close(
     measures_lag = wants_lag() or config.admin_socket is not None
     lag_monitor = LoopLag() if measures_lag else None  # measures the delays of the event loop
     rpc_implementation = preflight.choose_rpc_implementation(config)
+    certificates = None
+    if config.cluster_key is not None:
+        from kvstore.member.own_certificates import OwnCertificates  # imported late, since it loads cryptography
+
+        certificates = OwnCertificates(config, config.cluster_key)
+        config = certificates.config
     await preflight.check_ports(config, rpc_implementation)
     make_certificates(config)
 
@@ -116,7 +122,10 @@ async def _open_serve_and_close(
     member = ServingMember(config, opened, rpc_implementation, die)
     admin = await open_admin(config, opened.server, lag_monitor)
 
+    renewal = asyncio.create_task(certificates.renew(opened.server.agreed_time)) if certificates else None
     await member.serve(stopping, ready)
+    if renewal is not None:
+        renewal.cancel()
 
     log.info("stopping")
     await member.close()

@@ -11,7 +11,9 @@ from kvstore.settings.config import ServerConfig
 from kvstore.settings.tls import TlsFiles
 
 if TYPE_CHECKING:
-    from cryptography.x509 import GeneralName  # the import takes 8 MB, so it is deferred until it is needed
+    # The import takes 8 MB, so it is deferred until it is needed.
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+    from cryptography.x509 import GeneralName
 
 ORGANISATION: Final = "kvstore"
 DAYS_PER_YEAR: Final = 365
@@ -50,20 +52,23 @@ def _make_certificate(files: TlsFiles, hosts: list[str]) -> None:
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(minutes=5))  # allows for clock skew
         .not_valid_after(now + datetime.timedelta(days=DAYS_PER_YEAR * files.generated_years))
-        .add_extension(x509.SubjectAlternativeName([_alternative_name(host) for host in hosts]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([alternative_name(host) for host in hosts]), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .sign(key, hashes.SHA256())
     )
-    private = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
     files.cert_file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    _write(files.key_file, private)
+    _write(files.key_file, private_pem(key))
     _write(files.cert_file, certificate.public_bytes(serialization.Encoding.PEM))
 
 
-def _alternative_name(host: str) -> "GeneralName":
+def private_pem(key: "EllipticCurvePrivateKey") -> bytes:
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def alternative_name(host: str) -> "GeneralName":
     from cryptography import x509
 
     try:

@@ -22,6 +22,7 @@ from kvstore.member.tls import server_tls
 from kvstore.mvcc.store import StoreError
 from kvstore.rpc import ServerOptions, make_server
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.auth.first_user import require_logins
 from kvstore.server.background import is_set_within
 from kvstore.server.server import KvServer
 from kvstore.services import register
@@ -97,6 +98,8 @@ class ServingMember:
         if not self._was_ever_published():
             # A new member's store may be far behind. Give it time to catch up before clients connect.
             await is_set_within(self._server.published, NEW_MEMBER_SECONDS)
+        if self._config.cluster_key is not None:
+            await require_logins(self._server)
 
         urls = await self._rpc.start(list(self._config.listen_client_urls))
         http_urls = await self._http.start_clients()

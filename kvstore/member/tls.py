@@ -61,6 +61,7 @@ def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
         cert_file=files.dialing_cert_file or files.cert_file,
         key_file=files.dialing_key_file or files.key_file,
         crl_file=files.crl_file,
+        server_name=files.server_name,
         verify=not _is_self_signed(files),  # no CA can vouch for the peers' self-signed certificates
         allowed=Allowed(names=files.allowed_names, hosts=files.allowed_hosts),
         versions=_versions(files.protocol),

@@ -40,7 +40,7 @@ def peer_addresses(values: Values) -> PeerAddresses:
     joins = bool(join_urls or discovery.domain)
 
     listen_peer_urls = listen_urls(values, "listen-peer-urls")
-    if joins and not values.given("listen-peer-urls"):
+    if joins and not values.given("listen-peer-urls") and not values.text("cluster-key"):
         listen_peer_urls = (JOINING_PEER_LISTENER,)
     discovers_own_address = joins and not values.given("initial-advertise-peer-urls")
     advertise_urls = () if discovers_own_address else values.urls("initial-advertise-peer-urls")

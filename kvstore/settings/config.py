@@ -17,6 +17,7 @@ from kvstore.auth.settings import AuthSettings
 from kvstore.common.memory_budget import LIMIT_MIN
 from kvstore.settings import parsers
 from kvstore.settings.audit import AuditSettings, audit_settings
+from kvstore.settings.cluster_key import ClusterKeySettings, cluster_key_settings
 from kvstore.settings.clustering import Discovery, bootstrap_expect, initial_cluster, peer_addresses
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX
 from kvstore.settings.listeners import check_advertised, check_listeners, listen_urls
@@ -58,6 +59,7 @@ class ServerConfig:
     host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are accepted on ports without TLS
     relays: int = 0  # the number of child processes that handle client sockets and TLS
     rpc: str = ""  # the gRPC implementation, such as "native" or "grpcio"; "" selects the default
+    cluster_key: ClusterKeySettings | None = None  # if set, member/own_certificates.py fills in the next two
     client_tls: TlsFiles | None = None
     peer_tls: TlsFiles | None = None
     advertise_client_urls: tuple[str, ...] = (LOCAL_CLIENT,)
@@ -187,8 +189,9 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     election = _election_timeout(values, heartbeat)
     peers = peer_addresses(values)
     check_listeners(values)
-    client_tls = TlsFlags(CLIENT, values, notes).parse(data_dir)
-    peer_tls = TlsFlags(PEER, values, notes).parse(data_dir)
+    cluster_key = cluster_key_settings(values)
+    client_tls = None if cluster_key else TlsFlags(CLIENT, values, notes).parse(data_dir)
+    peer_tls = None if cluster_key else TlsFlags(PEER, values, notes).parse(data_dir)
 
     return ServerConfig(
         name=name,
@@ -206,6 +209,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         host_whitelist=frozenset(values.listed("host-whitelist")),
         relays=values.integer("relays", low=0, high=64),
         rpc=values.text("rpc"),
+        cluster_key=cluster_key,
         client_tls=client_tls,
         peer_tls=peer_tls,
         advertise_client_urls=values.urls("advertise-client-urls"),

@@ -13,6 +13,9 @@ from kvstore.settings.values import Setting
 REQUEST_BYTES_MAX: Final = 1536 * 1024
 LOCAL_CLIENT: Final = "http://localhost:2379"
 LOCAL_PEER: Final = "http://localhost:2380"
+LOCAL_SECURE_CLIENT: Final = "https://localhost:2379"
+LOCAL_SECURE_PEER: Final = "https://localhost:2380"
+DEFAULT_PEER_URLS: Final = ((LOCAL_PEER,), (LOCAL_SECURE_PEER,))  # advertised without and with --cluster-key
 
 _MEMBER: Final = [
     Setting("name", "text", "default", "Name of this member, unique in the cluster."),
@@ -273,6 +276,14 @@ _CLUSTERING: Final = [
 ]
 
 _SECURITY: Final = [
+    Setting(
+        "cluster-key",
+        "path",
+        "",
+        "File from `kvstore key create`. Turns on TLS for both ports, and authentication. By default, the member then "
+        "listens on https://0.0.0.0:2379 and :2380, and serves no metrics on the client port.",
+    ),
+    Setting("tls-san", "text", "", "With --cluster-key, more hosts that clients use for this member, comma-separated."),
     Setting("cert-file", "path", "", "Certificate of this member for https:// client URLs (PEM)."),
     Setting("key-file", "path", "", "Private key of --cert-file (PEM)."),
     Setting("client-cert-auth", "bool", "false", "Require a client certificate (mTLS)."),

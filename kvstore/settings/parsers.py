@@ -54,7 +54,7 @@ def auth_settings(values: Values) -> AuthSettings:
         second_oidc=second_oidc_options(values),
         token_ttl=values.integer("auth-token-ttl", low=1),
         bcrypt_cost=values.integer("bcrypt-cost", low=4, high=31),
-        by_certificate=values.boolean("client-cert-auth"),
+        by_certificate=values.boolean("client-cert-auth") or bool(values.text("cluster-key")),
     )
 
 

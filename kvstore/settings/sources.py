@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, URL_VARIABLE
+from kvstore.settings.cluster_key import SETTINGS_WITH_KEY
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, SETTINGS
 from kvstore.settings.values import (
@@ -57,7 +58,10 @@ def merge_sources(
     for flag, value in merger.settings.items():
         merger.check_supported(SETTINGS[flag], value)
     empty_keys = merger.empty_file_keys - merger.settings.keys()
-    return MergedSettings(Values(SETTINGS, merger.settings), merger.notes, empty_keys)
+    values = Values(SETTINGS, merger.settings)
+    if values.text("cluster-key"):
+        values = Values(SETTINGS_WITH_KEY, merger.settings)
+    return MergedSettings(values, merger.notes, empty_keys)
 
 
 class _Merger:

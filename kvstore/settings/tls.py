@@ -34,6 +34,7 @@ class TlsFiles:
     of_its_address: bool = False  # the certificate must name the address that the other end connects from
     dialing_cert_file: Path | None = None  # presented to peers instead of cert_file
     dialing_key_file: Path | None = None
+    server_name: str | None = None  # the name that a dialed peer's certificate must have, instead of its host
     generated_years: int = 0  # years for which a generated certificate is valid; 0 if the user provides one
     protocol: TlsProtocol = field(default_factory=TlsProtocol)
 

@@ -21,6 +21,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvstore.cli.key import create, credentials
+
 VALID = datetime.timedelta(days=30)
 NAMES = [
     x509.DNSName("localhost"),
@@ -116,6 +118,29 @@ class Certificates:
     def renew_server(self) -> None:
         """Replace the server certificate on disk. Use this only on a set that no other test shares."""
         self.authority.sign("server")
+
+    def member_flags(self) -> list[str]:
+        return tls_flags(self, self.server)
+
+
+class KeyFiles:
+    """A new cluster key with root's credentials. A cluster takes it in place of `Certificates`."""
+
+    def __init__(self, folder: Path, name: str = "cluster") -> None:
+        self.key = folder / f"{name}.key"
+        create(self.key)
+        self.root = self.credentials("root")
+        self.ca = self.root / "ca.crt"
+        self.client = Pair(self.root / "tls.crt", self.root / "tls.key")
+
+    def credentials(self, user: str) -> Path:
+        """Write the user's credentials by what the key file holds now, and return their folder."""
+        folder = self.key.with_suffix(f".{user}")
+        credentials(self.key, user, folder)
+        return folder
+
+    def member_flags(self) -> list[str]:
+        return [f"--cluster-key={self.key}"]
 
 
 def tls_flags(tls: Certificates, pair: Pair) -> list[str]:

@@ -31,7 +31,7 @@ from typing import Any, TypeVar
 import grpc
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.support.certificates import Certificates, tls_flags
+from tests.support.certificates import Certificates, KeyFiles
 from tests.support.nursery import Born, bear, can_bear
 from tests.support.ports import free_ports
 from tests.support.waiting import WAIT_SECONDS, wait_for
@@ -51,7 +51,7 @@ class Member:
         path: Path,
         client_port: int,
         peer_port: int,
-        tls: Certificates | None = None,
+        tls: Certificates | KeyFiles | None = None,
         host: str = "127.0.0.1",
     ) -> None:
         scheme = "http" if tls is None else "https"
@@ -238,7 +238,7 @@ class Cluster:
         *,
         flags: list[str] | None = None,
         environment: dict[str, str] | None = None,
-        tls: Certificates | None = None,
+        tls: Certificates | KeyFiles | None = None,
         admin: bool = False,
         hosts: list[str] | None = None,
         make: Callable[..., Member] = Member,
@@ -294,7 +294,7 @@ class Cluster:
             f"--initial-advertise-peer-urls={member.peer_url}",
             f"--initial-cluster={self.initial_cluster}",
             "--bcrypt-cost=4",  # hashing a password takes 1 ms of CPU instead of 60
-            *(tls_flags(self._tls, self._tls.server) if self._tls is not None else ()),
+            *(self._tls.member_flags() if self._tls is not None else ()),
         ]
 
     def start(self) -> None:

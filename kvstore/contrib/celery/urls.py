@@ -7,7 +7,7 @@ from urllib.parse import quote
 from kvstore.common.client_urls import parse_endpoints
 
 # As for the client, a login extends to the last "@" before the parameters.
-_LOGIN: Final = re.compile(r"(?<=://)(?:(?!\?(?:cacert|cert|key|token-file)=).)*@", re.DOTALL)
+_LOGIN: Final = re.compile(r"(?<=://)(?:(?!\?(?:cacert|cert|key|credentials|token-file)=).)*@", re.DOTALL)
 
 
 def check_url(url: str | None, setting: str) -> str:

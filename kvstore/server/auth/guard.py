@@ -12,11 +12,12 @@ etcd's clients know that error. A call to one of our own services is instead che
 from collections.abc import Callable
 from typing import Final, final
 
+import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.auth import methods
 from kvstore.common.rpcs import REPEATED
-from kvstore.errors import AUTH_OLD_REVISION, KvError
+from kvstore.errors import AUTH_OLD_REVISION, USER_EMPTY, KvError
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, MemberAddRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.rpc.server.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory, WatchedCall
 from kvstore.rpc.server.gate import handle
@@ -26,6 +27,9 @@ from kvstore.server.deferred_stream import DeferredStream
 from kvstore.server.replica import Replica, try_linearizable
 from kvstore.state.checks import check_delete_range, check_put, check_range, check_txn, good_peer_urls
 
+log = structlog.get_logger(__name__)
+
+LOG_SECONDS: Final = 60.0  # the least time between two log lines about calls without a login
 HELD_BYTES_MAX: Final = 4 << 20  # how much a stream buffers while its member catches up
 AUTHORIZE_SECONDS: Final = 1.0  # short, because operators need the status of a member that lags or is cut off
 REPEATS_MAX: Final = 20  # how often a request is repeated while changes of users or roles keep overtaking it
@@ -72,6 +76,7 @@ class PermissionGuard:
         self._store = replica.store
         self._callers = callers
         self._background = Background()
+        self._log_at = 0.0
 
     async def stop(self) -> None:
         await self._background.stop()
@@ -92,6 +97,9 @@ class PermissionGuard:
         try:
             await self.check(method, call, call.request)
         except KvError as error:
+            if error == USER_EMPTY and self._replica.now() >= self._log_at:
+                self._log_at = self._replica.now() + LOG_SECONDS
+                log.info("refused a call without a login", method=method, client=call.peer)
             call.fail(error.with_traceback(None))
         else:
             handle([self._repeatable(method, call, handler, repeats)], handler)

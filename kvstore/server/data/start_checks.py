@@ -22,7 +22,7 @@ from kvstore.server.data.layout import (
 from kvstore.server.members.auto_join import check_cluster
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.settings.config import ServerConfig
-from kvstore.settings.flags import LOCAL_PEER
+from kvstore.settings.flags import DEFAULT_PEER_URLS
 from kvstore.state.cluster.members import ClusterTable
 
 log = structlog.get_logger(__name__)
@@ -94,7 +94,7 @@ def warn_of_changed_urls(config: ServerConfig, cluster: ClusterTable, own_id: in
         return
 
     urls = config.initial_advertise_peer_urls
-    are_given = bool(urls) and urls != (LOCAL_PEER,)  # LOCAL_PEER is the default
+    are_given = bool(urls) and urls not in DEFAULT_PEER_URLS
     if are_given and sorted(recorded.peer_urls) != sorted(urls):
         log.warning(
             "this member's data has other peer URLs for it than --initial-advertise-peer-urls",

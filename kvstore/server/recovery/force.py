@@ -31,7 +31,7 @@ from kvstore.server.recovery.first_state import drop_unfinished, next_lineage, o
 from kvstore.server.recovery.log_tail import read_tail
 from kvstore.server.recovery.replay import open_store, replay
 from kvstore.settings.config import ServerConfig
-from kvstore.settings.flags import LOCAL_PEER
+from kvstore.settings.flags import DEFAULT_PEER_URLS
 from kvstore.state.cluster.members import ClusterTable, Member, replace_members
 from raft.errors import RaftError
 from raft.storage.segmented import SegmentedStorage
@@ -159,7 +159,7 @@ def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> M
     if known is None:
         raise RestoreError("this member is not in the member list that it has")
     urls = config.initial_advertise_peer_urls
-    is_given = bool(urls) and urls != (LOCAL_PEER,)  # LOCAL_PEER is the default
+    is_given = bool(urls) and urls not in DEFAULT_PEER_URLS
     return replace(known, peer_urls=urls if is_given else known.peer_urls, is_learner=False)
 
 
