@@ -291,6 +291,8 @@ bench-fairness: $(DEV_READY) ## bench: a quiet user's p99 and lease beside a flo
 	$(BIN)/python -m bench.fairness $(ARGS)
 bench-library: $(DEV_READY) ## bench: raft.Member beside PySyncObj: commands per second, failover, and lost commands
 	$(BIN)/python -m bench.library $(ARGS)
+bench-cluster-key: $(DEV_READY) ## bench: user-put-50 with a cluster key, beside certificates from files (ARGS="--turns 20")
+	$(BIN)/python -m bench.cluster_key $(ARGS)
 bench-audit: $(DEV_READY) ## bench: the cost of the audit stream to put-50
 	$(BIN)/python -m bench.audit $(ARGS)
 first-hour: $(DEV_READY) ## bench: a new user's steps from a wheel: the web UI with 100,000 keys, the pytest fixtures (Chromium)

@@ -25,7 +25,7 @@ from bench.delays import proxy
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ChannelTls
 from kvstore.rpc import tls as rpc_tls
-from tests.support.certificates import Certificates, tls_flags
+from tests.support.certificates import Certificates, KeyFiles
 from tests.support.ports import free_ports
 
 BIN: Final = Path(sys.executable).parent
@@ -72,7 +72,7 @@ class State:
     applied: int
 
 
-def client_context(certificates: Certificates, protocol: str = "h2") -> ssl.SSLContext:
+def client_context(certificates: Certificates | KeyFiles, protocol: str = "h2") -> ssl.SSLContext:
     """Return a TLS context with a client certificate, which the members require."""
     context = rpc_tls.client_context(certificates.ca)
     context.load_cert_chain(certificates.client.cert, certificates.client.key)
@@ -90,12 +90,15 @@ class Members:
         *,
         size: int = 3,
         tls: bool = False,
+        cluster_key: bool = False,
         admin: bool = False,
         flags: Sequence[str] = (),
         proxied: bool = False,
         code: Path | None = None,
     ) -> None:
         """With `admin`, each kvstore member gets an admin socket. With `proxied`, peers call a port of a proxy.
+
+        With `cluster_key`, TLS comes from a cluster key, and the client certificate is root's.
 
         `code` is the folder of the build that the members and their Python clients run; by default the current one.
         """
@@ -108,9 +111,9 @@ class Members:
         self._flags = list(flags)
         self.login: dict[str, str] | None = None  # for the Go client, once authentication is on
         if tls:
-            certificates = self.certificates = Certificates(folder)
+            certificates = self.certificates = KeyFiles(folder) if cluster_key else Certificates(folder)
             self.context = client_context(certificates)
-            self._flags += tls_flags(certificates, certificates.server)
+            self._flags += certificates.member_flags()
         scheme = "https" if tls else "http"
         urls = [f"{scheme}://127.0.0.1:{port}" for port in free_ports((3 if proxied else 2) * size)]
         self.urls = urls[:size]
@@ -208,8 +211,9 @@ class Members:
         pair = self.certificates.client
         name = USER
         ranges = [{"key": key, "range_end": end, "permType": "READWRITE"} for key, end in keys]
+        root = [] if isinstance(self.certificates, KeyFiles) else ["root"]  # a cluster key has added root already
         for method, request in [
-            *[("UserAdd", pb.AuthUserAddRequest(name=one, password=PASSWORD)) for one in ("root", *users)],
+            *[("UserAdd", pb.AuthUserAddRequest(name=one, password=PASSWORD)) for one in (*root, *users)],
             *[("RoleAdd", pb.AuthRoleAddRequest(name=one)) for one in ("root", name)],
             *[("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name=name, perm=one)) for one in ranges],
             ("UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root")),

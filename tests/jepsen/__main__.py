@@ -74,10 +74,13 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--fault-seconds", type=bounds, default=FAULT_SECONDS, help="duration of a fault: MIN,MAX")
     parser.add_argument("--server", choices=SERVERS, default=SERVERS[0])
     parser.add_argument("--bug", choices=BUGS, help="plant this bug in the members, so that a verdict should fail")
+    parser.add_argument("--cluster-key", action="store_true", help="use TLS and users; only for register")
     parser.add_argument("--probe", action="store_true", help="only list this machine's capabilities")
     given = parser.parse_args(arguments)
     if given.bug and given.server != SERVERS[0]:
         parser.error(f"a bug cannot be planted in {given.server}")
+    if given.cluster_key and (given.workload, given.server) != ("register", SERVERS[0]):
+        parser.error("--cluster-key works only with the workload register on kvstore")
     if given.nemesis != tuple(FAULTS):  # with `all`, the run lists such faults as skipped
         for name, why in too_small(given.nemesis, given.members).items():
             parser.error(f"the nemesis {name} {why}, but --members is {given.members}")
@@ -115,6 +118,7 @@ def main(arguments: list[str]) -> int:
         operations=given.operations,
         turns=given.turns,
         tested=given.tested,
+        cluster_key=given.cluster_key,
     )
     other = "" if given.server == SERVERS[0] else f"{given.server}-"
     if given.bug:

@@ -28,6 +28,7 @@ from tests.jepsen.backends import BACKENDS
 from tests.jepsen.breaking import FAULT_SECONDS, Breaking
 from tests.jepsen.checkers.resources import Use, check_resources, most, uses
 from tests.jepsen.checkers.votes import Voter, check_votes
+from tests.jepsen.containers import USER
 from tests.jepsen.disk import Disk
 from tests.jepsen.engine import chosen_build
 from tests.jepsen.faults import FAULTS, NEMESES, Fault, System, Told
@@ -41,6 +42,7 @@ from tests.jepsen.record import Call, Writer, calls, read
 from tests.jepsen.report import by_class, commit, operations, unavailability, write
 from tests.jepsen.verdicts import FAIL, Verdict, availability_verdict, verdict_of, verdicts_of
 from tests.jepsen.workloads import is_newer_than_etcd, programs_of
+from tests.support.certificates import KeyFiles
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.consistency.agreement import fill_tables
 from tests.support.consistency.history import CALL_SECONDS
@@ -84,6 +86,7 @@ class Options:
     operations: int = 0  # if not 0, the run ends after this many operations, and all must be acknowledged
     turns: int = 0  # the run goes on until each fault was injected this often
     tested: tuple[str, ...] = ()  # faults that an earlier run has shown to take effect and to heal
+    cluster_key: bool = False  # the members have a cluster key, and the clients root's credentials
 
     @property
     def command(self) -> str:
@@ -96,6 +99,8 @@ class Options:
             for name in ("members", "clients", "rate", "operations", "turns")
             if getattr(self, name) != getattr(Options, name)
         ]
+        if self.cluster_key:
+            more.append("--cluster-key")
         if self.bug:
             more.append(f"--bug={self.bug}")
         return (
@@ -128,7 +133,14 @@ def flags_of(names: Iterable[str]) -> list[str]:
 
 
 def make_system(
-    network: Network, count: int, path: Path, *, disks: bool = False, ours: bool = True, more: Iterable[str] = ()
+    network: Network,
+    count: int,
+    path: Path,
+    *,
+    disks: bool = False,
+    ours: bool = True,
+    more: Iterable[str] = (),
+    key: KeyFiles | None = None,
 ) -> System:
     """Create members in the network without starting them.
 
@@ -136,7 +148,7 @@ def make_system(
     """
     hosts = [network.address[f"m{number}"] for number in range(1, count + 1)]
     flags = [*FLAGS, *more] if ours else [flag for flag in FLAGS if flag.startswith("--snapshot-count")]
-    system = System(network, Cluster(count, path, hosts=hosts, flags=flags, admin=ours, make=network.member))
+    system = System(network, Cluster(count, path, hosts=hosts, flags=flags, tls=key, admin=ours, make=network.member))
     for member in system.cluster.members if disks else ():
         disk = Disk(path / f"{network.prefix}-{member.name}.img", path / f"{member.name}.disk")
         disk.make()
@@ -223,6 +235,7 @@ class Run:
         self.lines: list[dict[str, Any]] = []  # the lines of the history
         self.stopped = 0  # when the clients were told to stop
         self.build = ""
+        self._key: KeyFiles | None = None
 
     def _why_not(self, name: str) -> str:
         """Return why this run's options rule out the fault, or an empty string if they allow it."""
@@ -281,8 +294,18 @@ class Run:
 
     def _make_system(self, network: Network, able: list[str]) -> System:
         ours = self.options.server == SERVERS[0]
+        if self.options.cluster_key:
+            self._key = KeyFiles(self.path)
+            if self.options.backend == "docker":
+                shutil.chown(self._key.key, USER)
         system = make_system(
-            network, self.options.members, self.path, disks=needs_disks(able), ours=ours, more=flags_of(able)
+            network,
+            self.options.members,
+            self.path,
+            disks=needs_disks(able),
+            ours=ours,
+            more=flags_of(able),
+            key=self._key,
         )
         change(system, self.options)
         return system
@@ -351,6 +374,9 @@ class Run:
             "finished": str(self.path / FINISHED),
             "history": str(self.path / "clients.jsonl"),
         }
+        if self._key is not None:
+            root = self._key.client
+            spec["tls"] = {"ca_file": str(self._key.ca), "cert_file": str(root.cert), "key_file": str(root.key)}
         with (self.path / "clients.log").open("wb") as log:
             return subprocess.Popen(
                 [*system.network.enter("clients"), sys.executable, "-m", "tests.jepsen.worker", json.dumps(spec)],

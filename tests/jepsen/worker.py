@@ -19,6 +19,7 @@ import structlog
 
 from kvstore.client import Client as OurClient
 from kvstore.client.errors import ClientError
+from kvstore.rpc import ChannelTls
 from tests.jepsen.loop import ProcessLoop
 from tests.jepsen.record import Writer
 from tests.jepsen.testbed import PATIENCE, RealTestbed
@@ -58,7 +59,8 @@ async def run_programs(spec: dict[str, Any], writer: Writer, stopping: asyncio.E
 async def run(spec: dict[str, Any]) -> int:
     workload = CLIENTS[clients_of(spec["workload"])]()
     workload.operations_max = spec["operations"] or workload.operations_max
-    endpoints = [Endpoint(name, target) for name, target in spec["members"].items()]
+    tls = ChannelTls(**spec["tls"]) if spec.get("tls") else None
+    endpoints = [Endpoint(name, target, tls) for name, target in spec["members"].items()]
     stopping = asyncio.Event()
     count = spec["clients"] * workload.patient
     loop = asyncio.get_running_loop()

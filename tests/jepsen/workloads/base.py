@@ -66,9 +66,10 @@ class Client:
         self._count = count
         first = number % len(endpoints)
         targets = [one.target for one in (*endpoints[first:], *endpoints[:first])]
+        tls = self.endpoint.tls
         # Both clients connect on their first call. `ours` never retries a write, so it tests the plain etcd API.
-        self.ours = OurClient(targets, timeout=CALL_SECONDS, retry_writes=False)
-        self.retrying = OurClient(targets, timeout=RETRYING_SECONDS, dial_timeout=RETRYING_SECONDS)
+        self.ours = OurClient(targets, tls=tls, timeout=CALL_SECONDS, retry_writes=False)
+        self.retrying = OurClient(targets, tls=tls, timeout=RETRYING_SECONDS, dial_timeout=RETRYING_SECONDS)
 
     async def close(self) -> None:
         await self.ours.close()

@@ -26,6 +26,7 @@ import grpc
 import grpc.aio
 
 from kvstore.pb import kv_pb2, rpc_pb2, rpc_pb2_grpc
+from kvstore.rpc import ChannelTls
 
 CALL_SECONDS = 1.5
 BACKOFF_SECONDS = 0.05  # the longest pause after a failure
@@ -133,10 +134,16 @@ class History:
 class Endpoint:
     """A client's channel and stubs for one member."""
 
-    def __init__(self, name: str, target: str) -> None:
+    def __init__(self, name: str, target: str, tls: ChannelTls | None = None) -> None:
         self.name = name
         self.target = target
-        self.channel = grpc.aio.insecure_channel(target, options=CHANNEL_OPTIONS)
+        self.tls = tls
+        if tls is None:
+            self.channel = grpc.aio.insecure_channel(target, options=CHANNEL_OPTIONS)
+        else:
+            # gRPC also takes the least backoff as the timeout of the handshake.
+            options = dict(CHANNEL_OPTIONS) | {"grpc.min_reconnect_backoff_ms": 1000}
+            self.channel = grpc.aio.secure_channel(target, tls.grpc_credentials(), options=list(options.items()))
         self.kv = rpc_pb2_grpc.KVStub(self.channel)
         self.watch = rpc_pb2_grpc.WatchStub(self.channel)
 
