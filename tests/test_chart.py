@@ -18,6 +18,7 @@ from zipfile import ZipFile
 import pytest
 import yaml
 
+from kvstore.cli.key import create
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.ports import free_ports
 from tests.support.programs import kvctl
@@ -468,3 +469,35 @@ def test_rounded_setting_is_refused(tmp_path: Path, value: str, capfd: pytest.Ca
     with pytest.raises(subprocess.CalledProcessError):
         rendered(tmp_path, "members.yaml", {}, f"--set-json=settings.oidc-audience={value}")
     assert "put it in quotes" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_one_secret_secures_the_members_and_lets_the_jobs_log_in(tmp_path: Path) -> None:
+    _, fewer, _, _, backups = pod_specs(tmp_path, {"clusterKeySecret": "ours"})
+    alone = rendered(tmp_path, "members.yaml", {}, "--set=clusterKeySecret=ours,replicas=1")
+    members = alone["StatefulSet"]["spec"]["template"]["spec"]
+    for spec in (members, fewer, backups):
+        assert {"name": "cluster-key", "secret": {"secretName": "ours", "defaultMode": 0o440}} in spec["volumes"]
+        mounts = {mount["mountPath"]: mount["name"] for mount in spec["containers"][0]["volumeMounts"]}
+        assert {mounts["/etc/kvstore-key"], mounts["/etc/kvstore-root"]} <= {one["name"] for one in spec["volumes"]}
+    (tmp_path / "key").mkdir()
+    create(tmp_path / "key/key")
+    ports = dict(zip(("2379", "2380", "2381"), free_ports(3), strict=True))
+
+    def local(text: str) -> str:
+        text = re.sub(r"[\w$().-]+:(2379|2380|2381)\b", lambda found: f"127.0.0.1:{ports[found[1]]}", text)
+        return text.replace("/etc/kvstore-", f"{tmp_path}/")
+
+    def start(spec: dict[str, Any]) -> subprocess.Popen[bytes]:
+        [found] = spec["containers"]
+        environment = {one["name"]: local(one["value"]) for one in found["env"] if "value" in one}
+        environment |= {"PATH": f"{sys.prefix}/bin:/usr/bin:/bin", "TMPDIR": str(tmp_path), "ETCD_DATA_DIR": "data"}
+        return subprocess.Popen([*found["command"], *map(local, found["args"])], cwd=tmp_path, env=environment)
+
+    with start(members) as member:
+        try:
+            wait_for(lambda: start(fewer).wait() == 0, "the hook's list of members", 100)
+            assert start(backups).wait() == 0
+        finally:
+            member.kill()
+    assert list(tmp_path.glob("kvstore-*.db"))

@@ -62,6 +62,16 @@ def test_the_added_member_joins_the_compose_cluster() -> None:
     assert set(found["new"].join) <= {url for config in found.values() for url in config.initial_advertise_peer_urls}
 
 
+def test_cluster_key_secures_every_member_of_the_compose_file() -> None:
+    plain = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    secure = yaml.safe_load((DEPLOY / "compose.key.yaml").read_text())["services"]
+    for name, service in plain.items():
+        config = resolve({}, image_variables() | service["environment"] | secure[name]["environment"])
+        assert [config.cluster_key.file] == [Path("/run/secrets", secret) for secret in secure[name]["secrets"]]
+        assert config.initial_advertise_peer_urls == (f"https://{name}:2380",)
+        assert config.advertise_client_urls == (f"https://{name}:2379",)
+
+
 def test_image_defaults_give_a_single_member_that_its_host_can_reach() -> None:
     config = resolve({}, image_variables())
     assert config.listen_client_urls == ("http://0.0.0.0:2379",)

@@ -52,6 +52,10 @@ settings: {}
 # and KVSTORE_JOIN_TOKEN for new members without peer certificates.
 secret: ""
 
+# Name of a Secret whose entry `key` is a cluster key, from `kvstore key create`. It turns on TLS and authentication, and
+# replaces `tls` and the logins in `secret`. Set it from the first install on.
+clusterKeySecret: ""
+
 tls:
   issuer: "" # a cert-manager issuer; empty disables TLS
   issuerKind: Issuer # or ClusterIssuer

@@ -2,7 +2,9 @@
 
 The members and kvctl are real. A machine is a directory that stands in for /etc/kvstore, /var and the home directory,
 plus two loopback addresses that stand in for the machine's own address and for 127.0.0.1. `systemctl`, `journalctl`,
-`sudo` and `chown` are small stand-ins, so the systemd unit and file ownership are not tested here.
+`sudo`, `scp` and `chown` are small stand-ins, so the systemd unit and file ownership are not tested here.
+
+In a `Network`, each machine has a network namespace instead, so that it can listen on all addresses.
 """
 
 import os
@@ -17,6 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.docs.pages import ROOT
+from tests.jepsen.network import Network
 from tests.support.cluster import clean_environment
 from tests.support.programs import program, shared_kvctl
 from tests.support.quiet.plugin import Quiet
@@ -47,7 +50,14 @@ case "$*" in
   *) echo "unexpected: systemctl $*"; exit 1 ;;
 esac
 """
-STAND_INS = {"systemctl": SYSTEMCTL, "journalctl": "tail -n 20 $MACHINE/journal", "sudo": 'exec "$@"', "chown": ""}
+SCP = r"""cp $(printf '%s\n' "$@" | sed -E "s|^[0-9.]+\.([0-9]):|$MACHINE/../m\1/home/|")"""
+STAND_INS = {
+    "systemctl": SYSTEMCTL,
+    "journalctl": "tail -n 20 $MACHINE/journal",
+    "sudo": 'exec "$@"',
+    "scp": SCP,
+    "chown": "",
+}
 EXITED = "flock $MACHINE/running true"  # a command that waits until the machine's member has exited
 
 
@@ -78,8 +88,9 @@ def _as_shell(language: str, text: str) -> str:
 
 
 class Machine:
-    def __init__(self, root: Path, number: int, path: str, quiet: Quiet) -> None:
+    def __init__(self, root: Path, number: int, path: str, quiet: Quiet, network: Network | None) -> None:
         self.root = root
+        self._network = network
         self.home = root / "home"
         self._path = f"{root}/bin:{path}"  # a test may install other programs on one machine
         self._quiet = quiet
@@ -93,18 +104,20 @@ class Machine:
         text = re.sub(r"\Aname=m\d address=\S+", f"name={self.root.name} address=10.0.0.{self._number}", text)
         text = text.replace("/opt/kvstore/bin/", "").replace(" -g kvstore", "").replace("sleep 1;", "sleep 0.2;")
         text = text.replace("/opt/kvstore/src", f"{self.root}/src")
-        text = text.replace("127.0.0.1", f"10.0.0.{100 + self._number}").replace("10.0.0.", NETWORK)
-        assert all(address.startswith(NETWORK) for address in re.findall(r"\b\d+\.\d+\.\d+\.\d+", text)), text
-        # Add 127.0.0.1 to the certificates, because peers connect from that address in these tests.
-        text = text.replace("subjectAltName=", "subjectAltName=IP:127.0.0.1,")
+        if self._network is None:
+            text = text.replace("127.0.0.1", f"10.0.0.{100 + self._number}").replace("10.0.0.", NETWORK)
+            assert all(address.startswith(NETWORK) for address in re.findall(r"\b\d+\.\d+\.\d+\.\d+", text)), text
+        else:
+            text = text.replace("10.0.0.", self._network.address["m1"].removesuffix("1"))
         assert not re.search(r"(?<![\w/])/(opt|usr|run)/", text), text
         return re.sub(r"(?<![\w/])/(etc|var)/", rf"{self.root}/\1/", text)
 
     def run(self, text: str, typed: str = "") -> str:
         """Run the text in a new bash and an empty directory. A failed command or an unset variable fails the test."""
+        enter = [] if self._network is None else self._network.enter(self.root.name)
         with tempfile.TemporaryDirectory(dir=self.root) as folder, tempfile.TemporaryFile("w+") as output:
             bash = subprocess.Popen(
-                ["bash", "-euc", self._localized(text)],
+                [*enter, "bash", "-euc", self._localized(text)],
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
@@ -139,8 +152,8 @@ class Machines:
     Each method takes a string of space-separated machine names, and runs on those machines in parallel.
     """
 
-    def __init__(self, folder: Path, path: str, quiet: Quiet) -> None:
-        self.all = {name: Machine(folder / name, number, path, quiet) for number, name in enumerate(NAMES, 1)}
+    def __init__(self, folder: Path, path: str, quiet: Quiet, network: Network | None) -> None:
+        self.all = {name: Machine(folder / name, number, path, quiet, network) for number, name in enumerate(NAMES, 1)}
         self.pasted: set[str] = set()
         self._blocks = page_blocks()
 
@@ -176,12 +189,16 @@ class Machines:
 
 
 @contextmanager
-def machines(folder: Path, quiet: Quiet) -> Iterator[Machines]:
+def machines(folder: Path, quiet: Quiet, network: Network | None = None) -> Iterator[Machines]:
     with program("kvstore") as programs:
         for name, text in STAND_INS.items():
             (programs / name).write_text(f"#!/bin/sh\n{text}\n")
             (programs / name).chmod(0o755)
-        site = Machines(folder, f"{programs}:{Path(shared_kvctl()).parent}:{sys.prefix}/bin:/usr/bin:/bin", quiet)
+        # The fast programs fork from a server, which is in another network namespace.
+        if network is not None:
+            (programs / "kvstore").unlink()
+        fast_kvctl = f"{Path(shared_kvctl()).parent}:" if network is None else ""
+        site = Machines(folder, f"{programs}:{fast_kvctl}{sys.prefix}/bin:/usr/bin:/bin", quiet, network)
         try:
             yield site
             quiet.begin_faults()  # the members are killed below

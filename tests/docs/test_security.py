@@ -1,24 +1,31 @@
 """Every block of docs/operations/security.md works when it is pasted alone into a new shell."""
 
+import ipaddress
 import shutil
-import ssl
+from collections.abc import Iterator
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
+from cryptography import x509
 
-from tests.docs.machines import NETWORK, THREE_HEALTHY, Machines, machines, page_blocks
+from tests.docs.machines import HEALTHY, NAMES, NETWORK, THREE_HEALTHY, Machines, machines, page_blocks
+from tests.jepsen.network import Network
+from tests.jepsen.probe import missing, probe
+from tests.support.certificates import Authority
 from tests.support.quiet.plugin import Quiet
-from tests.support.waiting import wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(560)]
 
 ALL = "m1 m2 m3"
-CONSUME_AS_SHOP = """cd ~/kvstore-tls; python - <<'PROGRAM'
-from pathlib import Path
+BLOCKS = {name.removeprefix("security#"): text for name, text in page_blocks().items() if name.startswith("security#")}
+FROM_NOTHING = {"1-create-the-key", "2-start-the-members", "3-connect", "add-a-member"}
+UNDER_SYSTEMD = {"under-systemd", "replace-the-key", "replace-the-key:2", "permissions", "connect-from-python"}
+PYTHON_GET = """python -c 'from kvstore.client import SyncClient
+with SyncClient(timeout=30) as client: print(client.get("color").kvs[0].value)'"""
+CONSUME_AS_SHOP = """python - <<PROGRAM
 from kvstore.client import SyncClient
-from kvstore.rpc import ChannelTls
 
-tls = ChannelTls(ca_file=Path("trusted.crt"), cert_file=Path("shop.crt"), key_file=Path("shop.key"))
-with SyncClient("https://10.0.0.1:2379", tls=tls) as client:
+with SyncClient("kvstores://10.0.0.1?credentials=$HOME/shop") as client:
     client.publish("orders", "a cat", key="ann")
     with client.consume("billing", topic="orders") as messages:
         print(next(iter(messages)).value)
@@ -26,98 +33,102 @@ PROGRAM
 """
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(560)
-def test_documented_steps_secure_a_cluster(tmp_path: Path, quiet: Quiet) -> None:
-    quiet.allow("Can not control echo", "Password input may be echoed")  # the test types without a terminal
-    with machines(tmp_path, quiet) as site:
-        set_up_tls(site)
-        authorize(site)
-        quiet.begin_faults()  # the old certificates are refused, and a member restarts
-        rotate_the_ca(site)
-        reset_the_password(site)
-    assert site.pasted >= {block for block in page_blocks() if block.startswith("security#")}
+@pytest.fixture
+def site(tmp_path: Path, quiet: Quiet) -> Iterator[Machines]:
+    """Machines in separate network namespaces."""
+    if reason := missing(("ip netns", "bridge", "veth"), probe()):
+        pytest.skip(reason)
+    with Network(list(NAMES)) as network, machines(tmp_path, quiet, network) as site:
+        yield site
 
 
-def distribute(site: Machines) -> None:
-    """Copy each machine's files from the CA's directory, and install them on the members."""
-    for machine, holders in {"m1": ["m1"], "m2": ["m2"], "m3": ["m3"], "admin": ["root", "shop"]}.items():
-        folder = site.all[machine].home / "kvstore-tls"
-        folder.mkdir(exist_ok=True)
-        for file in ["trusted.crt", *[f"{name}.{kind}" for name in holders for kind in ("crt", "key")]]:
-            shutil.copy(site.all["admin"].home / "kvstore-ca" / file, folder)
-    site.paste(ALL, "security#2-issue-certificates:2")
+def pasted(site: Machines) -> set[str]:
+    return {block.removeprefix("security#") for block in site.pasted if block.startswith("security#")}
 
 
-def strict_context(folder: Path) -> ssl.SSLContext:
-    """A context with root's certificate that verifies servers as Python 3.13 does by default."""
-    context = ssl.create_default_context(cafile=folder / "ca.crt")
-    context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.load_cert_chain(folder / "root.crt", folder / "root.key")
-    return context
+def count_commands(block: str) -> int:
+    return len(BLOCKS[block].replace("\\\n", "").splitlines())
 
 
-def accepted(context: ssl.SSLContext) -> list[bool]:
-    """Return, for each member, whether the member and this TLS context accept each other's certificates."""
-
-    def responds(number: int) -> bool:
-        try:
-            with urlopen(f"https://{NETWORK}{number}:2379/version", context=context, timeout=30):
-                return True
-        except OSError:
-            return False
-
-    return [responds(number) for number in (1, 2, 3)]
+def serve(site: Machines, name: str, block: str) -> None:
+    """Run a block that ends with `kvstore serve`, and leave that running where the stand-in for systemctl finds it."""
+    text = BLOCKS[block].replace(
+        "m1 --advertise-client-urls https://10.0.0.1", f"{name} --advertise-client-urls https://10.0.0.{name[1]}"
+    )
+    background = "</dev/null >>$MACHINE/journal 2>&1 & echo $! >$MACHINE/pid"
+    site.run(name, f"cd; exec 9>$MACHINE/running; flock 9\n{text.strip()} {background}")
 
 
-def set_up_tls(site: Machines) -> None:
-    site.paste(ALL, "deploy#2-configure")
-    site.paste("admin", "security#1-create-a-ca")
-    site.paste("admin", "security#2-issue-certificates", r"(?s)(crt: OK.*){5}")
-    distribute(site)
-    site.paste(ALL, "security#3-turn-on-tls")
+def test_eight_commands_secure_three_members_and_two_add_a_fourth(site: Machines) -> None:
+    site.run("m1", "rm ~/.config/kvctl.yaml")
+    site.paste("m1", "security#1-create-the-key")
+    for name in ALL.split():
+        serve(site, name, "2-start-the-members")
+    connect = BLOCKS["3-connect"]
+    site.run("m1", f"{connect}{HEALTHY}", THREE_HEALTHY)
+    site.run("m1", f"{connect}kvctl put color green; {PYTHON_GET}", "OK\nb'green'\n")
+    assert (
+        count_commands("1-create-the-key") + 3 * count_commands("2-start-the-members") + count_commands("3-connect")
+        == 8
+    )
+
+    serve(site, "m4", "add-a-member")
+    site.run("m1", f"{connect}until kvctl member list | grep 'started, m4, https.*, https'; do sleep 1; done")
+    fourth = '"kvstores://10.0.0.4?credentials=$HOME/root"'
+    site.run("m1", f"until kvctl --endpoints {fourth} get color; do sleep 1; done", "green")
+    assert count_commands("add-a-member") == 2
+
+
+@pytest.mark.long
+def test_documented_steps_add_a_user_and_replace_the_key(site: Machines, quiet: Quiet) -> None:
+    site.paste("m1", "security#1-create-the-key")
+    site.paste(ALL, "security#under-systemd")
     site.paste(ALL, "deploy#3-start")
-    site.paste("admin", "security#4-configure-kvctl", THREE_HEALTHY)
-    site.paste("m1", "security#renew-certificates", "notAfter=")
-    folder = site.all["admin"].home / "kvstore-ca"
-    assert all(accepted(strict_context(folder)))
-    assert not any(accepted(ssl.create_default_context(cafile=folder / "ca.crt"))), "a client certificate is required"
+    site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
+
+    site.paste("m1", "security#permissions")
+    site.paste("m1", "security#connect-from-python", r"\[b'open'\]\ndenied\n")
+    site.paste("m1", "teams#grant-a-single-queue-or-topic")
+    shop = "kvctl --cert ~/shop/tls.crt --key ~/shop/tls.key"
+    site.run("m1", f"""{shop} task submit welcome '["ann"]' --queue emails""")
+    site.run("m1", "kvctl task list --queue emails", "welcome")
+    site.run("m1", f"{shop} snapshot save ~/stolen.db || echo refused", r"(?s)permission denied.*\nrefused\n")
+    site.run("m1", CONSUME_AS_SHOP, r"b'a cat'\n")
+
+    quiet.begin_faults()  # the members restart
+    site.paste("m1", "security#replace-the-key")
+    for keys in ("cluster.key new.key", "new.key cluster.key", "new.key"):
+        for name in ALL.split():
+            site.paste(name, "security#replace-the-key:2", THREE_HEALTHY, edits={"cluster.key new.key": keys})
+    site.run("m1", "kvctl get shop/status", "open")
+    site.run("m1", f"{shop} get shop/status || echo refused", "refused\n")
+    assert pasted(site) >= UNDER_SYSTEMD
 
 
-def authorize(site: Machines) -> None:
-    site.paste("admin", "security#authentication-and-rbac", "Authentication Enabled", typed="forgotten\nforgotten\n")
-    site.paste("admin", "security#permissions")
-    site.paste("admin", "security#connect-from-python", r"\[b'open'\]\ndenied\n")
-    site.paste("admin", "teams#grant-a-single-queue-or-topic")
-    shop = "kvctl --cert ~/kvstore-tls/shop.crt --key ~/kvstore-tls/shop.key"
-    site.run("admin", f"""{shop} task submit welcome '["ann"]' --queue emails""")
-    site.run("admin", "kvctl task list --queue emails", "welcome")
-    site.run("admin", f"{shop} snapshot save ~/stolen.db || echo refused", r"(?s)permission denied.*\nrefused\n")
-    site.run("admin", CONSUME_AS_SHOP, r"b'a cat'\n")
+def test_documented_steps_use_an_own_ca_and_reset_the_password(tmp_path: Path, quiet: Quiet) -> None:
+    quiet.allow("Can not control echo", "Password input may be echoed")  # the test types without a terminal
+    authority = Authority(tmp_path, "ca")
+    root = authority.sign("root")
+    with machines(tmp_path, quiet) as site:
+        site.paste(ALL, "deploy#2-configure")
+        site.run(ALL, "sed -i 's|http://|https://|g' /etc/kvstore/kvstore.env")
+        site.paste(ALL, "security#use-your-own-ca")
+        for number, name in enumerate(ALL.split(), 1):
+            addresses = (f"{NETWORK}{number}", "127.0.0.1")  # peers connect from the latter in these tests
+            pair = authority.sign(
+                "kvstore-member", name, [x509.IPAddress(ipaddress.ip_address(one)) for one in addresses]
+            )
+            for source, file in ((pair.cert, "member.crt"), (pair.key, "member.key"), (authority.path, "trusted.crt")):
+                shutil.copy(source, site.all[name].root / "etc/kvstore" / file)
+        settings = f"endpoints: {NETWORK}2:2379\ncacert: {authority.path}\ncert: {root.cert}\nkey: {root.key}\n"
+        (site.all["admin"].home / ".config/kvctl.yaml").write_text(settings)
+        site.paste(ALL, "deploy#3-start")
+        site.run("admin", HEALTHY, THREE_HEALTHY)
+        site.paste("admin", "security#authentication-and-rbac", "Authentication Enabled", typed="lost\nlost\n")
 
-
-def rotate_the_ca(site: Machines) -> None:
-    folder = site.all["admin"].home / "kvstore-ca"
-    old = strict_context(folder)
-    site.paste("admin", "security#rotate-the-ca")
-    site.paste("admin", "security#1-create-a-ca")
-    distribute(site)
-    site.paste("admin", "security#2-issue-certificates")
-    distribute(site)
-    new = strict_context(folder)
-    wait_for(lambda: all(accepted(new)), "the new certificates")
-    old.load_verify_locations(folder / "ca.crt")
-    assert all(accepted(old))
-
-    site.paste("admin", "security#rotate-the-ca:2")
-    distribute(site)
-    wait_for(lambda: not any(accepted(old)), "the old CA to be rejected")
-    site.run("admin", "until kvctl put config/color green; do sleep 1; done", "OK")
-
-
-def reset_the_password(site: Machines) -> None:
-    site.paste("m2", "security#reset-a-password", r"ok\n")
-    site.paste("m2", "security#reset-a-password:2", "Password updated", typed="new\nnew\n")
-    site.paste("m2", "security#reset-a-password:3")
-    login = "kvctl --endpoints https://10.0.0.2:2379 --user root:new get config/color"
-    site.run("admin", f"until {login}; do sleep 1; done", "green")
+        quiet.begin_faults()  # a member restarts
+        site.paste("m2", "security#reset-a-password", r"ok\n")
+        site.paste("m2", "security#reset-a-password:2", "Password updated", typed="new\nnew\n")
+        site.paste("m2", "security#reset-a-password:3")
+        site.run("admin", "until kvctl --user root:new put color green; do sleep 1; done", "OK")
+    assert pasted(site) == BLOCKS.keys() - FROM_NOTHING - UNDER_SYSTEMD

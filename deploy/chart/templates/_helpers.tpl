@@ -13,7 +13,25 @@ app.kubernetes.io/component: member
 {{- end }}
 
 {{- define "kvstore.scheme" -}}
-{{ if .Values.tls.issuer }}https{{ else }}http{{ end }}
+{{ if or .Values.tls.issuer .Values.clusterKeySecret }}https{{ else }}http{{ end }}
+{{- end }}
+
+{{- /* With a cluster key, a pod that runs kvctl first writes root's credentials, into memory. */}}
+{{- define "kvstore.logIn" -}}
+kvstore key credentials /etc/kvstore-key/key root /etc/kvstore-root --days 3650
+{{- end }}
+
+{{- define "kvstore.keyMounts" -}}
+- {name: cluster-key, mountPath: /etc/kvstore-key}
+- {name: root, mountPath: /etc/kvstore-root}
+{{- end }}
+
+{{- define "kvstore.keyVolumes" -}}
+{{- if .Values.tls.issuer }}
+  {{- fail "set either clusterKeySecret or tls.issuer" }}
+{{- end -}}
+- {name: cluster-key, secret: {secretName: {{ .Values.clusterKeySecret }}, defaultMode: 288}} # 0440
+- {name: root, emptyDir: {medium: Memory}}
 {{- end }}
 
 {{- /* The environment that a pod needs to run kvctl: endpoints, certificates and credentials. It ends with the list
@@ -25,6 +43,7 @@ envFrom: [{secretRef: {name: {{ . }}}}]
 env:
   - name: KVCTL_ENDPOINTS
     value: {{ include "kvstore.scheme" . }}://{{ .Release.Name }}.{{ .Release.Namespace }}.svc:2379
+    {{- if .Values.clusterKeySecret }}?credentials=/etc/kvstore-root{{ end }}
   {{- if .Values.tls.issuer }}
   - {name: KVCTL_CACERT, value: /etc/kvstore/ca.crt}
   - {name: KVCTL_CERT, value: /etc/kvstore/tls.crt}

@@ -17,6 +17,11 @@
 - {name: KVSTORE_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
 - {name: KVSTORE_ADVERTISE_CLIENT_URLS, value: "{{ $scheme }}://$(KVSTORE_NAME).{{ $peers }}:2379"}
 - {name: KVSTORE_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+{{- if .Values.clusterKeySecret }}
+- {name: KVSTORE_CLUSTER_KEY, value: /etc/kvstore-key/key}
+- {name: KVSTORE_TLS_SAN, value: "{{ $name }},{{ $name }}.{{ .Release.Namespace }},{{ $name }}.{{ .Release.Namespace }}.svc"}
+- {name: KVSTORE_URL, value: "kvstores://127.0.0.1?credentials=/etc/kvstore-root"} # for `kubectl exec POD -- kvctl`
+{{- end }}
 {{- if .Values.tls.issuer }}
 - {name: KVSTORE_CERT_FILE, value: /etc/kvstore/tls.crt}
 - {name: KVSTORE_KEY_FILE, value: /etc/kvstore/tls.key}

@@ -55,6 +55,9 @@ spec:
               command: [sh, -ec]
               args:
                 - |
+                  {{- if .Values.clusterKeySecret }}
+                  {{- include "kvstore.logIn" . | nindent 18 }}
+                  {{- end }}
                   exec 9>.lock
                   flock 9 # a job that was started by hand may run beside the scheduled one
                   rm -f kvstore-*.part kvstore-*.unverified # left by a job that failed
@@ -78,6 +81,9 @@ spec:
               securityContext: {{- include "kvstore.containerSecurity" . | nindent 16 }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
+                {{- if .Values.clusterKeySecret }}
+                {{- include "kvstore.keyMounts" . | nindent 16 }}
+                {{- end }}
                 {{- if .Values.backup.keySecret }}
                 - {name: backup-key, mountPath: /etc/kvstore-backup}
                 {{- end }}
@@ -86,6 +92,9 @@ spec:
                 {{- end }}
           volumes:
             - {name: backup, persistentVolumeClaim: {claimName: {{ $name }}}}
+            {{- if .Values.clusterKeySecret }}
+            {{- include "kvstore.keyVolumes" . | nindent 12 }}
+            {{- end }}
             {{- with .Values.backup.keySecret }}
             - {name: backup-key, secret: {secretName: {{ . }}}}
             {{- end }}

@@ -40,6 +40,9 @@ spec:
           command: [sh, -ec]
           args:
             - |
+              {{- if .Values.clusterKeySecret }}
+              {{- include "kvstore.logIn" . | nindent 14 }}
+              {{- end }}
               replicas={{ int .Values.replicas }}
               if ! members=$(kvctl member list); then
                 [ "$PRESENT_REPLICAS" ] && [ "$PRESENT_REPLICAS" -le $replicas ] || exit 1
@@ -53,7 +56,10 @@ spec:
           resources: {{ toJson . }}
           {{- end }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
-          {{- if .Values.tls.issuer }}
+          {{- if .Values.clusterKeySecret }}
+          volumeMounts: {{- include "kvstore.keyMounts" . | nindent 12 }}
+      volumes: {{- include "kvstore.keyVolumes" . | nindent 8 }}
+          {{- else if .Values.tls.issuer }}
           volumeMounts: [{name: certificate, mountPath: /etc/kvstore}]
       volumes:
         - {name: certificate, secret: {secretName: {{ .Release.Name }}-tls}}

@@ -54,7 +54,11 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [sh, -ec]
           args:
-            - | {{- .Files.Get "scripts/member.sh" | trim | nindent 14 }}
+            - |
+              {{- if .Values.clusterKeySecret }}
+              {{- include "kvstore.logIn" . | nindent 14 }}
+              {{- end }}
+              {{- .Files.Get "scripts/member.sh" | trim | nindent 14 }}
           env: {{- if .Values.restore }} &env{{ end }}
             {{- range include "kvstore.ownSettings" . | fromYamlArray }}
             {{- if not (hasKey $settings .name) }}
@@ -87,6 +91,9 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvstore}
             - {name: tmp, mountPath: /tmp}
+            {{- if .Values.clusterKeySecret }}
+            {{- include "kvstore.keyMounts" . | nindent 12 }}
+            {{- end }}
             {{- if .Values.backup.keySecret }}
             - {name: backup-key, mountPath: /etc/kvstore-backup}
             {{- end }}
@@ -137,6 +144,9 @@ spec:
       {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
+        {{- if .Values.clusterKeySecret }}
+        {{- include "kvstore.keyVolumes" . | nindent 8 }}
+        {{- end }}
         {{- if .Values.restore }}
         - {name: backup, persistentVolumeClaim: {claimName: {{ $name }}-backup}}
         {{- end }}
