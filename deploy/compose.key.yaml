@@ -1,8 +1,12 @@
-# Adds a cluster key to compose.yaml, from the first start on. The containers run with the group ID 10001:
+# Adds a cluster key to compose.yaml, from the first start on. The containers read it through the group 10001:
 #   kvstore key create ~/cluster.key && chmod 640 ~/cluster.key && sudo chgrp 10001 ~/cluster.key
 #   CLUSTER_KEY=~/cluster.key docker compose -f deploy/compose.yaml -f deploy/compose.key.yaml up --build
 #   kvstore key credentials ~/cluster.key root ~/root
 #   kvctl --endpoints "kvstores://127.0.0.1?credentials=$HOME/root" member list
+
+x-member: &member
+  secrets: [cluster-key]
+  group_add: ["10001"]
 
 x-cluster: &cluster
   KVSTORE_CLUSTER_KEY: /run/secrets/cluster-key
@@ -14,37 +18,37 @@ x-cluster: &cluster
 
 services:
   m1:
-    secrets: [cluster-key]
+    <<: *member
     environment:
       <<: *cluster
       KVSTORE_INITIAL_ADVERTISE_PEER_URLS: https://m1:2380
       KVSTORE_ADVERTISE_CLIENT_URLS: https://m1:2379
   m2:
-    secrets: [cluster-key]
+    <<: *member
     environment:
       <<: *cluster
       KVSTORE_INITIAL_ADVERTISE_PEER_URLS: https://m2:2380
       KVSTORE_ADVERTISE_CLIENT_URLS: https://m2:2379
   m3:
-    secrets: [cluster-key]
+    <<: *member
     environment:
       <<: *cluster
       KVSTORE_INITIAL_ADVERTISE_PEER_URLS: https://m3:2380
       KVSTORE_ADVERTISE_CLIENT_URLS: https://m3:2379
   m4:
-    secrets: [cluster-key]
+    <<: *member
     environment:
       <<: *cluster
       KVSTORE_INITIAL_ADVERTISE_PEER_URLS: https://m4:2380
       KVSTORE_ADVERTISE_CLIENT_URLS: https://m4:2379
   m5:
-    secrets: [cluster-key]
+    <<: *member
     environment:
       <<: *cluster
       KVSTORE_INITIAL_ADVERTISE_PEER_URLS: https://m5:2380
       KVSTORE_ADVERTISE_CLIENT_URLS: https://m5:2379
   new:
-    secrets: [cluster-key]
+    <<: *member
     environment:
       <<: *cluster
       KVSTORE_INITIAL_ADVERTISE_PEER_URLS: https://new:2380
