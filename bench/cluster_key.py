@@ -8,10 +8,11 @@ from bench.__main__ import event_loop
 from bench.clusters import cluster
 from bench.measure import Effort, Numbers, Scene, seed
 from bench.rows import MEASURES
-from bench.turns import TURN, TURNS, Turn, compare
+from bench.turns import Turn, compare
 
 ROW: Final = "user-put-50"
-EFFORT: Final = Effort(**TURN, seed=5000)
+TURNS: Final = 48  # fewer and longer than elsewhere, because each begins with the logins of all clients
+EFFORT: Final = Effort(seconds=0.5, warm_up=0.1, seed=5000)
 
 
 async def side(running: AsyncExitStack, *, cluster_key: bool) -> Turn:

@@ -80,7 +80,7 @@ def test_eight_commands_secure_three_members_and_two_add_a_fourth(site: Machines
 
 
 @pytest.mark.long
-def test_documented_steps_add_a_user_and_replace_the_key(site: Machines, quiet: Quiet) -> None:
+def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines, quiet: Quiet) -> None:
     site.paste("m1", "security#1-create-the-key")
     site.paste(ALL, "security#under-systemd")
     site.paste(ALL, "deploy#3-start")
@@ -102,6 +102,17 @@ def test_documented_steps_add_a_user_and_replace_the_key(site: Machines, quiet: 
             site.paste(name, "security#replace-the-key:2", THREE_HEALTHY, edits={"cluster.key new.key": keys})
     site.run("m1", "kvctl get shop/status", "open")
     site.run("m1", f"{shop} get shop/status || echo refused", "refused\n")
+
+    site.run("m1", "kvctl backup create /var/tmp/kvstore-backup.db")
+    for name in ("m2", "m3"):
+        shutil.copy(site.all["m1"].root / "var/tmp/kvstore-backup.db", site.all[name].root / "var/tmp")
+    site.paste(ALL, "backup-restore#restore-a-cluster")
+    site.run(ALL, "rm ~/*.key")
+    site.paste("m1", "security#1-create-the-key")
+    site.paste(ALL, "security#under-systemd")
+    site.paste(ALL, "backup-restore#restore-a-cluster:2", edits={"http://": "https://"})
+    site.paste("m1", "backup-restore#restore-a-cluster:3", THREE_HEALTHY)
+    site.run("m1", "kvctl get shop/status", "open")
     assert pasted(site) >= UNDER_SYSTEMD
 
 

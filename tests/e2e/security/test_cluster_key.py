@@ -2,6 +2,7 @@
 
 import itertools
 import ssl
+import struct
 import subprocess
 import sys
 import threading
@@ -21,6 +22,7 @@ from kvstore.member.cluster_key import CLIENT, FOREVER, SERVER, ClusterKey
 from kvstore.member.own_certificates import PEER_NAME
 from kvstore.rpc import ChannelTls, make_peer_channel
 from kvstore.server.members.leader_calls import ask_members
+from tests.jepsen.faults.clocks import library
 from tests.support.certificates import KeyFiles, serial_of
 from tests.support.cluster import Cluster, Member
 from tests.support.programs import shared_kvctl
@@ -43,7 +45,9 @@ def connect(members: list[Member], credentials: Path) -> SyncClient:
 
 
 def without_certificate(member: Member, files: KeyFiles, **login: str) -> SyncClient:
-    return SyncClient(member.client_url, tls=ChannelTls(ca_file=files.ca), timeout=WAIT_SECONDS, **login)
+    return SyncClient(
+        member.client_url, tls=ChannelTls(ca_file=files.ca), timeout=WAIT_SECONDS, dial_timeout=WAIT_SECONDS, **login
+    )
 
 
 @contextmanager
@@ -239,3 +243,21 @@ def test_backup_lacks_the_key_and_is_restored_with_a_new_one(tmp_path: Path) -> 
         assert root.get("a").kvs[0].value == b"b"
         with without_certificate(member, new_files) as client, pytest.raises(errors.ClientError, match="name is empty"):
             client.get("a")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("years", [-10, 10])
+def test_member_with_a_wrong_clock_stays_in_the_cluster_and_serves(tmp_path: Path, years: int) -> None:
+    files = KeyFiles(tmp_path)
+    skew = tmp_path / "skew"
+    skew.write_bytes(struct.pack("q", years * 365 * 86400 * 10**9))
+    with Cluster(3, tmp_path, tls=files) as cluster:
+        with connect(cluster.members, files.root) as root:
+            root.auth.user_change_password("root", "secret")
+        member = cluster.members[0]
+        member.stop()
+        member.environment |= {"LD_PRELOAD": str(library()), "SKEW_FILE": str(skew)}
+        member.start()
+        # A password, because the member checks the dates of a user's certificate by its own clock.
+        with without_certificate(member, files, user="root", password="secret") as client:
+            client.put("a", "b")
