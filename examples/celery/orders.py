@@ -14,6 +14,8 @@ app.conf.update(
     broker_url=url,
     result_backend=url,
     task_acks_late=True,
+    broker_transport_options={"global_keyprefix": "shop/"},
+    result_backend_transport_options={"global_keyprefix": "shop/"},
 )
 
 

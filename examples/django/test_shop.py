@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
+from copy import deepcopy
 from pathlib import Path
 
 import django
 import pytest
+from django.conf import settings
 from django.core.management import call_command
 from django.test import Client, override_settings
 
@@ -16,7 +18,8 @@ django.setup()  # pytest-django would do this
 
 @pytest.fixture
 def client(kvstore):
-    backend = {"BACKEND": "kvstore.contrib.django.KvstoreBackend", "OPTIONS": {"endpoints": kvstore}}
+    backend = deepcopy(settings.TASKS["default"])
+    backend["OPTIONS"]["endpoints"] = kvstore
     with override_settings(TASKS={"default": backend}):
         yield Client()
 

@@ -1,13 +1,15 @@
 // A consumer and a worker in Go, on one connection with etcd's client. docs/reference/wire-conventions.md says how to
 // run it.
 //
-// For each message of the topic "signups", it submits the task greet(name), runs that task as a worker, and signals the
+// For each message of the topic "shop.signups", it submits the task greet(name), runs that task as a worker, and signals the
 // greeting to the workflow run that the message's header "run" names.
 package main
 
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -41,6 +43,7 @@ func main() {
 	var err error
 	etcd, err = clientv3.New(clientv3.Config{
 		Endpoints:            os.Args[1:],
+		TLS:                  credentials(os.Getenv("CREDENTIALS")),
 		DialKeepAliveTime:    10 * time.Second,
 		DialKeepAliveTimeout: 5 * time.Second,
 	})
@@ -49,12 +52,27 @@ func main() {
 	}
 	tasks = pb.NewTasksClient(etcd.ActiveConnection())
 
-	group := &pb.Subscription{Name: "greeter", Pattern: "signups"}
+	group := &pb.Subscription{Name: "shop.greeter", Pattern: "shop.signups"}
 	if _, err := call(context.Background(), tasks.SetSubscription, &pb.TaskSetSubscriptionRequest{Subscription: group, Keep: true}); err != nil {
 		log.Fatal(err)
 	}
-	go serve("kvstore/subscription/greeter", consume)
-	serve("greetings", greet)
+	go serve("kvstore/subscription/shop.greeter", consume)
+	serve("shop.greetings", greet)
+}
+
+// credentials loads a folder of `kvstore key credentials`, whose certificate is the login. Without one, TLS is off.
+func credentials(folder string) *tls.Config {
+	if folder == "" {
+		return nil
+	}
+	pair, pairErr := tls.LoadX509KeyPair(folder+"/tls.crt", folder+"/tls.key")
+	ca, caErr := os.ReadFile(folder + "/ca.crt")
+	if err := errors.Join(pairErr, caErr); err != nil {
+		log.Fatal(err)
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(ca)
+	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}
 }
 
 // greet runs the task greet(name).
@@ -83,7 +101,7 @@ func consume(ctx context.Context, attempt *pb.TaskAttempt) (*pb.TaskCompleteRequ
 		return nil, err
 	}
 	// The id comes from the message, so a repeated attempt finds the task of the first one.
-	result, err := submitAndWait(ctx, &pb.Task{Id: "greet/" + attempt.Task.Id, Queue: "greetings", Name: "greet", Payload: payload})
+	result, err := submitAndWait(ctx, &pb.Task{Id: "greet/" + attempt.Task.Id, Queue: "shop.greetings", Name: "greet", Payload: payload})
 	if err != nil {
 		return nil, err
 	}

@@ -27,4 +27,4 @@ class Logins:
 
 
 def open_logins(endpoints: str) -> Logins:
-    return Logins(KvstoreStore(endpoints))
+    return Logins(KvstoreStore(endpoints, prefix="shop/sessions/"))

@@ -29,4 +29,5 @@ def pay(refund: Refund, store: BaseStore) -> None:
 
 def refund_agent(endpoints: str):
     builder = StateGraph(Refund).add_sequence([review, pay]).add_edge(START, "review")
-    return builder.compile(checkpointer=KvstoreSaver(endpoints), store=KvstoreStore(endpoints))
+    saver = KvstoreSaver(endpoints, prefix="shop/checkpoints/")
+    return builder.compile(checkpointer=saver, store=KvstoreStore(endpoints, prefix="shop/memories/"))

@@ -40,4 +40,4 @@ async def transfer(app: App, source: str, target: str, amount: int) -> None:
 async def forget_owner(client: Client, account: str) -> None:
     key = f"{PREFIX}{account}/{1:016}"
     await client.delete(key)
-    await client.erase_history(key)
+    await client.erase_history(key)  # only root may erase

@@ -14,7 +14,12 @@ URL = os.environ.get("KVSTORE_URL", "kvstore://127.0.0.1:2379")
 def create_app(storage_uri: str = URL) -> Flask:
     app = Flask(__name__)
     limiter = Limiter(
-        get_remote_address, app=app, storage_uri=storage_uri, strategy="sliding-window-counter", headers_enabled=True
+        get_remote_address,
+        app=app,
+        storage_uri=storage_uri,
+        storage_options={"key_prefix": "shop/limits/"},
+        strategy="sliding-window-counter",
+        headers_enabled=True,
     )
 
     @app.get("/search")

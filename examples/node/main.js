@@ -1,7 +1,8 @@
 // A consumer and a worker in Node.js, beside etcd's client etcd3. docs/reference/wire-conventions.md says how to run it.
 //
-// For each message of the topic "signups", it submits the task greet(name), runs that task as a worker, and signals the
+// For each message of the topic "shop.signups", it submits the task greet(name), runs that task as a worker, and signals the
 // greeting to the workflow run that the message's header "run" names.
+const { readFileSync } = require("node:fs");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { promisify } = require("node:util");
@@ -23,15 +24,19 @@ const { Tasks } = grpc.loadPackageDefinition(definitions).kvstore.v1;
 
 const endpoints = process.argv.slice(2);
 const grpcOptions = { "grpc.keepalive_time_ms": 10000, "grpc.keepalive_timeout_ms": 5000, "grpc.max_reconnect_backoff_ms": 1000 };
-const etcd = new Etcd3({ hosts: endpoints, grpcOptions });
-const members = endpoints.map((endpoint) => new Tasks(endpoint, grpc.credentials.createInsecure(), grpcOptions));
+// CREDENTIALS names a folder of `kvstore key credentials`, whose certificate is the login. Without one, TLS is off.
+const folder = process.env.CREDENTIALS;
+const [rootCertificate, privateKey, certChain] = folder ? ["ca.crt", "tls.key", "tls.crt"].map((name) => readFileSync(path.join(folder, name))) : [];
+const credentials = folder ? grpc.credentials.createSsl(rootCertificate, privateKey, certChain) : grpc.credentials.createInsecure();
+const etcd = new Etcd3({ hosts: endpoints, grpcOptions, credentials: folder ? { rootCertificate, privateKey, certChain } : undefined });
+const members = endpoints.map((endpoint) => new Tasks(endpoint, credentials, grpcOptions));
 
 /** An error that no retry can cure. */
 class InvalidInput extends Error {}
 
 async function main() {
-  await call("setSubscription", { subscription: { name: "greeter", pattern: "signups" }, keep: true });
-  await Promise.all([serve("kvstore/subscription/greeter", consume), serve("greetings", greet)]);
+  await call("setSubscription", { subscription: { name: "shop.greeter", pattern: "shop.signups" }, keep: true });
+  await Promise.all([serve("kvstore/subscription/shop.greeter", consume), serve("shop.greetings", greet)]);
 }
 
 /** Runs the task greet(name). */
@@ -52,7 +57,7 @@ async function consume({ task, change }, signal) {
   if (!headers.run) throw new InvalidInput('the message has no header "run"');
   const payload = Buffer.from(JSON.stringify([[body.toString()], {}]));
   // The id comes from the message, so a repeated attempt finds the task of the first one.
-  const result = await submitAndWait({ id: `greet/${task.id}`, queue: "greetings", name: "greet", payload }, signal);
+  const result = await submitAndWait({ id: `greet/${task.id}`, queue: "shop.greetings", name: "greet", payload }, signal);
   // The signal commits with the acknowledgement, so it is sent exactly once.
   return { keysTxn: { success: [{ requestSignal: { id: headers.run, name: "greeted", data: result } }] } };
 }

@@ -11,4 +11,10 @@ if django.VERSION < (6, 0):
     INSTALLED_APPS += ["django_tasks"]
 
 # Without the option "endpoints", the backend uses KVSTORE_ENDPOINTS, KVSTORE_URL, or else 127.0.0.1:2379.
-TASKS = {"default": {"BACKEND": "kvstore.contrib.django.KvstoreBackend", "OPTIONS": {"defaults": "0.7"}}}
+TASKS = {
+    "default": {
+        "BACKEND": "kvstore.contrib.django.KvstoreBackend",
+        "QUEUES": ["shop.invoices"],
+        "OPTIONS": {"defaults": "0.7", "prefix": "shop/django/"},
+    }
+}

@@ -6,7 +6,7 @@ except ImportError:  # before Django 6
     from django_tasks import task
 
 
-@task
+@task(queue_name="shop.invoices")
 def write_invoice(order: int) -> str:
     if order == 0:
         raise LookupError("there is no order 0")

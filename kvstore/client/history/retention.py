@@ -34,7 +34,7 @@ class HistoryRetention:
     first_time_ns: int  # Unix time of that revision, or 0 if it is unknown
     disk_bytes: int  # the size of the whole store on the serving member
     disk_full: timedelta | None  # the time until the disk is full at the current growth rate, or None for never
-    prefixes: Ages  # the maximum age by key prefix; `size` may prune these keys sooner
+    prefixes: Ages  # the maximum age by each key prefix that the user may read; `size` may prune these keys sooner
     whole_revision: int  # the oldest revision that is retained for all keys
     unread_size: int | None = None  # extra bytes allowed for unread messages; None if the member is too old
     kept: tuple[KeptHistory, ...] = ()  # the kept prefixes and topics that the user may read

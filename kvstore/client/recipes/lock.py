@@ -68,7 +68,8 @@ class Lock(LockBase):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if self._session.is_lost and not self._has_told_loss:
-            log.warning("the lock was lost before its block ended; another client may have held it", lock=self._name)
+            message = "the lock was lost before its block ended; another client may have held it"
+            log.warning(message, lock=self._name, reason=self._session._loss)
         await self._stack.aclose()
 
     @property

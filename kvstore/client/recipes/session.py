@@ -119,6 +119,12 @@ class Session:
         return self._kept.is_lost
 
     @property
+    def _loss(self) -> str:
+        """Why the lease was lost."""
+        error = self._kept._error if self._kept is not None else None
+        return "" if error is None else error.message
+
+    @property
     def _is_client_closed(self) -> bool:
         return self.client._pool.is_closed
 
@@ -146,7 +152,7 @@ class Session:
             # The work is still running, so the session was lost first.
             self._raise_if_client_closed()  # a closed client is the more precise error
             self._is_loss_seen = True
-            raise SessionExpired("the session expired while waiting")
+            raise SessionExpired(f"the session expired while waiting: {self._loss}")
         finally:
             task.cancel()
             lost.cancel()

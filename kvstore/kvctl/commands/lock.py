@@ -16,6 +16,7 @@ from kvstore.kvctl.session import NoTable, Session
 
 if TYPE_CHECKING:
     from kvstore.client import Lock
+    from kvstore.client.recipes.lock_queue import LockBase
 
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
@@ -23,8 +24,8 @@ STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 StopSignal: TypeAlias = "asyncio.Future[signal.Signals]"
 T = TypeVar("T")
 
-LOCK_LOST_MESSAGE: Final = "the lock was lost: kvctl could not renew its lease within --ttl"
-LEADERSHIP_LOST_MESSAGE: Final = "kvctl could not renew its lease in time: another candidate may now be the leader"
+LOCK_LOST_MESSAGE: Final = "the lock was lost: kvctl could not renew its lease"
+LEADERSHIP_LOST_MESSAGE: Final = "kvctl could not renew its lease: another candidate may now be the leader"
 
 
 @contextmanager
@@ -56,15 +57,15 @@ async def run_unless_stopped(stop_signal: StopSignal, work: Coroutine[Any, Any, 
     return await task
 
 
-async def _hold_until_stopped(stop_signal: StopSignal, lease_lost: Coroutine[Any, Any, None], message: str) -> None:
-    """Wait for a signal. If `lease_lost` completes first, raise Failure with the message."""
-    task = asyncio.create_task(lease_lost)
+async def _hold_until_stopped(stop_signal: StopSignal, held: "LockBase", message: str) -> None:
+    """Wait for a signal. If the lease is lost first, raise Failure with the message and the cause."""
+    task = asyncio.create_task(held.lost())
     try:
         await wait_for_any(task, stop_signal)
     finally:
         task.cancel()
     if not stop_signal.done():
-        raise Failure(message)
+        raise Failure(f"{message} ({held._session._loss})")
 
 
 async def wait_for_any(*futures: "asyncio.Future[Any]") -> None:
@@ -109,7 +110,7 @@ async def lock(
             else:
                 write_result(await session.client.get(acquired_lock.key), session.write_out)
                 flush()
-                await _hold_until_stopped(stop_signal, acquired_lock.lost(), LOCK_LOST_MESSAGE)
+                await _hold_until_stopped(stop_signal, acquired_lock, LOCK_LOST_MESSAGE)
     if code:
         raise typer.Exit(code)
 
@@ -134,7 +135,7 @@ async def run_locked(acquired_lock: "Lock", command: list[str], stop_signal: Sto
     if not exited.done():  # the lock was lost while the command was running
         terminate(process)
         await exited
-        raise Failure(LOCK_LOST_MESSAGE)
+        raise Failure(f"{LOCK_LOST_MESSAGE} ({acquired_lock._session._loss})")
     lost.cancel()
     code = exited.result()
     return code if code >= 0 else 128 - code  # asyncio reports death by signal N as -N
@@ -176,7 +177,7 @@ async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
             await run_unless_stopped(stop_signal, election.campaign(proposal))
             write_result(await session.client.get(election.key), session.write_out)
             flush()
-            await _hold_until_stopped(stop_signal, election.lost(), LEADERSHIP_LOST_MESSAGE)
+            await _hold_until_stopped(stop_signal, election, LEADERSHIP_LOST_MESSAGE)
 
 
 async def observe(session: Session, name: bytes) -> None:

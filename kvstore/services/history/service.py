@@ -96,9 +96,13 @@ class HistoryService(HistoryServicer):
         server = self._server
         store = server.store
         first = first_known(store)
+        budget = pb.HistoryBudget()
+        budget.CopyFrom(server.history.budget)
+        del budget.prefixes[:]
+        budget.prefixes.extend(rule for rule in server.history.budget.prefixes if self._may_read(who, rule.prefix))
         return pb.HistoryBudgetResponse(
             header=server.header_message(store.current_revision),
-            budget=server.history.budget,
+            budget=budget,
             is_default=not store.history.HasField("budget"),
             bytes=server.history.bytes,
             first_revision=first,
@@ -107,12 +111,12 @@ class HistoryService(HistoryServicer):
             disk_bytes=store.engine.size_bytes(),
             full_seconds=server.history.full_seconds(),  # the estimated time until the disk is full
             unread_bytes=server.history.unread_bytes,
-            kept=[kept for kept in store.history.kept if self._may_read(who, kept)],
+            kept=[kept for kept in store.history.kept if self._may_read(who, kept.prefix)],
             kept_bytes=store.kept.total_bytes,
         )
 
-    def _may_read(self, who: Identity, kept: pb.KeptPrefix) -> bool:
-        low, high = bounds_of(kept)
+    def _may_read(self, who: Identity, prefix: bytes) -> bool:
+        low, high = bounds_of(pb.KeptPrefix(prefix=prefix))
         return self._server.store.auth.refuse_read(who, low, high or _OPEN_END) is None
 
     async def Digest(self, request: pb.HistoryDigestRequest, context: Any) -> pb.HistoryDigestResponse:

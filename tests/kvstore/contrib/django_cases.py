@@ -38,6 +38,7 @@ from tests.kvstore.tasks.workers import working
 from tests.support.waiting import growing_timeouts, wait_for
 
 seen = []
+task_backends["default"].queues.add("default")  # the example has only a queue of its own
 
 PROJECT = """
 import django

@@ -1,8 +1,11 @@
 """Two teams on one member: each sees its own things, and both use the same ids and names."""
 
 import asyncio
+import sys
+from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import ExitStack, aclosing, closing
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -10,6 +13,7 @@ import pytest
 
 from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
 from kvstore.common.task_rules import qualified
+from kvstore.kvctl.main import SUBCOMMANDS
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import Task, TaskCancelRequest
@@ -60,7 +64,7 @@ def test_team_set_prints_only_what_it_changes(alone: Cluster, users: Clients) ->
     kvctl(alone, ROOT, "team", "set", "c", "nobody").failed(1, "no user nobody")
     assert "1 to 64 letters" in kvctl(alone, ROOT, "team", "set", "a.b").error
     assert users["root"].auth.status().revision == revision
-    assert [one.max_bytes for one in users["a"].quotas().prefixes] == [10**7] * 5
+    assert [one.max_bytes for one in users["a"].quotas().prefixes] == [10**7] * 6
 
 
 def test_lists_of_keys_changes_and_leases_omit_the_other_team(alone: Cluster, users: Clients) -> None:
@@ -85,6 +89,51 @@ def test_lists_of_keys_changes_and_leases_omit_the_other_team(alone: Cluster, us
     for team in "ba":
         users[team].put(f"{team}/live", "v")
     assert next(changes).event.kv.key == b"a/live"
+
+
+def test_no_list_or_policy_names_anything_of_another_team(alone: Cluster, users: Clients) -> None:
+    root = users["root"]
+    teams = ("ours", "theirs")
+    root.set_history_retention(prefixes={f"{team}/": timedelta(days=1) for team in teams})
+    for team in teams:
+        root.auth.user_add(team, "pw")
+        kvctl(alone, ROOT, "team", "set", team, team, "--max-bytes=1MB", "--max-rate=9999").ok()
+        root.keep_history(f"{team}/kept/")
+        root.tasks.set_queue(f"{team}.q", paused=True)
+        for command in (
+            f"put {team}/key v --ttl=1h",
+            f"stream append {team}/stream event",
+            f"topic publish {team}.news m",
+            f"subscription set {team}.group --topic={team}.news",
+            f"task submit f --queue={team}.q",
+            f"task schedule {team}-nightly f --every=1h --queue={team}.q",
+        ):
+            assert kvctl(alone, f"--user={team}:pw", *command.split()).code == 0, command
+
+    showing_own = ["history", "history state", "history retention", "quota list", "topic list", "subscription list"]
+    showing_own += ["task list", "task queue", "task schedule", "user get ours", "role get ours"]
+    others = [path for path in SUBCOMMANDS if path.endswith((" list", " status")) and path not in showing_own]
+    others += ["quota cluster", "auth workers", "peers", "user get theirs", "role get theirs"]
+    for command in (*showing_own, *others):
+        for form in ("simple", "json"):
+            printed = kvctl(alone, "--user=ours:pw", "-w", form, *command.split())
+            text = printed.out + printed.error.encode()
+            assert b"theirs" not in text, command
+            assert b64encode(b"theirs") not in text, command
+            if command in showing_own and form == "simple":
+                assert b"ours" in printed.ok(), command
+    assert len(root.history_retention().prefixes) == 2
+    for team in teams:
+        root.tasks.delete_schedule(f"{team}-nightly")
+
+
+def test_lock_that_loses_its_permission_says_so(alone: Cluster, users: Clients) -> None:
+    users["root"].auth.user_add("locker", "pw")
+    kvctl(alone, ROOT, "team", "set", "locks", "locker").ok()
+    revoke = [f"{sys.prefix}/bin/kvctl", f"--endpoints={alone.endpoints[0]}", ROOT, "user", "revoke-role"]
+    command = ["sh", "-c", '"$@" locker locks; exec sleep 1000', "-", *revoke]
+    held = kvctl(alone, "--user=locker:pw", "lock", "--ttl=9", "locks/a", "--", *command)
+    held.failed(1, "the lock was lost", "permission denied")
 
 
 def test_history_of_many_permissions_omits_the_keys_between_them(users: Clients) -> None:

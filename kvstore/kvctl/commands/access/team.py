@@ -60,7 +60,7 @@ async def team_set(
         typer.Option(min=0, max=COUNT_MAX, help="Open watches and streams of each of USERS, on each member."),
     ] = None,
 ) -> None:
-    """Give a team the keys under NAME/, and the queues, topics and subscriptions whose names begin with NAME and a dot.
+    """Give a team the keys and queues under NAME/, and the queues, topics and subscriptions named NAME.ANYTHING.
 
     Prints each change, and is safe to repeat. It revokes nothing, and limits that are not given stay unchanged. 0 means
     no limit. Requires root.
@@ -110,7 +110,8 @@ def _prefixes(team: str) -> list[bytes]:
     """
     keys = f"{team}/".encode()
     names = f"{team}.".encode()
-    return [keys, QUEUE_KEYS + names, TOPIC_KEYS + names, SUBSCRIPTION_KEYS + names, STREAM_KEYS + keys]
+    queues = [QUEUE_KEYS + names, QUEUE_KEYS + keys]  # Celery puts one prefix before both its keys and its queues
+    return [keys, *queues, TOPIC_KEYS + names, SUBSCRIPTION_KEYS + names, STREAM_KEYS + keys]
 
 
 async def _limit_users(
