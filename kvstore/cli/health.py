@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from kvstore.cli import etcd
 from kvstore.common.urls import ANY_HOSTS, is_secure, unix_path
+from kvstore.rpc.own_certificate import load_key_pair
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.flags import LOCAL_SECURE_CLIENT
 from kvstore.settings.tls import TlsFiles
@@ -74,7 +75,7 @@ def _tls_context(files: TlsFiles | None, environment: Mapping[str, str]) -> ssl.
     if files and files.client_auth:  # present kvctl's certificate if there is one, and otherwise the member's own
         cert = _kvctl_variable("CERT", environment) or files.cert_file
         key = _kvctl_variable("KEY", environment) or files.key_file
-        context.load_cert_chain(cert, key)
+        load_key_pair(context, Path(cert), Path(key), may_prompt=False)
     return context
 
 

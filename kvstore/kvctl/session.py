@@ -4,6 +4,7 @@ import asyncio
 import getpass
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
@@ -53,6 +54,9 @@ class Session:
         settings = self.settings
         if not settings.asks_for_tls:
             return None
+        if settings.cert is not None:
+            with suppress(OSError):  # any prompt for a passphrase comes now, before the timeouts begin
+                ChannelTls(cert_file=settings.cert, key_file=settings.key, verify=False).context()
         return ChannelTls(
             ca_file=settings.cacert,
             cert_file=settings.cert,

@@ -14,7 +14,7 @@ from kvstore.common.memory_budget import ResponseBudget
 from kvstore.member.diagnostics import open_raft_tracer
 from kvstore.member.exits import OnFatal
 from kvstore.member.read_failures import ReadFailureHandler
-from kvstore.member.tls import channel_tls, peer_port_tls
+from kvstore.member.tls import channel_tls, plain_peer_urls, server_tls
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.engine.cache_size import default_cache_bytes
 from kvstore.mvcc.store import StoreOptions
@@ -25,7 +25,7 @@ from kvstore.server.recovery.bootstrap import check_backups
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
 from kvstore.version import is_compiled
-from raft.transport.grpc import GrpcTransport, PeerIdentity
+from raft.transport.grpc import GrpcTransport, PeerIdentity, address_of
 
 log = structlog.get_logger("kvstore")
 
@@ -41,9 +41,12 @@ async def open_server(
     """Return the server and its data, or None if `stopping` is set first. Raises BootstrapError."""
     read_failures = ReadFailureHandler(config, on_fatal)
     store_options = _store_options(config, read_failures)
+    plain = [address_of(url) for url in plain_peer_urls(config)]
     peer_factories: dict[str, Any] = {
         "channel_factory": partial(make_peer_channel, front=rpc_implementation, tls=channel_tls(config.peer_tls)),
-        "server_factory": partial(make_peer_server, front=rpc_implementation, tls=peer_port_tls(config)),
+        "server_factory": partial(
+            make_peer_server, front=rpc_implementation, tls=server_tls(config.peer_tls), plain=plain
+        ),
     }
     opening = open_member(config, store_options=store_options, before_bootstrap=check_backups, **peer_factories)
     data = await _unless_stopped(opening, stopping)

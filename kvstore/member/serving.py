@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 
 from kvstore.gateway.ports import HttpPorts
-from kvstore.member import umask
+from kvstore.member import preflight, umask
 from kvstore.member.diagnostics import open_tracing
 from kvstore.member.exits import OnFatal
 from kvstore.member.opening import OpenedServer
@@ -98,7 +98,7 @@ class ServingMember:
         if not self._was_ever_published():
             # A new member's store may be far behind. Give it time to catch up before clients connect.
             await is_set_within(self._server.published, NEW_MEMBER_SECONDS)
-        if self._config.cluster_key is not None:
+        if self._config.requires_logins:
             await require_logins(self._server)
 
         urls = await self._rpc.start(list(self._config.listen_client_urls))
@@ -113,6 +113,7 @@ class ServingMember:
         )
 
         await self._server.published.wait()
+        preflight.warn_if_exposed(self._config, has_users=self._server.auth.is_on)
         on_ready()
         log.info("ready to serve client requests", client_urls=urls)
 

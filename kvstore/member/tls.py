@@ -8,7 +8,8 @@ import ssl
 
 import structlog
 
-from kvstore.common.urls import unix_path
+from kvstore.common.urls import is_secure, unix_path
+from kvstore.rpc.address import host_port
 from kvstore.rpc.certificate_policy import Allowed
 from kvstore.rpc.tls import ChannelTls, ServerTls, TlsVersions, reload_all
 from kvstore.settings.config import ServerConfig
@@ -40,15 +41,16 @@ def server_tls(files: TlsFiles | None) -> ServerTls | None:
     )
 
 
-def peer_port_tls(config: ServerConfig) -> ServerTls | None:
-    """Return the TLS configuration of the peer port.
+def plain_peer_urls(config: ServerConfig) -> list[str]:
+    """Return the peer listen URLs that do not use TLS.
 
-    With a certificate, a TCP port uses TLS even if its listen URL is http://, because peers may dial it with https://.
+    If none is https://, a TCP port still uses a certificate that is set, because peers may dial it with https://.
     """
-    has_only_unix_sockets = all(unix_path(url) for url in config.listen_peer_urls)
-    if has_only_unix_sockets:
-        return None
-    return server_tls(config.peer_tls)
+    urls = config.listen_peer_urls
+    secure = {host_port(url) for url in urls if is_secure(url)}
+    if secure or config.peer_tls is None or all(map(unix_path, urls)):
+        return [url for url in urls if host_port(url) not in secure]
+    return []
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
@@ -65,6 +67,7 @@ def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
         verify=not _is_self_signed(files),  # no CA can vouch for the peers' self-signed certificates
         allowed=Allowed(names=files.allowed_names, hosts=files.allowed_hosts),
         versions=_versions(files.protocol),
+        is_member=True,
     )
 
 
@@ -107,6 +110,8 @@ def _file_problem(tls: ServerTls, flag_prefix: str) -> str:
             f"--{flag_prefix}cert-file, --{flag_prefix}key-file and --{flag_prefix}trusted-ca-file must be "
             f"PEM files, whose key and certificate match: {error.reason or error}"
         )
+    except OSError as error:
+        return f"--{flag_prefix}key-file: {error}"
     try:
         tls.revoked()  # parses the revocation list
     except ValueError as error:

@@ -7,6 +7,7 @@ single server or channel.
 
 import logging
 import os
+from collections.abc import Container
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.rpc.address import host_port
@@ -111,17 +112,22 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
     return grpcio.channel(target, options or ChannelOptions())
 
 
-def make_peer_server(arguments: list[tuple[str, Any]], front: str | None = None, tls: ServerTls | None = None) -> Any:
-    """Create an unstarted server for the peer transport, with the interface and arguments of `grpc.aio.server`."""
+def make_peer_server(
+    arguments: list[tuple[str, Any]], front: str | None = None, tls: ServerTls | None = None, plain: Container[str] = ()
+) -> Any:
+    """Create an unstarted server for the peer transport, with the interface and arguments of `grpc.aio.server`.
+
+    `tls` applies to all of its addresses except those in `plain`.
+    """
     if _is_native(front):
         from kvstore.common.descriptors import Callers
         from kvstore.rpc.server.listener import Server
 
-        return Server(ServerOptions.of_grpc(arguments, tls), Callers.PEERS)
+        return Server(ServerOptions.of_grpc(arguments, tls), Callers.PEERS, plain)
 
     from kvstore.rpc.server import grpcio
 
-    return grpcio.peer_server(arguments, tls)
+    return grpcio.peer_server(arguments, tls, plain)
 
 
 def make_peer_channel(

@@ -9,6 +9,7 @@ certificate, so removing any CA closes all connections that were verified before
 """
 
 import ssl
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, final
@@ -21,6 +22,8 @@ from kvstore.rpc.lazy_log import LazyLogger
 log = LazyLogger(__name__)
 
 PEM_BEGIN: Final = b"-----BEGIN"
+LOG_SECONDS: Final = 60.0
+LOG_LINES_MAX: Final = 20  # about refused connections, in LOG_SECONDS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,8 +138,33 @@ class Admission:
         return self._allowed.refusal(certificate)
 
 
+@final
+class TlsRefusals:
+    """Counts refused connections. Logs each host and reason once in a while, so that a noisy host hides no other."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._logged: set[tuple[str, str]] = set()
+        self._forget_at = 0.0
+
+    def add(self, peer: Any, local: Any, reason: str) -> None:
+        """`peer` and `local` are the socket addresses of the connection's two ends."""
+        self.count += 1
+        if time.monotonic() >= self._forget_at:
+            self._forget_at = time.monotonic() + LOG_SECONDS
+            self._logged.clear()
+        host = peer[0] if isinstance(peer, tuple) else "local"
+        if (host, reason) not in self._logged and len(self._logged) < LOG_LINES_MAX:
+            self._logged.add((host, reason))
+            port = local[1] if isinstance(local, tuple) else local
+            log.warning("refused a connection", peer=str(peer), port=port, reason=reason, total=self.count)
+
+
+TLS_REFUSALS: Final = TlsRefusals()  # of all ports of this process
+
+
 def _admit_or_log(transport: Any, reason: str) -> bool:
     """Return True if there is no reason to refuse the connection. Otherwise log the refusal."""
     if reason:
-        log.warning("refused a connection", peer=str(transport.get_extra_info("peername")), reason=reason)
+        TLS_REFUSALS.add(transport.get_extra_info("peername"), transport.get_extra_info("sockname"), reason)
     return not reason

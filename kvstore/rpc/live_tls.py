@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn, final
 
 from kvstore.rpc.certificate_policy import Admission, read_revoked
 from kvstore.rpc.lazy_log import LazyLogger
+from kvstore.rpc.own_certificate import Expiry
 from kvstore.rpc.tls import ALPN, RELOADABLE, ChannelTls, FileStamp, ServerTls, stamp_of
 
 log = LazyLogger(__name__)
@@ -54,6 +55,8 @@ class LiveTls:
             self._ca_file = tls.ca_file
             self._make_context = tls.context
             self.admission = Admission(tls.allowed)
+        is_member = isinstance(tls, ServerTls) or tls.is_member
+        self._expiry = Expiry(tls.cert_file) if is_member and tls.cert_file else None
         self._files = (tls.cert_file, tls.key_file, self._ca_file, tls.crl_file)
         self._loaded_stamp: FileStamp = ()  # identifies the versions of the files in use
         self._logged_error = ""  # the last error that was logged
@@ -68,6 +71,8 @@ class LiveTls:
         trusted = _read_trusted(self._ca_file)
         context = self._make_context()
         revoked = read_revoked(self.tls.crl_file) if self.tls.crl_file is not None else frozenset()
+        if self._expiry is not None:
+            self._expiry.update()
 
         self._loaded_stamp = stamp
         self.context.current = context
@@ -76,6 +81,8 @@ class LiveTls:
     def load_if_changed(self) -> bool:
         """Reload the files if they have changed, and return whether they had. Raises the same errors as `load`."""
         self.admission.forget_closed()
+        if self._expiry is not None:
+            self._expiry.warn_if_passed()
         if stamp_of(self._files) == self._loaded_stamp:
             return False
         self.load()

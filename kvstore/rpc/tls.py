@@ -14,6 +14,7 @@ from weakref import WeakSet
 from kvstore.common.urls import is_secure
 from kvstore.rpc.certificate_policy import Allowed, read_revoked
 from kvstore.rpc.lazy_log import LazyLogger
+from kvstore.rpc.own_certificate import Expiry, load_key_pair
 
 log = LazyLogger(__name__)
 
@@ -45,9 +46,9 @@ def reload_all() -> str:
 def client_context(cafile: Path | None = None) -> ssl.SSLContext:
     """Return a client context that behaves the same on all Python versions. `cafile` defaults to the system CAs."""
     context = ssl.create_default_context(cafile=cafile)
-    # Clear two flags that Python 3.13 sets. STRICT refuses certificates that etcd accepts, such as those that `openssl
-    # req` makes by default. PARTIAL_CHAIN accepts chains that do not end at a root CA.
-    context.verify_flags &= ~(ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN)
+    # Python 3.13 sets STRICT, which refuses certificates that etcd accepts, such as those that `openssl req` makes.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, a trusted CA need not be a root
     return context
 
 
@@ -111,9 +112,10 @@ class ServerTls:
 
     def load(self, context: ssl.SSLContext) -> None:
         """Load the files into a context. CAs that the context already trusts stay trusted."""
-        context.load_cert_chain(self.cert_file, self.key_file)
+        load_key_pair(context, self.cert_file, self.key_file, may_prompt=False)
         if self.client_ca_file is not None:
             context.load_verify_locations(self.client_ca_file)
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             context.verify_mode = ssl.CERT_REQUIRED if self.client_auth else ssl.CERT_OPTIONAL
 
     def revoked(self) -> frozenset[int]:
@@ -137,6 +139,8 @@ class ServerTls:
         import grpc
 
         stamp = self.stamp()
+        expiry = Expiry(self.cert_file)
+        expiry.update()
 
         def renewed() -> Any:
             """Return a new certificate configuration, or None to make grpcio keep the current one."""
@@ -147,7 +151,8 @@ class ServerTls:
                     return None
                 self.context()  # raises if the key does not match the certificate
                 configuration = self._grpc_configuration()
-            except (OSError, ssl.SSLError) as error:
+                expiry.update()
+            except (OSError, ValueError) as error:
                 log.warning("new certificates cannot be read; keeping the previous ones", reason=str(error))
                 return None
             stamp = new_stamp
@@ -175,6 +180,7 @@ class ChannelTls:
     allowed: Allowed = field(default_factory=Allowed)  # the certificate must also have one of these names
     versions: TlsVersions = field(default_factory=TlsVersions)
     crl_file: Path | None = None  # a certificate revocation list; only the native implementation checks it
+    is_member: bool = False  # a member never prompts for a passphrase, and checks the expiry of its certificate
 
     def __post_init__(self) -> None:
         for name in ("ca_file", "cert_file", "key_file", "crl_file"):
@@ -190,7 +196,7 @@ class ChannelTls:
         self.versions.apply(context)
         context.set_alpn_protocols(["h2"])
         if self.cert_file is not None:
-            context.load_cert_chain(self.cert_file, self.key_file)
+            load_key_pair(context, self.cert_file, self.key_file, may_prompt=not self.is_member)
         if not self.verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

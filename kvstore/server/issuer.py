@@ -10,7 +10,6 @@ documents may have at most 1 MiB and 100 keys.
 
 import asyncio
 import json
-import ssl
 from functools import partial
 from http.client import HTTPException
 from pathlib import Path
@@ -24,6 +23,7 @@ from kvstore.auth.settings import OidcOptions
 from kvstore.common import timeouts
 from kvstore.common.fsync import replace_durably
 from kvstore.errors import NOT_APPLIED, Code, KvError
+from kvstore.rpc.tls import client_context
 from kvstore.server.background import is_set_within
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
@@ -194,16 +194,10 @@ def _download(options: OidcOptions, url: str) -> bytes:
             raise ValueError(f"{options.token_file} must hold one line")
         headers["Authorization"] = f"Bearer {token}"
 
-    # Strict verification is turned off so that, as on a member's ports, a CA certificate needs no keyUsage extension.
-    # Our own `client_context` is not used, because it refuses a CA file that has only an intermediate CA. Python's
-    # default context accepts such a file from 3.13 on, and existing configurations may rely on that.
-    context = ssl.create_default_context(cafile=options.ca_file)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-
     # This opener follows no redirects, which could take the bearer token elsewhere.
     opener = request.OpenerDirector()
     opener.add_handler(request.ProxyHandler())
-    opener.add_handler(request.HTTPSHandler(context=context))
+    opener.add_handler(request.HTTPSHandler(context=client_context(options.ca_file)))
     with opener.open(request.Request(url, headers=headers), timeout=FETCH_SECONDS) as response:
         if response.status != 200:
             raise ValueError(f"HTTP status {response.status}")

@@ -3,7 +3,7 @@
 from typing import Final
 from urllib.parse import urlsplit
 
-from kvstore.common.urls import ANY_HOSTS, is_secure, unix_path
+from kvstore.common.urls import ANY_HOSTS, unix_path
 from kvstore.settings.values import Values
 
 CLIENT_LISTENERS: Final = ("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls")
@@ -55,9 +55,6 @@ def check_listeners(values: Values) -> None:
                 raise values.error(flag, f"{url} is already used by --{flag_by_address[address]}")
             flag_by_address[address] = flag
 
-    uses_tls = [is_secure(url) for url in values.urls("listen-peer-urls")]
-    if any(uses_tls) and not all(uses_tls):
-        raise values.error("listen-peer-urls", "give either http:// or https:// URLs, not both")
     for url in values.urls("listen-metrics-urls"):
         if url.startswith("unixs://"):  # TLS on this port checks the client's IP address, which a Unix socket lacks
             raise values.error("listen-metrics-urls", f"{url}: TLS is not possible there; use unix://")

@@ -189,7 +189,7 @@ class TlsFlags:
             # The metrics port exists for probes and scrapers without a certificate, so it usually has no TLS.
             if is_secure(url) or flag == "listen-metrics-urls":
                 continue
-            if self._side is PEER and url.startswith("http://"):
+            if self._side is PEER and url.startswith("http://") and not self._secure_listeners:
                 note = f"--{flag}: {url} uses TLS because of --peer-cert-file, so its peers need an https:// URL for it"
             else:
                 note = f"--{flag}: {url} does not use TLS, so --{self._cert_flag} has no effect there"

@@ -96,7 +96,7 @@ SERVER_OPTIONS: Final[Arguments] = [
 
 
 # A ServerFactory returns an object like an unstarted grpc.aio.Server, and a ChannelFactory one like a channel to a
-# peer's URL. They supply the certificates for https:// URLs. A server uses TLS on all of its ports, or on none.
+# peer's URL. They supply the certificates for https:// URLs. A server knows which of its addresses use TLS.
 ServerFactory: TypeAlias = Callable[[Arguments], Any]
 ChannelFactory: TypeAlias = Callable[[str, Arguments], Any]
 Traffic: TypeAlias = Callable[[NodeId, list[Message], int], None]  # the peer, the messages of a frame, and its size
@@ -129,10 +129,7 @@ def address_of(url: str) -> str:
 
 def _check_schemes(listen_urls: list[str], server_factory: ServerFactory) -> None:
     """Check that the server can give each URL the TLS that its scheme promises. Raises ConfigError."""
-    uses_tls = {url.startswith("https://") for url in listen_urls}
-    if len(uses_tls) > 1:
-        raise ConfigError("the peer port must use TLS on all of its addresses or on none")
-    if any(uses_tls) and server_factory is default_server:
+    if any(url.startswith("https://") for url in listen_urls) and server_factory is default_server:
         raise ConfigError("https:// needs a server_factory with a certificate")
 
 
@@ -158,7 +155,7 @@ class GrpcTransport(Transport):
         is called for each incoming and outgoing connection whose cluster and node IDs match. `on_refused` is called on
         the loop, once for each new reason.
 
-        Raises ConfigError if `listen_urls` mix http:// and https://, or contain https:// without a `server_factory`.
+        Raises ConfigError if `listen_urls` contain https:// without a `server_factory`.
         """
         _check_schemes(listen_urls, server_factory)
         self.identity = identity

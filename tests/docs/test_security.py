@@ -1,6 +1,7 @@
 """Every block of docs/operations/security.md works when it is pasted alone into a new shell."""
 
 import ipaddress
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,7 @@ ALL = "m1 m2 m3"
 BLOCKS = {name.removeprefix("security#"): text for name, text in page_blocks().items() if name.startswith("security#")}
 FROM_NOTHING = {"1-create-the-key", "2-start-the-members", "3-connect", "add-a-member"}
 UNDER_SYSTEMD = {"under-systemd", "replace-the-key", "replace-the-key:2", "permissions", "connect-from-python"}
+MOVE = {"move-a-running-cluster-to-tls", "move-a-running-cluster-to-tls:2", "move-a-running-cluster-to-tls:3"}
 PYTHON_GET = """python -c 'from kvstore.client import SyncClient
 with SyncClient(timeout=30) as client: print(client.get("color").kvs[0].value)'"""
 CONSUME_AS_SHOP = """python - <<PROGRAM
@@ -116,6 +118,32 @@ def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines,
     assert pasted(site) >= UNDER_SYSTEMD
 
 
+@pytest.mark.long
+def test_documented_steps_move_a_running_cluster_to_the_key(site: Machines, quiet: Quiet) -> None:
+    quiet.begin_faults()  # the members warn that they lack TLS, and restart
+    site.paste(ALL, "deploy#2-configure")
+    site.paste(ALL, "deploy#3-start")
+    site.run("m1", f"{HEALTHY}; kvctl put color green")
+    site.run("m1", "grep -c 'beyond loopback' $MACHINE/journal", r"\A1\n")
+
+    site.paste("m1", "security#1-create-the-key")
+    for name in ALL.split():
+        site.paste(name, "security#move-a-running-cluster-to-tls", THREE_HEALTHY)
+    site.paste("m1", "security#move-a-running-cluster-to-tls:2")
+    site.run("m1", "kvctl get color", "green")
+
+    connect = re.sub(r"10\.0\.0\.\d", r"\g<0>:2479", BLOCKS["3-connect"])
+    site.run(ALL, "rm ~/.config/kvctl.yaml")
+    site.run("m1", connect + BLOCKS["permissions"])
+    site.run("m1", connect + BLOCKS["authentication-and-rbac"], "Authentication Enabled", typed="pw\npw\n")
+    site.run("m1", f"{connect}kvctl auth disable; kvctl auth enable")
+    for name in ALL.split():
+        site.run(name, connect + BLOCKS["move-a-running-cluster-to-tls:3"], THREE_HEALTHY)
+    site.run("m1", f"{connect}kvctl member list", r"(.* https://\S+:2480, https://\S+:2479, false\n){3}")
+    site.run("m1", f"{connect}kvctl get color", "green")
+    site.run(ALL, "grep -c http: /etc/kvstore/kvstore.env || true", r"\A0\n")
+
+
 def test_documented_steps_use_an_own_ca_and_reset_the_password(tmp_path: Path, quiet: Quiet) -> None:
     quiet.allow("Can not control echo", "Password input may be echoed")  # the test types without a terminal
     authority = Authority(tmp_path, "ca")
@@ -142,4 +170,4 @@ def test_documented_steps_use_an_own_ca_and_reset_the_password(tmp_path: Path, q
         site.paste("m2", "security#reset-a-password:2", "Password updated", typed="new\nnew\n")
         site.paste("m2", "security#reset-a-password:3")
         site.run("admin", "until kvctl --user root:new put color green; do sleep 1; done", "OK")
-    assert pasted(site) == BLOCKS.keys() - FROM_NOTHING - UNDER_SYSTEMD
+    assert pasted(site) == BLOCKS.keys() - FROM_NOTHING - UNDER_SYSTEMD - MOVE

@@ -142,3 +142,20 @@ async def test_wrong_clock_isolates_no_member(tmp_path: Path, monkeypatch: pytes
         assert not renewal.done()
         await asyncio.sleep(0)
     renewal.cancel()
+
+
+def test_only_a_member_with_data_may_keep_plain_urls(tmp_path: Path) -> None:
+    settings = {
+        "cluster-key": "a",
+        "data-dir": str(tmp_path),
+        "listen-client-urls": "http://127.0.0.1:1,https://127.0.0.1:2",
+        "advertise-client-urls": "http://127.0.0.1:1",
+        "listen-peer-urls": "http://127.0.0.1:3,https://127.0.0.1:4",
+    }
+    with pytest.raises(SettingsError, match="use https://"):
+        resolve(settings, {})
+    (tmp_path / "member.json").write_text('{"bootstrapped": true}')
+    assert not resolve(settings, {}).requires_logins
+    assert resolve(settings | {"listen-client-urls": "https://127.0.0.1:2"}, {}).requires_logins
+    with pytest.raises(SettingsError, match="listens for peers on https://"):
+        resolve(settings | {"listen-peer-urls": "http://127.0.0.1:3"}, {})

@@ -251,10 +251,6 @@ def test_tls_flags_resolve_to_client_and_peer_tls_files(
         ({"trusted-ca-file": "a"}, "--trusted-ca-file: certificates are not checked"),
         ({"client-cert-auth": "maybe"}, "'maybe' is neither true nor false"),
         (
-            {**PEER_PAIR, "listen-peer-urls": "https://127.0.0.1:2,http://127.0.0.1:4"},
-            "--listen-peer-urls: give either http:// or https:// URLs",
-        ),
-        (
             {"listen-metrics-urls": "http://localhost:2379"},
             "--listen-metrics-urls: http://localhost:2379 is already used by --listen-client-urls",
         ),

@@ -19,7 +19,8 @@ from kvstore.client.calls.sick.hangs import HangDetector
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
 from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable
 from kvstore.common import timeouts
-from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
+from kvstore.common.urls import is_secure
+from kvstore.errors import AUTH_OLD_REVISION, USER_EMPTY, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
 from kvstore.pb.rpc_pb2 import StatusRequest
@@ -273,7 +274,9 @@ class Connection:
                 if self._credentials is not None and self._credentials.refused(error):
                     may_repeat = have_roles_changed or repeats < self._credentials.renewals_max
                 else:
-                    may_repeat = have_roles_changed and repeats < REPEATS_WITHOUT_LOGIN_MAX
+                    # A member ignores a certificate while authentication is off, which may have ended during the call.
+                    may_be_ignored = error == USER_EMPTY and is_secure(self.url)
+                    may_repeat = (have_roles_changed or may_be_ignored) and repeats < REPEATS_WITHOUT_LOGIN_MAX
                 if not may_repeat:
                     raise
                 if have_roles_changed and _now() >= deadline:

@@ -1,4 +1,4 @@
-"""The metric of when the member's certificates expire."""
+"""The metrics of TLS: when the member's certificates expire, and how many connections it has refused."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from prometheus_client.metrics_core import Metric
 
-from kvstore.gateway.metrics.families import gauges
+from kvstore.gateway.metrics.families import counter, gauges
+from kvstore.rpc.certificate_policy import TLS_REFUSALS
 from kvstore.settings.config import ServerConfig
 
 if TYPE_CHECKING:
@@ -19,6 +20,9 @@ def certificate_metrics(config: ServerConfig) -> Iterable[Metric]:
         "Expiry of the certificate in this file as a Unix time. For a CA file, that of the CA that expires first.",
         ("file",),
         valid_until(config),
+    )
+    yield counter(
+        "kvstore_tls_refused_total", "Connections whose TLS handshake or certificate was refused.", TLS_REFUSALS.count
     )
 
 

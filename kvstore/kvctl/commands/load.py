@@ -219,11 +219,12 @@ def resident_bytes(settings: Settings) -> float:
 
     context = None
     if url.startswith("https://"):
+        from kvstore.rpc.own_certificate import load_key_pair
         from kvstore.rpc.tls import client_context
 
         context = client_context(settings.cacert)
         if settings.cert is not None:
-            context.load_cert_chain(settings.cert, settings.key)
+            load_key_pair(context, settings.cert, settings.key, may_prompt=True)
         if settings.insecure_skip_tls_verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

@@ -22,6 +22,7 @@ USER_AGENT: Final = b"grpc-python-kvstore/1"
 _ABANDONED: Final = "the connection attempt was abandoned"
 _USE_TLS_HINT: Final = "; if the port serves TLS, use https:// or kvstores://"
 _USE_PLAIN_HINT: Final = "; if the port serves no TLS, use http:// or kvstore://"
+_REFUSED_HINT: Final = "; if the member refused this client's certificate, its log says why"
 
 
 class Disconnected(ConnectionError):
@@ -101,8 +102,8 @@ class Dialer:
     def explain_failure(self, error: Exception) -> str:
         """Return gRPC's text for a failed attempt, with a hint if client and server may disagree about TLS."""
         text = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_describe_failure(error)}"
-        if self._tls is None and isinstance(error, Disconnected):
-            return text + _USE_TLS_HINT
+        if isinstance(error, Disconnected):
+            return text + (_USE_TLS_HINT if self._tls is None else _REFUSED_HINT)
         if self._tls is not None and isinstance(error, ConnectionResetError):
             return text + _USE_PLAIN_HINT
         return text

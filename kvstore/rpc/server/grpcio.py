@@ -7,7 +7,7 @@ grpc.aio looks for the handler of a call in this order:
 3. UnknownMethods, which responds with UNIMPLEMENTED.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Any, Final, final
 
@@ -32,17 +32,21 @@ from kvstore.rpc.tls import ServerTls
 CONNECTION_LIMIT_ARGUMENT: Final = "grpc.max_allowed_incoming_connections"  # applies to each listening address
 
 
-def peer_server(arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> grpc.aio.Server:
+def peer_server(
+    arguments: list[tuple[str, Any]], tls: ServerTls | None = None, plain: Container[str] = ()
+) -> grpc.aio.Server:
     """Return a plain grpc.aio server for the traffic between members."""
     descriptor_allowance = lend_to_grpcio(Callers.PEERS)
     server = grpc.aio.server(options=[*arguments, (CONNECTION_LIMIT_ARGUMENT, descriptor_allowance)])
     if tls is not None:
         # The peer transport always calls add_insecure_port, so that method is replaced by one that uses TLS.
-        server.add_insecure_port = partial(_add_secure_port, server, tls)  # type: ignore[method-assign]
+        server.add_insecure_port = partial(_add_port, server, tls, plain)  # type: ignore[method-assign]
     return server
 
 
-def _add_secure_port(server: grpc.aio.Server, tls: ServerTls, address: str) -> int:
+def _add_port(server: grpc.aio.Server, tls: ServerTls, plain: Container[str], address: str) -> int:
+    if address in plain:
+        return type(server).add_insecure_port(server, address)
     return server.add_secure_port(address, tls.grpc_credentials())
 
 

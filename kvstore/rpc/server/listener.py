@@ -9,7 +9,7 @@ A connection reaches the server in three steps:
 
 import asyncio
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, final
 
@@ -48,14 +48,16 @@ class _Details(grpc.HandlerCallDetails):
 class Server:
     """Add methods and ports, and then call `start`. `shared` is the state that all connections share."""
 
-    def __init__(self, options: ServerOptions, callers: Callers = Callers.CLIENTS) -> None:
+    def __init__(self, options: ServerOptions, callers: Callers = Callers.CLIENTS, plain: Container[str] = ()) -> None:
         """Call this on the loop that will run the server.
 
         `callers` says who connects. When file descriptors run short, clients are refused before peers.
+        `plain` has the addresses to which `options.tls` does not apply.
         """
         self.shared = ServerState(options, self._find_method)
         self._options = options
         self._callers = callers
+        self._plain = plain
         self._loop = self.shared.loop
 
         self._methods: dict[bytes, Method] = {}  # by path, as registered
@@ -94,7 +96,7 @@ class Server:
 
         Despite the name, the port uses TLS if the server's options enable it, so callers need to know only the address.
         """
-        return self.add_port(address, self._options.tls)
+        return self.add_port(address, None if address in self._plain else self._options.tls)
 
     def add_secure_port(self, address: str, credentials: ServerTls) -> int:
         return self.add_port(address, credentials)

@@ -20,6 +20,7 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
+from kvstore.common.urls import is_secure
 from kvstore.errors import NO_LEADER, NOT_LEADER, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb.command_pb2 import Invitation
 from kvstore.pb.peer_pb2 import JoinRequest, JoinResponse, MemberView
@@ -111,8 +112,9 @@ class Admission:
 
     def _require_peer_certificate(self) -> None:
         """Refuse a new member without a token, unless the peer port has verified its certificate."""
-        tls = self._replica.config.peer_tls
-        if tls is None or not tls.client_auth:
+        config = self._replica.config
+        tls = config.peer_tls
+        if tls is None or not tls.client_auth or not all(map(is_secure, config.listen_peer_urls)):
             raise _refused(
                 "clients must authenticate, so a new member must present a certificate or a token too; "
                 "`kvctl member invite` prints a token for its --join-token"

@@ -167,8 +167,9 @@ async def _explain_failure(url: str, error: KvError, channel_factory: ChannelFac
             "`kvctl member list -w table`"
         )
     if error.code is Code.UNAVAILABLE and not await look((url,), channel_factory):
-        certificate = ", or one side rejects the other's certificate" if is_secure(url) else ""
-        return f"no member is reachable there{certificate}"
+        if is_secure(url):
+            return "no member is reachable there, or one side rejects the other's certificate; that member logs why"
+        return "no member is reachable there, or it uses TLS, which needs --cluster-key or --peer-cert-file here too"
     return error.message.removeprefix("kvstore: ")
 
 

@@ -1,6 +1,7 @@
 """Real members with --cluster-key: whom they refuse, and how certificates and the key change under load."""
 
 import itertools
+import re
 import ssl
 import struct
 import subprocess
@@ -25,6 +26,7 @@ from kvstore.server.members.leader_calls import ask_members
 from tests.jepsen.faults.clocks import library
 from tests.support.certificates import KeyFiles, serial_of
 from tests.support.cluster import Cluster, Member
+from tests.support.ports import free_ports
 from tests.support.programs import shared_kvctl
 from tests.support.waiting import WAIT_SECONDS, wait_for
 
@@ -93,6 +95,50 @@ def member_certificate(files: KeyFiles) -> Path:
     path = files.key.with_suffix(".member")
     path.write_bytes(b"".join(ClusterKey(files.key).issue(PEER_NAME, FOREVER, [SERVER, CLIENT], [PEER_NAME])))
     return path
+
+
+def check_refusals(member: Member, reason: str, count: int) -> None:
+    """The member has counted at least so many refusals, and has logged this reason once."""
+    [flag] = [flag for flag in member.arguments if flag.startswith("--listen-metrics-urls=")]
+
+    def counted() -> float:
+        with urlopen(f"{flag.partition('=')[2]}/metrics", timeout=WAIT_SECONDS) as response:
+            return float(re.findall(r"\nkvstore_tls_refused_total (.*)", response.read().decode())[0])
+
+    wait_for(lambda: counted() >= count and reason in member.log(), member.log)
+    [line] = [line for line in member.log().splitlines() if reason in line]
+    print(f"{counted():.0f} counted; {line}")
+
+
+@pytest.mark.long
+async def test_each_refusal_is_counted_and_logged_once(tmp_path: Path) -> None:
+    files = KeyFiles(tmp_path)
+    replaced = files.credentials("root").rename(tmp_path / "replaced")
+    files.key.write_bytes(KeyFiles(tmp_path, "new").key.read_bytes())
+    files.credentials("root")
+    with Cluster(
+        1, tmp_path, tls=files, flags=[f"--listen-metrics-urls=http://127.0.0.1:{free_ports(1)[0]}"]
+    ) as cluster:
+        [member] = cluster.members
+        count = 0
+        for reason, tls in (("does not use TLS", None), ("did not trust this member's", KeyFiles(tmp_path, "other"))):
+            joiner = Cluster(1, tmp_path / f"joiner-{count}", tls=tls).join_member(member)
+            try:
+                wait_for(lambda joiner=joiner: joiner.log().count("cannot join yet") >= 2, joiner.log)
+            finally:
+                joiner.stop()
+            count += 4  # each attempt makes two calls
+            check_refusals(member, reason, count)
+
+        for _ in range(5):
+            assert not await is_peer(member, files.ca, files.root / "tls.crt", files.root / "tls.key")
+        check_refusals(member, "(common name: root) has none of the allowed names", count + 5)
+
+        leaked = ChannelTls(ca_file=files.ca, cert_file=replaced / "tls.crt", key_file=replaced / "tls.key")
+        for _ in range(5):
+            with SyncClient(member.client_url, tls=leaked) as client, pytest.raises(errors.Unavailable):
+                client.get("a", timeout=1)
+        check_refusals(member, "its certificate is not trusted", count + 10)
 
 
 def test_anonymous_calls_are_refused_from_the_very_first_start(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ import pytest
 from kvstore.client import txn
 from kvstore.client.calls import endpoint
 from kvstore.client.errors import DeadlineExceeded, Unauthenticated
-from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN
+from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, USER_EMPTY
 from tests.kvstore.client.keyed_member import Member, answer, connect, fail
 
 
@@ -14,6 +14,14 @@ async def test_login_is_retried_if_roles_change_during_it() -> None:
         member.logins = [fail(AUTH_OLD_REVISION)] * 3
         await client.put("key")
         assert not member.logins
+
+
+async def test_call_over_tls_is_repeated_if_authentication_is_turned_on_during_it() -> None:
+    async with Member(fail(USER_EMPTY), answer) as member, connect(member) as client:
+        connection = client._pool.pick()
+        stub = connection.kv
+        connection.url = "https://member"
+        await connection.call_with_login(lambda: stub.Put(txn.put("key")), timeout=30)
 
 
 async def test_attempt_times_out_if_roles_change_until_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:

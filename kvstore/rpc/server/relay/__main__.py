@@ -172,6 +172,7 @@ def _listen(member: Member, config: RelayConfig, port_index: int, live_tls: Live
         tls=live_tls,
         handshake_seconds=config.handshake_seconds,
         warn=member.warn,
+        on_tls_refusal=lambda *refusal: member.send(link.REFUSED, link.NO_CONNECTION, refusal),
     )
 
 

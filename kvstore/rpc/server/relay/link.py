@@ -22,6 +22,7 @@ OPENED: Final = 1  # the value is the index of the listening port, and the conne
 WRITTEN: Final = 2  # the value is the number of bytes that have been forwarded to the client
 LOST: Final = 3  # the client's connection has closed
 WARNING: Final = 9  # for the member's log; the value has the event and its fields
+REFUSED: Final = 10  # a TLS handshake has failed; the value has the arguments of TlsRefusals.add
 # From the member
 READING: Final = 4  # the value says whether the relay should read from the client
 CLOSE: Final = 5

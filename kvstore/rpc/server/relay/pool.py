@@ -16,10 +16,12 @@ from typing import Any, Final, NamedTuple, final
 
 import structlog
 
+from kvstore.rpc.certificate_policy import TLS_REFUSALS
 from kvstore.rpc.server.relay.link import (
     DATA,
     NO_CONNECTION,
     OPENED,
+    REFUSED,
     RELOAD,
     STOP_LISTENING,
     WARNING,
@@ -65,6 +67,8 @@ class _Relay(Link):
                     self._opened(connection_id, *value)
                 elif kind == WARNING:
                     log.warning(**value, process="relay")
+                elif kind == REFUSED:
+                    TLS_REFUSALS.add(*value)
                 elif connection_id in clients:  # the remaining kind is LOST
                     clients.pop(connection_id).lost()
             except Exception:  # a bug on one connection must not close the others
