@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final, final
 
 from kvstore.auth.table import MEMBER, AuthTable, Identity
-from kvstore.common.task_rules import runs_at_most_once
 from kvstore.errors import STOPPED, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.server.requests.proposal import Proposal
@@ -21,8 +20,6 @@ from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.tasks.admission.permissions import refuse_taking_tasks
 from kvstore.state.tasks.ledger.queue_state import Worker
-from kvstore.state.tasks.reads import read_options
-from kvstore.state.tasks.rows import TaskRows
 
 GONE_SECONDS: Final = 2.0  # the time that a worker has to reconnect before its tasks are reassigned
 # The time to reconnect if this member makes no progress, and has therefore told the worker to try another member.
@@ -94,15 +91,12 @@ class WorkerCleanup:
             self._propose_close(worker_id, stream_id, lambda: None, is_gone=True)
 
     def _release_unsent(self, worker_id: int, stream_id: int, last_sent_token: int) -> None:
-        """Release the attempts that the stream has withheld, so that a user cannot fail what it may not receive."""
+        """Release the attempts that no stream has sent, so that a user cannot fail what it may not receive."""
         worker = self.find_worker(worker_id, stream_id)
         if worker is None:
             return
-        rows = TaskRows(self._server.store)
         for token, delivery in list(worker.attempts.items()):
-            # An earlier stream may have sent the attempt.
-            may_run_again = delivery.awaits_start or not runs_at_most_once(read_options(rows, delivery.item))
-            if token > last_sent_token and may_run_again:
+            if token > max(last_sent_token, worker.token_before_stream):
                 release = pb.TaskFailRequest(id=delivery.item, token=token, is_released=True)
                 propose_as_member(self._server, pb.TaskCommand(fail=release), lambda _: None)
 

@@ -242,7 +242,7 @@ class Queue:
 class Worker:
     """The state of a worker: its stored row, and the tasks that it runs."""
 
-    __slots__ = ("attempts", "capacity", "id", "last_token", "queues", "row")
+    __slots__ = ("attempts", "capacity", "id", "last_token", "queues", "row", "token_before_stream")
 
     def __init__(self, id_: int, row: LedgerHolder) -> None:
         self.id = id_
@@ -252,6 +252,9 @@ class Worker:
         self.queues = tuple(row.queues)
         self.capacity = row.capacity
         self.last_token = row.last  # the fencing token of the worker's latest assignment
+        # Later attempts were assigned under the present stream, so no other has sent them. Apply must not read this,
+        # since it is higher after a restart.
+        self.token_before_stream = row.last
 
     def join_free_lists(self, queues: dict[str, Queue]) -> None:
         """If the worker has capacity, add it to `free_workers` of its queues. `next_worker` drops stale entries."""

@@ -29,6 +29,8 @@ def register_worker(
     _count_in_queues(ledger, worker, -1)
 
     old_row = worker.row
+    if stream != old_row.stream:
+        worker.token_before_stream = worker.last_token
     worker.row = LedgerHolder(
         queues=queues,
         capacity=capacity,
