@@ -49,9 +49,9 @@ def _run_member(seed: int, *workloads: str) -> str:
 
 LEVELS: Final = {
     "raft": Level(9, lambda seed: raft.run(raft.Plan.of(seed)).violation, "LEVEL=raft SEED={}"),
-    "member": Level(30, _run_member, "LEVEL=member SEED={}"),
+    "member": Level(25, _run_member, "LEVEL=member SEED={}"),
     # Only a few of the member level's seeds draw this workload, and they are short.
-    "restarts": Level(35, lambda seed: _run_member(seed, "restarts"), "LEVEL=member SEED={} ARGS=--workloads=restarts"),
+    "restarts": Level(40, lambda seed: _run_member(seed, "restarts"), "LEVEL=member SEED={} ARGS=--workloads=restarts"),
     "backups": Level(20, lambda seed: backups.run(seed).violation, "WHAT=backups SEED={}"),
     "front-door": Level(3, lambda seed: front_door.run(seed).violation, "WHAT=front-door SEED={}"),
     "programs": Level(2, _run_programs, f"WHAT=programs FIRST={{}} N={PROGRAMS_PER_SEED}"),

@@ -37,7 +37,7 @@ async def rolling_restart(cluster: Cluster) -> None:
         absent.append(cluster.rng.choice(votes.learners))
         cluster.crash(absent[-1])
     first_voters = votes.voters
-    for _ in range(cluster.rng.between(1, 3)):
+    for _ in range(cluster.rng.between(2, 3)):
         await cluster.restart(_next_to_restart(cluster))
     if absent and votes.voters != first_voters:
         await _ask_for_roles_without_leader(cluster, absent[0])

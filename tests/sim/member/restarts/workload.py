@@ -80,7 +80,7 @@ class Restarts(RawWorkload):
         super().__init__(testbed)
         self._cluster = Cluster(self.world)
         for member in self.world.members:
-            self._cluster.configure(member, self.rng.choice([None, None, None, "1s", "0"]))
+            self._cluster.configure(member, self.rng.choice([None, None, None, "1s", "0", "0"]))
 
     async def run(self) -> None:
         cluster = self._cluster
@@ -92,7 +92,7 @@ class Restarts(RawWorkload):
         await cluster.want_voters(script.voters)
         for _ in range(script.learners):
             await self._add_learner()
-        if self.rng.chance(0.2):  # with a long log, a learner that needs a snapshot still has most of the entries
+        if self.rng.chance(0.1):  # with a long log, a learner that needs a snapshot still has most of the entries
             for _ in range(120):
                 await cluster.put(b"old")
 
