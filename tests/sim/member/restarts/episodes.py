@@ -235,11 +235,11 @@ async def _correct_by_hand(cluster: Cluster) -> None:
     for member in world.members:
         member.rewrite(_WRONG, _RIGHT)
     cluster.start(*world.members)
+    cluster.votes.ailments.clear()
     await asyncio.sleep(1)  # a comparison may be under way
     for alarm in _alarms(cluster):
         request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
         await cluster.call("/etcdserverpb.Maintenance/Alarm", request)
-    cluster.votes.ailments.clear()
     await cluster.settle()
     cluster.may_refuse_start = False
 
