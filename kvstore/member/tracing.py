@@ -10,6 +10,9 @@ write has four consecutive parts, as seen by this member:
 
 All times come from the measurements that /metrics takes anyway. An entry's fsync is the first fsync after the entry's
 index was in the log.
+
+Only a successful Put, DeleteRange or writing Txn of etcd's KV service has these parts, and a put with a TTL has none.
+`fsync` and `commit` are missing if the member applied the entry before its own fsync ended.
 """
 
 import threading

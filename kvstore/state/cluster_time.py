@@ -1,6 +1,12 @@
 """Reads and corrects the cluster's time, which is the log time minus an offset.
 
 z   -> TimeCorrections (kvstore/mvcc/history/time_corrections.py)
+
+A correction changes nothing if the time is off by a second or less. After the time is set back, cron schedules return
+to their calendar within seconds, interval schedules keep their rhythm, and rate limits and simple tokens are
+unaffected. After it is set forward, simple tokens and retention by age count the skipped time, and earlier changes keep
+their dates. A retry across that jump can be refused if its idempotency key is timed, and applied again with any other
+key.
 """
 
 from typing import Final

@@ -135,6 +135,7 @@ def change_members(site: Machines) -> None:
 
 def lose_the_majority(site: Machines) -> None:
     site.run("m1 m2 m4 m5", LOSE_DISK)
+    site.paste("m3", "troubleshooting#a-majority-is-lost", r"m1\W+voter")
     # test_disaster_recovery.py covers the other recovery procedures.
     site.run("m3", f"kvctl snapshot save /{BACKUP}", "Snapshot saved")
     site.run("m1 m2", "rm -r /etc/kvstore /var/lib/kvstore")

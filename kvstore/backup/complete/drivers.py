@@ -2,6 +2,10 @@
 
 A driver makes each request once and reports the cause of a failure. Deadlines and retries are left to bucket.py.
 The driver for folders is here, and that for object stores is in object_driver/.
+
+A folder syncs every file to disk, and has no deadlines: if a share hangs, the lag of the shipped log grows. Object Lock
+and stores without bulk delete need no setting. If the newest base backup has expired or been archived, the member takes
+a new one. A restore that needs an archived file names it, and the operator must first restore that file in S3.
 """
 
 import os

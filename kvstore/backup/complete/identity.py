@@ -14,6 +14,10 @@ a *note* in its data directory with the marker that it expects, and refuses a fo
 
 `kvctl backup init` gives a folder a newer marker, which members accept. An older marker is refused, since it may have
 been left under the mount point. An object store needs no marker, since a request to a vanished bucket fails.
+
+At the first start after an upgrade or a restore, an empty folder needs `kvctl backup init` if the cluster may have
+shipped there before. Until then the member ships to it, but reports it as failing. With a --backup-url, an emptied
+--backup-dir only causes a warning.
 """
 
 import hashlib

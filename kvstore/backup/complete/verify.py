@@ -5,6 +5,8 @@ backups, log *parts* with the entries after them, and a heartbeat (`alive`) with
 `last` of a base or a part is the index of its last entry. A *span* is a period in which any moment can be restored.
 
 Call `Verifier.backup_file` for each file and `Verifier.timeline` for each timeline, and then `Verifier.publish`.
+
+The loss of parts that are newer than the last heartbeat cannot be noticed.
 """
 
 import time

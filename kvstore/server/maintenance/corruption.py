@@ -3,6 +3,9 @@
 The members are compared by a hash of their keys (store_hashes.py) and one of their tasks (task_hashes.py). A member
 that differs from the majority gets a CORRUPT alarm. With --repair-from-peers, it restarts with a copy of a healthy
 member's state instead (data/repair.py). Without a majority the corrupt member is unknown, and the alarm names member 0.
+
+The data that a majority of the voters holds counts as correct, if at least two members have it. Learners cannot outvote
+the voters. A repaired member keeps its Raft log and its vote.
 """
 
 import asyncio

@@ -2,6 +2,8 @@
 
 Tasks have no revisions, so a revision cannot name the moment at which all members hash. Instead the comparing member
 proposes a *mark*, a log entry with a random id, and each member hashes its state immediately after that entry.
+
+If an election or a shutdown interrupts the comparison, that is logged at the level `info`, and otherwise as a warning.
 """
 
 import asyncio

@@ -3,6 +3,15 @@
 Leadership only moves to a strictly higher priority, so healthy members never pass it back and forth. If a handover
 fails or does not last, the next one to the same voter is delayed with exponential backoff. Each member counts only its
 own handovers, and nothing is replicated.
+
+A preferred voter is passed over while it is unreachable, reaches no majority, lags, is stopping or has an alarm, and
+its wait starts again when it has recovered. Writes pause during a handover, for at most an election timeout if the
+voter does not respond. An operator ends the hold of `kvctl move-leader` early by moving the leadership to the preferred
+member.
+
+A stopping leader chooses the healthy voter with the highest priority, without the wait. That is the only handover for
+priority with --autopilot=false. A priority does not affect which members are voters, and a learner's priority counts
+only once it is promoted.
 """
 
 from typing import Final, NamedTuple, final

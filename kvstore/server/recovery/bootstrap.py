@@ -9,6 +9,10 @@ queries its peers:
     otherwise                             it warns, refuses or restores (unattended_restore.py)
 
 A *timeline* is the folder to which one cluster ships its log.
+
+With `refuse` or `restore`, the member exits if the destination cannot be listed, or if the folder of a file:// URL does
+not exist. In a folder without an identity it logs the error `found no backup destination`, unless `kvctl backup init`
+has prepared the folder.
 """
 
 import asyncio

@@ -5,6 +5,9 @@ A mark is a file named log/corrupt-PATH, with "_" for each "/". A destination ha
     file         its mark                 what it is
     log/T/NAME   log/corrupt-log_T_NAME   a file of the timeline T, which is one cluster's shipped log
     NAME         log/corrupt-NAME         a complete backup that the scheduled backup job has written
+
+`kvctl backup verify --delete-corrupt` keeps the files that a cluster's newest state needs, until a new base backup or a
+restore has replaced them.
 """
 
 from contextlib import suppress

@@ -1,4 +1,9 @@
-"""Tracks the encryption keys of a shipped log, whose files are base backups and *parts* of consecutive entries."""
+"""Tracks the encryption keys of a shipped log, whose files are base backups and *parts* of consecutive entries.
+
+A key file holds up to 100 keys, one on each line. The first encrypts, and all of them decrypt. A running member notices
+a new first key, and switches to it with a new base backup. A member without a key refuses to add to a destination whose
+newest backup or timeline is encrypted. If it may not read them, it warns that it writes plaintext.
+"""
 
 from typing import NamedTuple, final
 

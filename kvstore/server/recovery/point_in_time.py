@@ -5,6 +5,9 @@ missing or corrupt, the restore fails and names that file.
 
 A *timeline* is one cluster's shipped log, and a `Summary` is the listing of its files. A *base backup* has the whole
 state up to the entry `last`, and a *part* is a file of consecutive log entries.
+
+A target up to 10 s beyond the end of the shipped log is restored with a warning, and a later one is refused. The result
+has the writes of other timelines only as far as the chosen timeline descends from them.
 """
 
 import shutil

@@ -6,6 +6,10 @@ chose different states would get different cluster ids.
 
 Members that were added to the old cluster later may still have data. Only the restored state names them, so they are
 queried after the restore and before its result is used.
+
+The member restores as with `--bump-revision 1000000000 --mark-compacted`. It exits instead if a later member still has
+data, if such members are unreachable and could be a majority, if the timeline is still growing, if the restore would
+need a choice of timeline, or if the destination has only backup files.
 """
 
 import asyncio

@@ -1,6 +1,8 @@
 """The leader measures the history of kept prefixes as it is compacted, which is when it leaves the quota.
 
 The totals are part of the replicated state, so each change is read once, whichever members restart or lead.
+
+Changes count as they were written, so neither compression nor an erasure lowers the totals.
 """
 
 from contextlib import aclosing

@@ -9,6 +9,14 @@ Messages, and results that a client keeps in keys, belong to no tenant and have 
 
 The store's quota is a setting, so each member checks its own clients' requests before it proposes them. It counts those
 that are still in flight, since otherwise a burst would be admitted before any of it is stored.
+
+A result of up to 8 bytes, such as `None`, is an acknowledgement. The room for a task's failure handler counts in the
+store's size while the task is unfinished.
+
+While requests are refused, a worker sends its outcome again until there is room, and serves its other queues. A
+workflow run waits at its step and keeps its slot, and a consumer waits in `failed`. Consumer groups get only as many
+messages as their consumers are about to take, and none while 50 wait for a retry. The member logs its largest queues
+once a minute.
 """
 
 from collections import Counter

@@ -1,4 +1,7 @@
-"""Finds the oldest finished tasks of the queues that retention has chosen, and proposes to prune them."""
+"""Finds the oldest finished tasks of the queues that retention has chosen, and proposes to prune them.
+
+An id that stays taken costs about 400 bytes. A task that would free less than 300 bytes is not pruned.
+"""
 
 from collections.abc import AsyncIterator
 from typing import Final, final

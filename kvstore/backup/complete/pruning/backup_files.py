@@ -11,6 +11,10 @@ A schedule's limit takes effect only once `keep` files are kept in total.
 
 A job that fails to copy its backup to the destination leaves an *uncopied* file, whose name begins with UNCOPIED.
 Uncopied files can displace each other, but never the file of a successful job.
+
+So a --backup-dir may hold twice `keep` files. A paused schedule keeps its files too, and a schedule's `keep` of 0 does
+not count as the largest limit. If old files cannot be deleted, because they are unreadable, archived or dated in the
+future, the job succeeds with a warning.
 """
 
 from collections import Counter

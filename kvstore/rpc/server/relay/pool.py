@@ -2,6 +2,9 @@
 
 A relay is a child process that owns client sockets and handles their TLS. It exchanges notes with the member over a
 socket, the link. A note is (kind, connection ID, value).
+
+A relay is replaced within a second, and its clients reconnect. The member logs a relay's refusals of connections with
+`process=relay`. More than two relays help only if each saturates a core.
 """
 
 import asyncio

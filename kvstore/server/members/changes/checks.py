@@ -5,6 +5,12 @@ too many members are unreachable. For example, three voters of which one is down
 be three, and only two would be running.
 
 The order and the errors are those of mayAddMember, mayRemoveMember and mayPromoteMember in etcd's server.go.
+
+A voter is *connected* once the leader has had a connection to it for 4 seconds, or five election timeouts if that is
+shorter, and *started* once it has run. Adding a member needs a quorum of the new size among the connected voters and
+among the started ones, except that a single member can always add a second. Removing a voter needs such quorums of the
+remaining voters, but a learner or a member that is down can be removed. A promotion counts only started voters,
+including the new one.
 """
 
 from typing import Final, NoReturn, final

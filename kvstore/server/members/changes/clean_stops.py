@@ -9,6 +9,8 @@ before stopping ones, and a member that has lost its vote here can get it back (
 
 Each step is an ordinary change of Raft's configuration. So it may be interrupted at any point, as when the whole
 cluster is stopped: the next leader completes or discards it.
+
+Neither --vote-after nor --replace-after is waited for. A member with --vote-after=0 does not get its vote back.
 """
 
 import asyncio

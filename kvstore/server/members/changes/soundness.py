@@ -3,6 +3,10 @@
 A member is *sound* if it stores and applies a fresh log entry within two seconds, is not stopping, and is under no
 suspicion of corruption. Only a fresh entry shows this. A member that is copying a snapshot, or whose disk hangs, may
 have nearly all of the log, and in an idle cluster all of it. Under load, no member has the leader's very last entry.
+
+A member is under suspicion if a CORRUPT alarm names it or an unknown member, or if its data directory has the file
+`suspect`. Before a voter is added or demoted, the voters that remain must pass the same test. `kvctl member promote`
+follows etcd's rule instead (checks.py).
 """
 
 import asyncio
