@@ -50,6 +50,7 @@ def test_started_task_without_retries_does_not_start_again(loss):
 
         await Worker(root, until_empty=True).run()
         assert [(await handle.info()).state for handle in handles] == ["failed", "done", "done"]
+        assert "the worker is gone" in (await handles[0].info()).error
         assert sorted(starts) == ["once", "prefetched", "retried", "retried"]
 
     simulate(script, members=1)

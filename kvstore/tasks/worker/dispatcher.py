@@ -7,7 +7,6 @@ outcome. `job.stop(outcome)` interrupts the function, and the handler then repor
 import asyncio
 import time
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final, final
 
 from kvstore.client.logs import Logger
@@ -20,7 +19,7 @@ from kvstore.tasks.attempt.outcome import STOPPED
 from kvstore.tasks.worker.executor import Executor
 from kvstore.tasks.worker.grace import key_grace_seconds
 from kvstore.tasks.worker.heartbeats import Heartbeats
-from kvstore.tasks.worker.job import NOT_STARTED, WORKER_STOPPING, Job, ReportLinger
+from kvstore.tasks.worker.job import LOST_AT_STOP, NOT_STARTED, WORKER_STOPPING, Job, ReportLinger
 from kvstore.tasks.worker.runner import CANCEL_SECONDS
 
 log = Logger("kvstore.tasks.worker")
@@ -69,7 +68,7 @@ class Dispatcher:
         for job in self._jobs.values():
             # A workflow run is handed over, and goes on from its journal.
             may_run_again = job.task.is_workflow or not (job.started_at and runs_at_most_once(job.task))
-            job.stop(replace(WORKER_STOPPING, is_released=may_run_again))
+            job.stop(WORKER_STOPPING if may_run_again else LOST_AT_STOP)
         if self._handlers:
             longest_wait = max(map(key_grace_seconds, self._jobs.values()), default=0.0)
             await asyncio.wait(self._handlers, timeout=longest_wait + RELEASE_SECONDS)

@@ -16,6 +16,7 @@ from kvstore.tasks.change import do_nothing
 
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 WORKER_STOPPING: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
+LOST_AT_STOP: Final = Failure("the worker is gone: it was stopped during the task", is_leaving=True, kind="lost")
 LEASE_LOST: Final = Failure("the worker has lost its lease or its cluster", kind="lost")
 # To batch reports into one request, a finished attempt may wait until this many seconds after its assignment.
 LINGER_SECONDS: Final = 0.005

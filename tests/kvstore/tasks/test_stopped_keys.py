@@ -160,13 +160,14 @@ async def test_stopping_worker_puts_a_task_back_when_its_function_has_ended(
     index: Index, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.tasks.worker.dispatcher.RELEASE_SECONDS", 0)
-    async with index.running("thread", retries=0, **KEY) as (worker, old):
+    async with index.running("thread", **KEY) as (worker, old):
         worker.stop()
         await until(lambda: worker.abandoned)
         async with working(index.app, queues=["other"]):
             await run_other_tasks(index.app, index.ping.using(queue="other"))
         assert (await old.info()).state == "running"
-    assert (await old.info()).state == "waiting"
+    info = await old.info()
+    assert (info.state, info.attempt) == ("waiting", 0)
 
 
 async def test_isolated_task_holds_its_key_until_its_processes_are_gone(member: RunningMember, tmp_path: Path) -> None:
