@@ -443,3 +443,20 @@ def test_every_machine_is_replaced_twice_under_load(seed: int, monkeypatch: pyte
     monkeypatch.setattr(Tcp, "connect", connect_unless_silent)
     settings = [{}, {"replace_after": 3}, {"remove_after": 10}][seed % 3]
     simulate(script, seed=seed, settings={"voters_max": [3, 7][seed % 2], **settings})
+
+
+def test_voter_that_returns_while_a_learner_is_tested_keeps_its_vote() -> None:
+    async def script(world: World) -> None:
+        leader, absent, restarted = await start(world.members)
+        learner = await join(world)
+        recovered = asyncio.Event()
+        learner.before_apply = lambda _: recovered.wait()
+        await stop(world, absent)
+        stopping = asyncio.create_task(stop(world, restarted))
+        await asyncio.sleep(0.5)
+        await restart(world, absent)
+        recovered.set()
+        await stopping
+        assert voters(world) == {leader, absent, restarted}
+
+    simulate(script, settings={"voters_max": 3})

@@ -20,8 +20,10 @@ from kvstore.pb.peer_pb2 import MemberHash
 from kvstore.pb.rpc_pb2 import HashKVRequest
 from kvstore.server.maintenance.comparison import NOBODY, dissenting_members
 from kvstore.server.members.leader_calls import HASH_KV, LeaderCalls, parse_request, query
+from kvstore.server.members.member_views import query_members
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.members import Member
 
 log = structlog.get_logger(__name__)
 
@@ -83,13 +85,20 @@ class StoreHashes:
         hashes = _comparable_hashes(own, responses)
         log.info("compared the store with other members", revision=own.hash_revision, members=len(hashes))
         own_id = self._replica.member_id
-        corrupt = dissenting_members(hashes | {own_id: own.hash}, self._peers.voters())
+        corrupt = dissenting_members(hashes | {own_id: own.hash}, await self._newest_voters(list(hashes)))
         dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
         difference = f"at revision {own.hash_revision} it differs from that of {', '.join(sorted(dissenters))}"
         if own_id in corrupt:
             raise self._corruption_error(difference)
         if NOBODY in corrupt:
             raise StoreDisputed(self._describe(difference, _DISPUTED_ADVICE))
+
+    async def _newest_voters(self, members: list[int]) -> list[Member]:
+        """Return the voters that the most advanced member knows. This member's stop may have moved its vote."""
+        views = await query_members(self._calls, self._peers, members)
+        known = [self._peers.view(), *(view for view in views.values() if view is not None)]
+        newest = max(known, key=lambda view: view.index)
+        return [Member.of(row.member) for row in newest.members if not row.member.isLearner]
 
     def _corruption_error(self, what: str) -> StoreCorrupt:
         return StoreCorrupt(self._describe(what, _CORRUPT_ADVICE))

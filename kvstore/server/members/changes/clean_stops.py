@@ -94,7 +94,8 @@ class CleanStops:
         return b""
 
     async def _move_one_vote(self) -> bool:
-        """Move a vote if that helps to keep the quorum, and return whether it did. Raises KvError."""
+        """Move a vote if that helps to keep the quorum, and return whether to look again. Raises KvError."""
+        connections = self._connections_of_voters()
         views = await self._query_connected()
         if not self._replica.leads:
             raise NOT_LEADER.fresh()
@@ -109,6 +110,8 @@ class CleanStops:
         sound = [member for member in learners if member not in problems]
         if missing > len(sound):
             raise unsound_error(problems)  # the stopping member calls again, since a learner may be about to catch up
+        if connections != self._connections_of_voters():
+            return True  # a voter has come or gone during these waits
 
         zones = [views[voter].zone for voter in voters & staying]
         learner = min(sound, key=lambda member: zones.count(views[member].zone))
@@ -120,10 +123,14 @@ class CleanStops:
         log.info("moved a vote, so that a stop keeps the quorum", learner=name_of(learner), voter=name_of(voter))
         return True
 
+    def _connections_of_voters(self) -> dict[int, float | None]:
+        """Return since when each voter has been connected, or None if it is not."""
+        self._peers.tick(self._replica.now())  # a member may have connected since the last tick
+        return {voter.id: self._peers.connected_since(voter.id) for voter in self._peers.voters()}
+
     async def _query_connected(self) -> dict[int, MemberView]:
         """Return the views of the members that respond, including this one."""
         peers = self._peers
-        peers.tick(self._replica.now())  # a member may have connected since the last tick
         connected = [member.id for member in peers.table() if peers.connected_since(member.id) is not None]
         views = await query_members(self._calls, peers, connected)
         if None in views.values():  # a member that has just restarted must not lose its vote to a channel's backoff
