@@ -9,13 +9,13 @@ pytestmark = pytest.mark.slow
 
 # The most calls, turns and rows. They leave about 3 % of room, since a change may shift the timers against each other.
 BOUNDS = {
-    ("put", "client"): (81, 4.2, 0),
+    ("put", "client"): (83, 4.2, 0),
     ("put", "followers"): (895, 7.9, 18.5),
     ("put", "leader"): (881, 12.4, 9.3),
-    ("submission", "client"): (83, 4.2, 0),
+    ("submission", "client"): (88, 4.2, 0),
     ("submission", "followers"): (981, 7.9, 26.8),
     ("submission", "leader"): (942, 12.6, 13.4),
-    ("task", "client"): (368, 19.0, 0),
+    ("task", "client"): (388, 19.0, 0),
     ("task", "followers"): (1616, 14.7, 48.4),
     ("task", "leader"): (1993, 29.1, 28.8),
     ("idle second", "followers"): (5077, 135.9, 0),

@@ -82,9 +82,8 @@ class Dispatcher:
         endpoint = pool.pick()
         rpc = fast_path_rpc(endpoint, method, timeout)
         wants_key = call_class is KeyedWrite
-        must_query_support = wants_key and not key_source.is_fresh(endpoint)
-        must_query_level = call_class.is_write and not key_source.has_level_for(request, endpoint)
-        if rpc is None or must_query_support or must_query_level:
+        must_query = call_class.is_write and not key_source.knows_enough_for(request, endpoint, wants_key)
+        if rpc is None or must_query:
             return await self.new_call(call_class, method, request, timeout, is_idempotent).run()
 
         # 2. Make the idempotency key. Step 5 needs its cluster and user, which may change during the wait.

@@ -87,13 +87,15 @@ class KeySource:
     def is_fresh(self, endpoint: Endpoint) -> bool:
         return self.holds_for(endpoint) and time.monotonic() < self._fresh_until
 
-    def has_level_for(self, request: Any, endpoint: Endpoint) -> bool:
-        """Return whether the endpoint is known to have the feature level that a write needs."""
-        level = self.level if self.is_fresh(endpoint) else 0
-        if level >= levels.NEWEST:
+    def knows_enough_for(self, request: Any, endpoint: Endpoint, wants_key: bool = False) -> bool:
+        """Return whether the endpoint is known to have the level that a write needs, and whether it honours keys."""
+        is_fresh = self.is_fresh(endpoint)
+        if is_fresh and self.level >= levels.NEWEST:
             return True
         needed, _ = needed_level(request)
-        return needed <= level
+        if is_fresh:
+            return needed <= self.level
+        return not needed and not wants_key
 
     def is_honoured_by_all(self, request: Any) -> bool:
         """Return whether every member honours a key on this request. Some RPCs need a later level than the others."""

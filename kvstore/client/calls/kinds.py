@@ -73,7 +73,7 @@ class Write(Call[Q, R]):
         self._key_source = keys
 
     def _send(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
-        if self._key_source.has_level_for(self._request, endpoint):
+        if self._key_source.knows_enough_for(self._request, endpoint):
             return super()._send(endpoint, seconds)
         return self._check_level_and_send(endpoint, seconds)
 
