@@ -102,7 +102,7 @@ class _Server:
         self._send(Finished(pack_outcome(outcome), _resident_bytes()))
 
     def _new_attempt(self, app: App, name: str, task: Task, run: Run) -> Attempt:
-        time_limit = TimeLimit() if task.run_timeout_ms else None
+        time_limit = TimeLimit() if task.run_timeout_ms or task.is_workflow else None
         attempt = assigned_attempt(
             app,
             task,
@@ -146,7 +146,7 @@ class _Server:
 
 
 def _interrupt_on_signal(number: int, attempt: Attempt, limit: TimeLimit) -> None:
-    """Interrupt the function when the worker signals that its `run_timeout` is over."""
+    """Interrupt the function when the worker signals that its `run_timeout`, or a run's grace period, is over."""
 
     def expire(*_: object) -> None:
         attempt.is_cancelled = True

@@ -172,7 +172,7 @@ async def hang():
     await asyncio.Event().wait()
 
 
-@isolated_app.workflow(isolated=True, run_timeout=3600)
+@isolated_app.workflow(isolated=True)
 async def isolated_order():
     await wf.step(hang)
 
