@@ -46,6 +46,12 @@ class Member:
     port: the client port on 127.0.0.1, or 0 for any free port.
     settings: the settings of `kvstore serve` as strings, with underscores for hyphens, such as
         `auto_compaction_retention="1h"`. Environment variables are not read.
+
+    The member's time includes the time for which the machine has slept, but does not jump with the wall clock. With
+    `single_clock="true"` it follows that clock forward, also a mocked one, and never goes back. With "false" it follows
+    neither. Every start reads the wall clock, so start the member before you mock that.
+
+    It logs to the loggers `kvstore` and `raft`. If the program has configured structlog, `kvstore` follows that.
     """
 
     def __init__(self, data_dir: str | Path | None = None, port: int = 0, **settings: str) -> None:

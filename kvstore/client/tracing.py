@@ -4,6 +4,27 @@ OpenTelemetry is never imported before the program has imported it, and is used 
 
 The trace context is added to a request only when the request is sent. The program's own task and operation objects are
 not changed, so a trace context cannot end up in a schedule or in the identity of a workflow step.
+
+The spans and their attributes:
+- `send QUEUE` and `send TOPIC` cover the request that commits tasks or messages. They have
+  `messaging.batch.message_count`, or the `messaging.message.id` and `kvstore.task.name` of a single task.
+- `process TASK_NAME` covers an attempt and the report of its outcome, also if it times out or its child process dies.
+  It has `messaging.message.id`, `kvstore.task.name`, `kvstore.attempt`, `kvstore.outcome`, and `kvstore.waits_for` if a
+  run is suspended. Each attempt of a run is a child of the same `send` span.
+- `step NAME` covers one try of a step, and has `kvstore.attempt`. A replayed step has no span.
+- `process TOPIC` covers the body of a consumer's loop, for a message that has a trace context. It has
+  `messaging.message.id`, and `messaging.consumer.group.name` or `messaging.destination.subscription.name`. For a batch,
+  it begins a new trace with links to those of the messages, and has `messaging.batch.message_count`.
+
+`send` and `process` spans also have `messaging.system`, `messaging.operation.name`, `messaging.operation.type` and
+`messaging.destination.name`. A failed span has `error.type`: the exception's class with its module, as in
+`shop.errors.Declined`, or `ValueError` for a built-in one. If the worker has no exception, as for an isolated task, it
+is the outcome, such as `crashed`.
+
+The program's propagators make the trace context, so baggage travels too. The client logs a warning for a header that it
+has no room for. A task and its failure handler store the context, and each attempt of a schedule's task starts a new
+trace. A message gets the context among its headers, unless it has a `traceparent` already, or is in a `client.txn` with
+an `idempotency_key`.
 """
 
 import os

@@ -1,6 +1,20 @@
 """A store for py-key-value-aio. An entry is the library's JSON at the key `COLLECTION/KEY`.
 
 This module needs the extra `keyvalue`.
+
+Any text works as a collection or key; `/` and `%` are percent-encoded. The store connects on first use, so it can be
+created at import time, and each event loop gets its own connections. The library also compares an entry's expiry time
+with the reader's clock.
+
+`get_many`, `put_many` and `delete_many` take any number of keys, send concurrent requests, and are not atomic.
+`destroy_collection` and `destroy` are atomic. `keys` and `collections` read no values. Without a `limit`, they warn if
+there are over 10,000 names.
+
+A failed call raises one of the library's errors, which is also an instance of the client's error:
+- `StoreConnectionError` if no member responded in time. After a write, check `outcome_unknown`.
+- `ValueTooLargeError` if the entry exceeds the request limit.
+- `InvalidTTLError` if the TTL is over 100 years.
+- `KeyValueStoreError` for any other refusal, such as a missing permission or a full quota.
 """
 
 from collections.abc import Callable, Coroutine, Sequence

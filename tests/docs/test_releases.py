@@ -1,9 +1,9 @@
-"""The manual names releases, and only docs/reference/releases.md maps them to commits."""
+"""The manual names releases, and only a table in docs/operations/upgrade.md maps them to commits."""
 
 import re
 
 from tests.docs.pages import HARNESS_PAGES, ROOT
-from tests.support.releases import PAGE, releases
+from tests.support.releases import PAGE, ROW, releases
 
 # Ids of members and tasks have 16 or 32 digits. An id without a letter cannot be told from a number.
 COMMIT = re.compile(r"\b(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,12}|[0-9a-f]{40})\b")
@@ -24,6 +24,8 @@ def test_only_a_command_may_name_a_commit_and_only_that_of_a_release() -> None:
 
 
 def test_pages_name_releases_instead_of_commits() -> None:
-    pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *HARNESS_PAGES} - {PAGE}
-    strays = [f"{page.relative_to(ROOT)}: {commit}" for page in pages for commit in stray_commits(page.read_text())]
+    pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *HARNESS_PAGES}
+    texts = {page: page.read_text() for page in pages}
+    texts[PAGE] = ROW.sub("", texts[PAGE])
+    strays = [f"{page.relative_to(ROOT)}: {commit}" for page, text in texts.items() for commit in stray_commits(text)]
     assert not strays, strays

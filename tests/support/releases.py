@@ -1,18 +1,19 @@
-"""Finds the releases' commits in the table of docs/reference/releases.md."""
+"""Finds the releases' commits in the last table of docs/operations/upgrade.md."""
 
 import re
 
 from kvstore.version import VERSION
 from tests.support.builds import ROOT, commit_of
 
-PAGE = ROOT / "docs/reference/releases.md"
+PAGE = ROOT / "docs/operations/upgrade.md"
+ROW = re.compile(r"^\| (\d[^|]*) \| `(\w+)` \|$", re.MULTILINE)
 # Two commits that agree in these paths give the same results.
 SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclude)*.md")
 
 
 def releases() -> dict[str, str]:
     """Return the commit of each release."""
-    return dict(re.findall(r"^\| (\d[^|]*) \| `(\w+)` \|$", PAGE.read_text(), re.MULTILINE))
+    return dict(ROW.findall(PAGE.read_text()))
 
 
 def previous_release() -> str:

@@ -13,6 +13,16 @@ The keys of one limit, after the prefix:
     KEY#moving                     the total of a moving window
     KEY#moving/TIME/RANDOM         the amount of one hit in that window
     KEY#sliding0, KEY#sliding1     the two counters of a sliding window
+
+In a fixed window, each hit costs one write. In the other two, a hit costs a read, and a write if it is allowed. The
+moving window takes one more write if its oldest hit has just expired. No hit is refused while there is room.
+
+The credentials in the URI are percent-encoded. Its options can also be given as `storage_options`:
+- `key_prefix`, by default `limits/`, precedes all keys. `reset()` deletes everything under it.
+- `timeout`, by default 5, is the seconds that a request may take, including retries and the wait for a new leader.
+  After it, a hit raises `ClientError`, or `StorageError` with `wrap_exceptions`.
+- `user`, `password` and `token_file` are the credentials.
+- `ca_file` is the CA to trust, and `cert_file` and `key_file` are a client certificate.
 """
 
 import time

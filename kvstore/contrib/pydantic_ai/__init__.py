@@ -31,6 +31,23 @@ class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
 
     steps: the options of these steps, such as `{"retries": 10}`.
     options: `name`, `models` and `event_stream_handler`, as for Pydantic AI's own durability capabilities.
+
+    `name` is the prefix of the steps' names, and defaults to the agent's name; one of the two is required. `models` has
+    the other model objects that `agent.run(model=...)` may use, by name. `event_stream_handler` receives the run's
+    events inside steps, so a replay does not send them again.
+
+    Errors that Pydantic AI knows to be permanent, such as `UserError`, are not retried. A provider's `Retry-After`
+    replaces the backoff, up to `backoff_max`. Each result is an entry in the run's journal, and counts towards its
+    limits. The handler of a `HandleDeferredToolCalls` capability is part of the workflow, so it may call `wait_for`. An
+    agent run's OpenTelemetry spans belong to the workflow's function, and so to each replay.
+
+    An agent run is identified by the agent's name, the prompt, the message history, `deps` and `user_id`. Runs that
+    agree in all of these are counted in the order in which they start. Timestamps, run IDs, and objects that are not
+    data, such as connections and `SecretStr`, do not count. A step is identified by its name, its agent run, the tool
+    calls and results so far, and the ID of its tool call. A durable operation is also identified by its arguments.
+
+    The worker logs a warning if a tool changes the data in `deps`, or in a public attribute of `deps`. A change inside
+    any other object is an outside effect, which a replay does not repeat.
     """
 
     # Describes kvstore to Pydantic AI: the nouns for its error messages, and when to open each kind of toolset.
