@@ -73,6 +73,20 @@ class Consumer:
     messages are released without counting an attempt.
 
     `done`, `ack`, `has` and `failed` take one message or a list of them.
+
+    The following also holds for an ordered `Subscription`.
+
+    `KeyboardInterrupt`, cancellation, `Unavailable`, `SessionExpired`, `RateLimited`, `NoSpace` and `sys.exit` with a
+    code of 0 or above 128 count against no message when they leave the block. Waiting out a rate limit costs no attempt
+    either. `failed` only warns for a message that is already acknowledged.
+
+    A handler may block its event loop: a background thread then renews the lease, unless the client has a
+    `make_channel`. After `run_timeout`, or five minutes without one, the handler counts as hung, and its lease is left
+    to expire. A `SyncClient` renews the lease however long its handler takes.
+
+    To limit the wait for a message, use `await asyncio.wait_for(anext(aiter(messages)), seconds)`. If another thread or
+    a signal handler closes the client, the loop, or a `done` that is waiting, raises `SessionExpired`. That `done` may
+    still have been committed. When the block ends, so do its loops in other threads.
     """
 
     def __init__(
@@ -149,6 +163,9 @@ class Consumer:
         size: the maximum number of messages in a list. It cannot exceed `prefetch`.
 
         A batch has at most one message of each key. A message that has failed before comes in a batch of its own.
+
+        A message shares a batch only if it has a retry left, so with `retries=0` every batch has one message. You can
+        report one message of a batch as `failed`, and commit the others. It does not wait for a batch to fill.
         """
         self._check_batch_size(size)
         return self._spans.around_async(self._batches(size))
@@ -200,6 +217,11 @@ class Consumer:
         a minute, the cluster no longer knows whether this call has committed; it then warns and returns False.
 
         Of a list, all messages are acknowledged or none. If one was reassigned, the others return to the group too.
+
+        They lose no attempt by that. If a condition is false, the consumer keeps them.
+
+        A second `done` of the same message or list counts as a retry: it returns True, and warns if its operations
+        differ. After a minute, it returns False.
         """
         batch = _as_batch(message)
         writes, tasks = split_tasks(operations, tasks)
@@ -269,6 +291,8 @@ class Consumer:
 
         If this consumer crashes before the batch is sent, the message is redelivered. If the cluster rejects a batch
         permanently, the error is raised by the next `ack`, the next iteration, or the end of the `with` block.
+
+        An acknowledgement that arrives after its message was reassigned is ignored.
         """
         self._inbox.raise_background_error()
         for item in _as_batch(message):

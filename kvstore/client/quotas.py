@@ -208,6 +208,26 @@ class QuotaCalls:
             topic cannot have limits. None keeps the current policy.
 
         Beyond a limit, the oldest messages are dropped. A subscription that has not read them gets a gap.
+
+        `quotas().topics` and `kvctl topic limit` list the limits. A topic with `keep_keys` counts towards the number of
+        topics that may have limits. Over HTTP, send `{"topic": {"topic": "clicks", "max_age_ms": 3600000}}` to
+        /v3/quotas/set.
+
+        - The leader checks the limits every second, or less often if that takes long. It keeps the message that reaches
+        a limit, the others of its transaction, and up to 0.1 % more. The size is that of the full keys and the values.
+
+        - A consumer can finish the messages that it already holds. An ordered subscriber that held all the dropped ones
+        gets no gap. The list of subscriptions shows one only until it has completed them.
+
+        - Readers of that one topic no longer see the dropped messages. Until the next compaction, `get` at a revision,
+        watches and readers of more keys still see them. Afterwards, a wider query, `follow` or subscription that starts
+        before them leaves them out and warns, and a watch fails.
+
+        - The last dropped message of each key is freed later, and `state_at` still returns it. So lowering the limit of
+        a topic whose keys do not repeat frees its space only after new messages fill it.
+
+        - If the history is shorter than `max_age`, a new leader counts the age of older keys from the start of the
+        history or of its term, so it may delete them late.
         """
         if not isinstance(topic, str):
             raise InvalidOption(f"topic must be a str, not {type(topic).__name__}")

@@ -56,6 +56,18 @@ class Subscription:
     Entering it waits until this subscriber is the active one. Iterate over it, in one thread or task at a time, to
     receive each `Change`. Iteration waits through outages. It raises `SessionExpired` if another subscriber has taken
     over, and `NotFound` if the subscription is deleted. After a seek, it continues at the new offset.
+
+    A second thread or task that iterates gets a `RuntimeError`. A new loop starts at the first change that is not
+    acknowledged. A subscriber whose lease has expired, and from which nobody has taken over, continues at the stored
+    offset.
+
+    `done` takes 127 operations, because the offset is the 128th. `done` and `ack` warn if they pass a change whose
+    `done` returned False.
+
+    Unlike a consumer group, a subscriber of a topic also receives the deletions that users make of the topic's keys,
+    for which `Message.of` warns. It skips those that a nearly full store makes, which have the request id
+    "kvstore/reclaim" in the history. Watches, `follow` and subscriptions to keys see them. A snapshot file does not
+    record who deleted a key, so a subscriber receives all deletions that were restored from one.
     """
 
     def __init__(

@@ -214,6 +214,25 @@ def append(stream: Bytes, *events: Bytes, expected: int | None = None) -> keys_p
 
     If the stream's version is not `expected`, the whole transaction raises `VersionConflict` and commits nothing. Each
     event counts as one operation of the transaction. It needs feature level 10.
+
+    Its result has the new `version`. The stream's *version key* is "kvstore/streams/STREAM". These rules apply:
+
+    - Several appends to one stream continue each other. An append without events only checks and returns the version.
+
+    - The version key counts as no operation. Another write or a deletion of it, or of a new event's key, raises
+    `DuplicateKey`. Earlier events may be deleted.
+
+    - After `change.append`, `change.get` refuses the keys of that stream.
+
+    - The user needs `readwrite` on the prefix "STREAM/" and on the version key.
+
+    - A stream's name has 1 to 1,024 bytes, and lies outside "kvstore/topics/" and "kvstore/subscriptions/". Its version
+    stays below 10^12.
+
+    - The search for the last event counts towards the limit on comparisons. It reads about 40 events at most, and those
+    other keys that sort between the version and "STREAM/0001".
+
+    - The cluster has the feature level.
     """
     if not isinstance(stream, str | bytes):
         raise InvalidOption(f"stream must be a str, not {type(stream).__name__}")

@@ -8,6 +8,15 @@ An application has these keys under "eventsourcing/NAME/":
     tracking/UPSTREAM       the last notification ID of another application that has been processed
 
 Only current keys are read, so neither compaction nor pruning affects an application.
+
+Since each event is stored twice, a save holds 64 events by default, or 63 with a tracking record. A larger one raises
+`DataError`, which names the members' flag. A conflict raises `IntegrityError`. Other failures raise `OperationalError`,
+which is also an instance of the client's error. The module needs feature level 10.
+
+A view in kvstore subclasses `KvstoreTrackingRecorder`, and writes with `insert_tracking(tracking, operations)`.
+
+The library's own test cases for recorders, factories and applications pass (9.5.6). Two of them save 100 and 1,000
+events at once, so they run with `--max-txn-ops=2000`.
 """
 
 import json

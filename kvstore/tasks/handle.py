@@ -111,6 +111,11 @@ class Handle(Generic[R]):
         """Cancel the task and return its state, which stays "running" until its worker has stopped it.
 
         force: stop a workflow run without letting it compensate or cancel its children.
+
+        A task that is submitted with the id of a cancelled run waits until that run has ended, and then replaces the
+        run and its journal. It replaces no dead letter: if the compensation fails, it waits until the run has been
+        resumed and has ended, or is deleted. Meanwhile, the id shows the old run, the new task's delay and timeouts
+        have not begun, signals are kept for the new run, and a further cancellation drops it.
         """
         return await self._client.tasks.cancel(self.id, force=force, exact=self._is_exact)
 
@@ -118,6 +123,13 @@ class Handle(Generic[R]):
         """Requeue the task if it is dead-lettered or cancelled. A workflow run resumes from its failed step.
 
         from_step, confirmed: for workflow runs, as in `TaskCalls.retry`.
+
+        Resuming a run also retries the parallel steps that failed later, and a dead-lettered child. A wait that had
+        timed out begins again, and so do the asyncio timeouts that were running. Signals that the run's compensation
+        had received are delivered again.
+
+        In a rerun, waits receive the same signals again. If several steps have the name in `from_step`, give the number
+        of the journal entry, from `kvctl task show ID`.
         """
         await self._client.tasks.retry(self.id, from_step=from_step, confirmed=confirmed, exact=self._is_exact)
 
@@ -140,7 +152,58 @@ class Handle(Generic[R]):
         await self._client.txn(then=[operation], idempotency_key=idempotency_key)
 
     async def journal(self) -> list[JournalEntry]:
-        """Return the steps, waits, signals and children of a workflow run, in order."""
+        """Return the steps, waits, signals and children of a workflow run, in order.
+
+        The entries of one operation have the same `key`. The cluster writes the last four of these kinds, and the
+        worker the others:
+
+        - `step`: A step has returned `data`, or has failed for good with `error`. A child that could not be started or
+        resumed has such an entry too.
+
+        - `retry`: A try of a step has failed with `error`. The next one follows after `wait` seconds. With the `state`
+        `cancelled`, the function has interrupted the step instead, and with `waiting`, its worker has. Neither uses up
+        a retry, except that workers before 0.7 count `waiting`.
+
+        - `value`: The run has called `now`, `random`, `uuid` or `set_status`. With the key `note`, the entry belongs to
+        no call: `checkpoint` holds the fingerprint of a strict run that has advanced without another entry.
+
+        - `patch`: The run has called `patched`, and `data` is the answer. A strict run records only True, or
+        `"retired"`.
+
+        - `sleep`: The run has begun to sleep for `wait` seconds. A timer of asyncio has the name `asyncio`.
+
+        - `wait`: The run has begun to wait for the signal `name`, for at most `wait` seconds. There is none if the
+        signal was there already.
+
+        - `timeout`: A sleep is over, or a wait has timed out.
+
+        - `child`: The run has started the task whose id is `data`.
+
+        - `cancelling`: The run has cancelled its children. In lenient mode, `data` names the steps that it skips.
+
+        - `continued`: The run has continued as new with the arguments `data`. Earlier entries are deleted, except for
+        signals that it has not received.
+
+        - `failed`: The function has raised `error`. That text is empty if the run was cancelled. In lenient mode,
+        `data` names the steps that it has skipped since `cancelling`.
+
+        - `signal`: `user` has sent the signal `name` with the value `data`.
+
+        - `child_end`: A child has finished in `state`, with the result `data` or with `error`.
+
+        - `cancel`: `user` has asked the run to stop.
+
+        - `resume`: `user` has retried the run after it was dead-lettered or cancelled, or has rerun it from a step.
+
+        A recorded value takes one entry, and a timer two. A wait takes one if it has to wait, and another if it times
+        out.
+
+        The timeline of `kvctl task show` has a line for each entry, with results and errors cut to 200 characters.
+        Piped output is tab-separated and omits the entry's number, and `-w fields` omits the timeline. With `-w json`,
+        the field `journal` has the complete entries, with their `data` in base64. A step appears when it ends, and
+        `Attempt` counts the attempts since the run was last suspended. A run that a nearly full store holds back shows
+        that as its progress.
+        """
         return await self._client.tasks.journal(self.id)
 
     async def dismiss(self) -> None:

@@ -155,6 +155,12 @@ def test_python_examples_run_and_print_the_documented_output(
         assert at >= 0, f"not printed: {expected}\n{done.stdout}"
 
 
+@pytest.mark.slow
+def test_digest_example_of_the_workflow_guide_runs(folder: Path, member: Member, quiet: Quiet) -> None:
+    done = typed([sys.executable, "-"], (ROOT / "examples/digest.py").read_text(), folder, member, quiet)
+    assert (done.returncode, done.stdout) == (0, "['hello']\n"), done.stderr
+
+
 def test_readme_shows_the_program_that_it_tells_the_reader_to_run() -> None:
     [path] = re.findall(r"`python (examples/\S+)`", README.read_text())
     assert blocks(README, "python") == [(ROOT / path).read_text()]

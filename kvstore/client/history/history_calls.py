@@ -223,6 +223,13 @@ class HistoryCalls:
         """Set how much history is kept beyond the retention policy for messages that subscriptions have not read.
 
         size: the limit in bytes. A subscription that is further behind gets a gap. With 0, pruning never waits.
+
+        A subscription that has read everything holds nothing back, however long its topic is quiet. Nor does one delay
+        the pruning of a prefix with its own age that lies outside its keys.
+
+        Beyond the limit, a subscription that reads within a prefix with a quota holds back the history of that prefix
+        alone. All such prefixes may together keep as much again as the limit, counting only their own changes. If they
+        need more, the largest gets the gap.
         """
         retention = await self._retention(pb.HistoryBudgetRequest(unread_bytes=size), timeout)
         if retention.unread_size is None:

@@ -199,7 +199,11 @@ class AdministrationCalls(TaskCallsBase):
         await self._write(lambda e: e.tasks.DeleteSchedule, request, timeout)
 
     async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
-        """Return the consumer groups and ordered subscriptions that the user may read."""
+        """Return the consumer groups and ordered subscriptions that the user may read.
+
+        The list shows a subscription's topic or keys, and counts its unread changes, only for users who may read those
+        keys. Other users who may list it still see its offset and the numbers of messages in its queue.
+        """
         subscriptions: list[SubscriptionInfo] = []
         more = True
         while more:

@@ -75,6 +75,14 @@ class TopicCalls:
             Retention may delete an old key, which then counts from 0, unless `set_topic_limits` has set `keep_keys`.
 
         After an error with `outcome_unknown`, the message may have been published. With an `id`, it is safe to retry.
+
+        An `id` applies within one topic.
+
+        To publish faster, run several calls at once. A client sends its concurrent messages together if they are
+        smaller than 4 KB and have no `key`, `id` or `expected`. Each still has its own revision, permission check and
+        result. Messages are sent one by one to a member that enforces rate limits, and while the program propagates a
+        trace. Concurrent calls have no order, because the client may retry one of them or also send it to another
+        member.
         """
         if not isinstance(id, str) and id is not None:
             raise InvalidOption(f"id must be a str, not {type(id).__name__}")
@@ -201,6 +209,14 @@ class TopicCalls:
 
         After an error with `outcome_unknown`, the events may have been appended. With `expected`, a retry cannot append
         them twice. To commit an append with other writes, use `txn.append`.
+
+        Without events, it only returns the version. If you never delete events, the last one's `number` is the version
+        too.
+
+        It takes one call, however many writers the stream has. With etcd, or if one of the last four rules of
+        `txn.append` is not met, the client numbers the events itself, which takes three calls, and three more whenever
+        another writer comes first. It warns if the user may not write the version key, and never raises the feature
+        level.
         """
         txn.append(stream, *events)  # checks their types
         if expected is not None:
@@ -236,6 +252,8 @@ class TopicCalls:
 
         It reads keys, so it does not depend on the history. It yields all events that were appended before the call,
         and possibly later ones. Deleted events are left out, so get the version to expect from `append(stream)` first.
+
+        It works with etcd too. Nested streams, and numbers from 10^12 on, are left out.
         """
         txn.append(stream)  # checks its type
         for name, number, lowest in (("after", after, 0), ("limit", limit, 0), ("page_size", page_size, 1)):

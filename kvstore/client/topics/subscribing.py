@@ -115,6 +115,19 @@ class SubscriptionCalls:
         retries: how many times a failed message is retried before it is dead-lettered. The default is 3.
         backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
         run_timeout: the seconds that the handler may take for a message. The default is no limit.
+
+        The following also holds for `subscribe`.
+
+        In a pattern, `*` matches dots too. The wildcards of other systems, as in "orders.>", are refused unless a topic
+        has exactly that name. A start in the future is refused, and one that pruning has passed causes a warning. The
+        start does not move an existing subscription, because a program that restarts passes it again.
+
+        A `backoff` of 0 means one millisecond. `run_timeout` does not count the time that a message is prefetched, or
+        that its acknowledgement waits for the cluster beyond 0.1 s. In a group, `run_timeout` and `retries=0` cost one
+        more round trip for each message.
+
+        One consumer is told of a gap. With asyncio, `on_gap` may be a coroutine function. If it raises, the gap is
+        reported again.
         """
         from kvstore.client.consumer import Consumer
 
@@ -139,6 +152,11 @@ class SubscriptionCalls:
         from_revision, from_time, only_new: seek. Each message from there on is delivered once, also to running
             consumers. Raises `RevisionError` if the point is in the future or has been pruned.
         retries, backoff, run_timeout: as for `consume`. A `run_timeout` of 0 and `retries=math.inf` remove the limit.
+
+        A seek withdraws the messages that were waiting, delayed or being handled. `from_revision=0` seeks to the oldest
+        retained message. New keys or a new topic for a group cause a warning unless the same call seeks. Any change to
+        an ordered subscription makes its active subscriber read it again and continue at the stored offset, or hand
+        over to a standby.
         """
         request = subscription_request(name, key, keep=False, **options)
         if ordered:
@@ -152,6 +170,10 @@ class SubscriptionCalls:
 
         name: the name of the subscription. Raises `NotFound` if it does not exist.
         ids: read only the dead letters with these ids. An id that is not one of them is skipped with a warning.
+
+        A dead letter whose message is pruned or dropped stays in the list, without its `message`. Once the message's
+        space is freed or its value erased, a retry is refused, and retrying all dead letters skips and counts it. If a
+        message is lost after its retry, the consumer gets a gap, or logs a warning and dead-letters it again.
         """
         from kvstore.client.consumer import dead_letters
 

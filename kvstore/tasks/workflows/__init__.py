@@ -9,6 +9,9 @@
 A run is a task. Whenever it resumes, its function starts from the top, and each operation that is in the run's journal
 returns its recorded outcome. So the function must do all I/O in steps. An ordinary function uses
 `kvstore.tasks.workflows.sync` instead of this module.
+
+Importing the engine changes two things in asyncio, for the event loops of runs only: `as_completed` starts its
+coroutines in their order, and on Python 3.11, `asyncio.wait_for` works as it does in later versions.
 """
 
 from kvstore.tasks.workflows.children import Child, child

@@ -12,6 +12,12 @@ async def finish(coroutine: Coroutine[Any, Any, R]) -> R:
     """Run the coroutine to its end in a strict workflow, and return its result or raise its error.
 
     A cancellation or a timeout that arrives meanwhile is raised afterwards, unless the coroutine has failed.
+
+    For several calls, pass one coroutine that makes them all.
+
+    A workflow that is an ordinary function has no `finish`. It gets `asyncio.CancelledError` once, from the operation
+    in which it is blocked. So it catches that around the compensating `sync.step`, calls the step again, and raises.
+    That call has another idempotency key, so the step must look up what has happened.
     """
     task = asyncio.create_task(coroutine)
     try:

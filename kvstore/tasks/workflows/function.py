@@ -43,6 +43,9 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     """Leave the function, and start it again with these arguments and an empty journal. This call is not awaited.
 
     The run keeps its id, its parent, and the signals that it has not received yet. Its children continue without it.
+
+    A workflow that another one calls directly becomes a part of the caller's run, so start one that continues as new
+    with `child`.
     """
     function = current_run().function
     inner = _innermost_workflow()

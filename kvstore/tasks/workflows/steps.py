@@ -28,7 +28,21 @@ _signatures: Final[WeakKeyDictionary[Any, dict[bool, Signature]]] = WeakKeyDicti
 
 
 class StepOptions(TypedDict, total=False):
-    """The options of `step.using`. A duration is a number of seconds or a `timedelta`."""
+    """The options of `step.using`. A duration is a number of seconds or a `timedelta`.
+
+    A `run_timeout` fails one try with `TimeoutError`. A thread is then abandoned, not stopped.
+
+    An interrupted thread that has not ended within `grace` is abandoned, with a warning. That wait also follows the
+    step's own `run_timeout`, before the next try. With `wait_for_steps` and no `grace`, it ends only at that
+    `run_timeout`. A worker that gives up the run, as when it stops or at a cancellation with `force`, waits only if the
+    run has a key or debounces, and for at most ten seconds. An `async` step has no thread of its own, so it refuses
+    `grace`.
+
+    An argument that is not data, such as a connection, needs a `key`. Among calls with the same name and arguments, a
+    step finds its record by its branch and its order in that branch. The object of a method and the variables of a
+    closure do not count, so a run fails as soon as a second object or closure makes a step with the same name and
+    arguments. Give such steps a `key`, or pass what tells them apart as an argument.
+    """
 
     name: str  # the step's name in the journal; the default is the function's qualified name
     key: Any  # data that identifies the step in place of its arguments
@@ -110,6 +124,17 @@ class Step(StepBase):
 
     What the function writes through `current()` is committed with its result, exactly once. If it raises, it is tried
     again, and its last exception is raised here. A function that is not a coroutine function runs in a thread.
+
+    `Retry(after=...)` and `NonRetryable` work as in a task, and the run holds no worker during a backoff.
+
+    The exception is rebuilt from the journal, with its class, its message, and those arguments and attributes that are
+    JSON data. A class that cannot be rebuilt, such as pydantic's `ValidationError`, becomes its nearest base class, or
+    else `StepFailed`. The worker warns of that, of an attribute that a class's default replaces, and of an exception
+    group that loses members, beyond ten in a group or two levels.
+
+    An interrupted coroutine that catches `CancelledError` is awaited without a limit, as in asyncio, and commits if it
+    returns. If other code cancels a step's asyncio task, the step records nothing, and the run's attempt fails. A step
+    that raises another exception instead has failed with that exception.
     """
 
     @overload

@@ -27,6 +27,28 @@ class InlineRun:
     keys: the keys of the store at the start.
     crash: also repeat the run with a crash before and after each commit in turn, and raise `AssertionError` if that
         changes the result, the keys, or the steps and their arguments.
+
+    It runs the same code as a worker, including `around_task` hooks, on a simple stand-in for the cluster. Test with a
+    real member for the following:
+
+    - Only `current()` reaches the stand-in. `app.client` warns that it connects to a real cluster.
+
+    - It warns where the outcome would depend on leases, on a condition other than one key's value or existence, on a
+    signal to an unknown run, on a group, on a child whose id is taken, on the reuse of a cancelled task's id, or on a
+    task's `retries`, `deadline`, `unique_key` or `on_failure`.
+
+    - `current().ttl` and nested transactions raise an error.
+
+    - Children and submitted tasks must be registered with the workflow's app.
+
+    - It has no users, limits or priorities.
+
+    - A replay that goes astray fails its run like an exception.
+
+    - A dead-lettered run cannot be resumed, and `journal` keeps the entries from before `continue_as_new`.
+
+    - Time passes only while no step is running, so a step always wins a race against a timer or a signal. Time stops
+    when the run finishes, so a task that is due later does not run.
     """
 
     def __init__(self, keys: Mapping[Any, Bytes] | None = None, *, crash: bool = False) -> None:
@@ -45,7 +67,10 @@ class InlineRun:
         )
 
     def cancel(self, *, after: Duration = 0) -> None:
-        """Arrange for the run to be cancelled this long after the start, once it is waiting."""
+        """Arrange for the run to be cancelled this long after the start, once it is waiting.
+
+        `run` then raises `TaskCancelled`, which is not a `TaskFailed`.
+        """
         self._events.append(pb.JournalEntry(kind=Kind.CANCEL, time_ms=duration_ms("after", after)))
 
     def run(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:

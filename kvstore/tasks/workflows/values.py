@@ -46,6 +46,11 @@ async def patched(name: str, *, retired: bool = False) -> bool:
 
     retired: the code for False is gone. The call can be deleted once the runs that have got True without this option
         have finished.
+
+    Each call decides for itself, so if two places must agree, call it once and keep the answer in a variable. A call
+    gives the same answer in every replay, except that resuming a run takes its failure out of the past: a patch
+    directly before the failed call then returns True. A worker with the old code puts a run that has got True back for
+    a newer worker.
     """
     run = current_run()
     if retired:

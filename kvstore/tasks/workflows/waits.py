@@ -34,6 +34,9 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
 
     name: identifies the sleep in place of its duration, so that new code may change that for new runs only.
         A sleep until a `datetime` must have a name.
+
+    A `datetime` needs a time zone, and the sleep keeps the time that the run has first given. If an outage during the
+    same attempt has made the cluster's time fall behind, the sleep does not wait for that difference too.
     """
     run = current_run()
     duration_or_time_ms = _checked_ms("duration", duration)
@@ -60,6 +63,11 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
 
     kind: the type of the value, such as a dataclass. The default is JSON data.
     timeout: raise `TimeoutError` if no signal arrives in this time. A later signal is kept for the next `wait_for`.
+
+    The value is converted like a task's argument, and a signal without a value gives None. If no worker can convert it,
+    this raises `ValueError`. Catch that and wait again, or a sender's mistake fails the run.
+
+    `kvctl task show`, the web UI and `info().unread_signals` count the signals that a finished run has not received.
     """
     run = current_run()
     check_name("a signal", name)

@@ -1,1 +1,17 @@
-"""Workflows with `strict=True`, whose replay must repeat exactly what the run did before. Begin with run.py."""
+"""Workflows with `strict=True`, whose replay must repeat exactly what the run did before. Begin with run.py.
+
+A replay is compared with the run's past by these rules:
+
+- A branch is identified by its parent, by the name of its coroutine function, and by those arguments that are text or
+  integers. The order in which different branches start does not count.
+- A dataclass or a model matches its record if all fields have the same values, or if those that differ from their
+  defaults do. A step that was in progress at a crash has no record, and is compared in the second way.
+- An exception's class has moved if its module is gone, or is imported and lacks it, and exactly one other has the same
+  name and ancestors of the same names.
+- JSON data arrives as it was recorded, with a warning if it is not the declared text or number.
+
+Each entry has a fingerprint of the run's past, which a replay must match. There is none in the entries of lenient mode,
+in those between a failed call and the resumption, and once the function has polled with `asyncio.sleep(0)` or has
+awaited a bare `asyncio.Future()`, as anyio's threads do. If the records do not fix all of such a past, `kvstore replay`
+calls a run that would go on undecided, until its next entry with a fingerprint.
+"""
