@@ -79,6 +79,27 @@ class Client(
         their own.
     retry_writes: give each write an idempotency key and retry it until the deadline, if the cluster supports that. If
         False, a put, delete or transaction of the program is sent only once, as it is to etcd.
+
+    With `retry_writes=False`, the writes that are idempotent by themselves, such as a message with an `id`, and those
+    of locks, subscribers and workflows still get a key, and are retried after an unknown outcome. A call never changes
+    its key after an unknown outcome. After `IdempotencyKeyExpired`, workers, consumers, subscribers and locks make a
+    new call, since a fencing token or a comparison guards their writes. A write whose key the cluster may ignore never
+    goes to two members at once. If it is idempotent by itself, it is retried after a failure or half of the remaining
+    time.
+
+    A *small read*, which the next member gets too after a short silence, is a `get` or `ttl` of one key, a `get` with
+    `limit=1`, or a read of one task. An attempt at any other read gets half of the remaining time, since a large read
+    may be slow on a healthy member. A wait for a task gets all of it.
+
+    At most 1,000 calls are in flight. A call whose turn has not come after nine tenths of its timeout is never sent. At
+    its deadline it raises `DeadlineExceeded` without `outcome_unknown`, so it is safe to repeat. Lease renewals, waits
+    for tasks, streams, and reads with an `endpoint` neither wait nor count. A call stops counting once a rate limit has
+    made it wait.
+
+    The client opens each of its three connections to a member on first use, and logs in on whichever needs a token. The
+    channels of a `make_channel` that uses grpcio share one connection unless they set "grpc.use_local_subchannel_pool".
+    If a proxy's limit of concurrent streams is reached, as by many calls that wait for results, the client opens
+    further connections, up to 64. grpcio queues the calls instead.
     """
 
     def __init__(

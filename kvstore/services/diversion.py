@@ -11,6 +11,14 @@ A member diverts clients while it is *unfit*, that is, in one of three condition
     slow         Callers are served, since they may know no other member.
 
 A caller with the metadata FAILOVER can go elsewhere, so it is refused in all three conditions, also during startup.
+
+A stalled member also closes its open streams, and the calls that were already waiting time out at once. etcd's Go
+client gets the error "there is no connection available", and repeats a write by itself. With `--rpc=grpcio`, the member
+refuses gRPC calls but cannot close their connections. A leaderless member sends "no leader" also on the open streams of
+clients that have sent `hasleader`.
+
+A member that is throttled to more than a tenth of a core is busy, not unfit. One that is still catching up after its
+start lets etcd's clients wait, and fails /readyz.
 """
 
 from collections.abc import Callable, Iterator

@@ -60,6 +60,29 @@ class Change:
 
     A change is over when its block or its function has ended. A later write raises `LateWrite` if the app has
     `refuse_late_writes`, and otherwise causes a warning.
+
+    A key with merged writes gets the value, lease and TTL that separate calls would give it, and the commit is refused
+    if one of those calls would be. Its `version`, its `create_revision`, its history and the `deleted` count of a
+    delete reflect only the merged write. A later `put` or `delete` replaces an earlier one, with its `lease`. If either
+    has `prev_kv`, the result has the key as it was before the transaction. Since the bounds of added increments apply
+    after each, `OutOfBounds` may name a narrower bound than you gave. These writes cannot be merged:
+
+    - The later write needs the key's state: `increment` after `put`; `ignore_value` or `ignore_lease`; or `keep_ttl`,
+    unless the earlier put has it too.
+
+    - The earlier write has a condition that would be lost: an `increment`, `ignore_value` or `ignore_lease`.
+
+    - An operation between the two uses the key: a nested `txn`, or an `expire` between a `put` and a `delete`.
+
+    - A put or an increment is in a deleted range, in either order.
+
+    If a nested `txn` may write a key, `get` of that key raises `InvalidOption`. If another operation writes it too, the
+    commit raises `DuplicateKey`. The commit also checks the limits again, since only it knows a task's result and the
+    exact size.
+
+    A transaction's `result.responses` has one result for each `put`, `delete`, `increment`, `expire`, `message`,
+    `signal` and `txn`, in the order of the calls. A repeated write of a key adds none: its result takes the position of
+    the key's first write, unless a range delete in between covers the key.
     """
 
     _is_over = False
