@@ -96,6 +96,8 @@ def worker(
 
     After the signal the worker accepts no new tasks, and exits when the running tasks have finished. A second signal
     makes it exit immediately, and other workers take over its tasks.
+
+    With --reload, the worker stops gracefully, and waits for the next change if the app cannot be imported.
     """
     from kvstore.cli import worker_log, worker_log_fast, worker_process, worker_tasks
     from kvstore.tasks import Worker

@@ -2,6 +2,10 @@
 
 The app may configure `logging` or structlog itself, even after the worker has started. Its configuration then takes
 precedence, and the worker's handler skips the lines that the app's handlers print.
+
+`disable_existing_loggers` does not apply to the logger `kvstore`; set its level instead. What tasks log with structlog
+keeps its fields, including those of `bind_contextvars`, even if the app's own processors render JSON and pass it to
+`logging`.
 """
 
 import io

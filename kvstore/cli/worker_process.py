@@ -1,4 +1,9 @@
-"""Runs a `kvstore worker` process: its event loop and its exit."""
+"""Runs a `kvstore worker` process: its event loop and its exit.
+
+An abandoned call of `asyncio.to_thread` frees its slot, up to a total of 1,000 threads. Threads that the app has left
+running delay the exit by at most five seconds. Children and the keeper ignore SIGTERM and Ctrl-C, so these signals may
+be sent to all of the worker's processes, as systemd does.
+"""
 
 import asyncio
 import os

@@ -2,6 +2,8 @@
 
 Programs often clean up by cancelling all asyncio tasks and waiting for them. Such code assumes that it has the event
 loop to itself. Without this patch, it would cancel the worker and the other attempts.
+
+Only `kvstore worker` does this. A `Worker` inside another program leaves the function as it is.
 """
 
 import asyncio

@@ -256,7 +256,10 @@ class App:
         return hook
 
     def around_process(self, hook: H) -> H:
-        """Register a hook that runs once in each process that runs tasks: the worker and each of its children."""
+        """Register a hook that runs once in each process that runs tasks: the worker and each of its children.
+
+        A child warns if a hook is missing in it. When it exits, the part of the hook after `yield` has five seconds.
+        """
         if is_async(hook):
             raise TypeError("a process hook cannot be asynchronous; use around_worker")
         self.hooks.process.append(hook)
@@ -275,6 +278,8 @@ class App:
         """Register a function that gets an `AttemptOutcome` after each attempt, whatever its outcome.
 
         It runs on the worker's event loop, also for an isolated task, so it must not block. Its exceptions are logged.
+
+        Unless the task is isolated, the hook sees the context variables that the attempt's task hooks had set.
         """
         if is_async(hook) or inspect.isgeneratorfunction(hook):
             raise TypeError("an outcome hook must be a plain function; it can start an asyncio task")
@@ -286,7 +291,12 @@ class App:
     async def submit(
         self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
-        """Submit a task that calls the function with these arguments. The task is durable when this returns."""
+        """Submit a task that calls the function with these arguments. The task is durable when this returns.
+
+        All keyword arguments belong to the function, whatever their names; give options to `using`. Arguments that do
+        not fit the function raise `InvalidOption`. For a function without any parameters, only the worker checks them,
+        because a program that only submits may declare a task as such a stub.
+        """
         function = take_function(function, kwargs)
         task = function.task(*args, **kwargs)
         submitted = await self.client.tasks.submit([task])
@@ -314,7 +324,10 @@ class App:
         runs anyway, and finds a `TaskFailed` or `TaskCancelled` in place of that result.
 
         The group is submitted whole or not at all, even if this program dies during the call. A task keeps an id that
-        was given with `using`.
+        was given with `using`. The other tasks get an `id` that is derived from the final task's. While the final
+        task's id is taken, the call adds nothing, and the handle has `duplicate` set. A new group is refused if the id
+        of one of its other tasks is taken. Those ids stay taken until the tasks are deleted, even if they are
+        cancelled. The cluster discards a large group that was submitted only in part after a minute.
         """
         tasks = take_argument("tasks", tasks, kwargs)
         function = take_function(function, kwargs)
@@ -385,6 +398,10 @@ class App:
             await app.schedule("nightly", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
 
         Setting an unchanged schedule again keeps its next time. `client.tasks.delete_schedule` deletes it.
+
+        A scheduled task's id consists of the schedule's name and the time, as in `nightly@2026-12-20T02:00:00Z`, so a
+        task's own `id` causes a warning. The call also warns if it ends a pause, changes a declared schedule, or
+        replaces one of another queue. In HTTP, the response then has `resumed`, `declared_by` or `moved_from`.
         """
         if unknown := when.keys() - _SET_SCHEDULE_OPTIONS:
             raise InvalidOption(f"a schedule has no option {min(unknown)}; give a task's options to using()")
@@ -411,6 +428,8 @@ class App:
 
         Paused schedules stay paused. Raises `PreconditionFailed`, and deletes nothing, if a declared name is taken by a
         schedule of another app or by one that was made by hand.
+
+        An app is known only by its name, so its schedules go on if that is changed.
         """
         self._require_name()
         calls = self.client.tasks

@@ -232,7 +232,11 @@ class Change:
     def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Return the value of a key, or None if it does not exist. It reflects the writes added so far.
 
-        In a task, it waits while the cluster is unreachable.
+        In a task, it waits while the cluster is unreachable or limits the task's rate. If the attempt then exceeds its
+        `run_timeout`, the worker puts the task back, unless the cluster has already failed the attempt.
+
+        With `check`, reading a key again returns the same value, and at most `--max-txn-ops` (128) keys can be read.
+        Use `app.client` to read ranges, and one `app.client.txn` to read several keys at one revision.
 
         check: commit the writes and tasks only if the key has not changed since. Otherwise a task runs again, without
             using up a retry.

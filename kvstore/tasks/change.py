@@ -147,7 +147,10 @@ class Attempt(Change):
         return {header.name: header.value for header in self._task.headers}
 
     def progress(self, text: object) -> None:
-        """Report progress such as "3/10" or "40%", which `kvctl task` shows. Any other value is converted to text."""
+        """Report progress such as "3/10" or "40%", which `kvctl task` shows. Any other value is converted to text.
+
+        A failover can lose the latest report.
+        """
         shown = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
         shortened = shorten(shown, PROGRESS_LENGTH_MAX)
         valid_unicode = shortened.encode(errors="replace").decode()  # protobuf refuses lone surrogates

@@ -31,15 +31,26 @@ class TimeLimitExceeded(BaseException):
     """Raised inside a plain task function that has exceeded its `run_timeout`. `except Exception` does not catch it.
 
     The function gets it in a child process, or in a thread if the worker has the option `interrupt_threads`.
+
+    It also reaches a thread that was abandoned earlier, as after a cancellation, and that thread runs no further task.
+    Hooks and the steps of workflows never get it, and a `heartbeat_timeout` does not raise it.
     """
 
 
 class NotCommitted(PreconditionFailed):
-    """A transaction with `must_commit` has changed nothing, because of a false condition or a duplicate task."""
+    """A transaction with `must_commit` has changed nothing, because of a false condition or a duplicate task.
+
+    `client.txn` never raises it, whatever the app's `defaults`: its result has `succeeded`.
+    """
 
 
 class LateWrite(RuntimeError):
-    """A write, a task or a condition was added to a transaction or an attempt that is over, so it cannot commit."""
+    """A write, a task or a condition was added to a transaction or an attempt that is over, so it cannot commit.
+
+    An attempt is over when the function of its task or step, and the task's `around_task` hooks, have returned or
+    raised. Reads still work. A function that goes on after a cancellation or a timeout gets no such error: it sees
+    `current().is_cancelled`. An `InlineAttempt` commits nothing and can be used again, so it is never over.
+    """
 
 
 class TaskFailed(Exception):

@@ -17,7 +17,26 @@ from kvstore.pb.tasks_pb2 import Task, TaskHeader
 
 
 class TaskOptions(TypedDict, total=False):
-    """The options of `App.task` and `TaskFunction.using`. A duration is a number of seconds or a `timedelta`."""
+    """The options of `App.task` and `TaskFunction.using`. A duration is a number of seconds or a `timedelta`.
+
+    An option that cannot work raises `InvalidOption` where it is given. A `backoff`, `backoff_max` or `keep` of 0 is
+    sent as one millisecond. A `deadline` does not run while a group's final task is blocked, and `kvctl task retry`
+    restarts it. `allow_failures` is refused for any task but a group's final one. Each task has its own `headers`;
+    traces need none.
+
+    In its key's turn, a task that has started goes before those that have not.
+
+    A task that `debounce` has replaced is cancelled, so its `result()` raises `TaskCancelled`. It keeps its id as long
+    as a completed task, so a repeat of its submission does nothing. If both tasks are due and have the same key and
+    priority, the new one takes the old one's place in the queue. A task waits behind a started duplicate until that has
+    finished, even if it is being cancelled, and even beyond `debounce_max`. Only a submission debounces: a task that is
+    retried by hand runs in any case, without its unique key if another task has that.
+
+    An `on_failure` handler can have a handler of its own, but no id, unique key or start time. If its queue does not
+    exist and the cluster has 20,000 queues, it is stored as cancelled with an error that says so, and `kvctl task
+    retry` starts it once there are fewer. To share a handler, keep the decorator, as in `watched =
+    app.task(on_failure=alert)`.
+    """
 
     queue: str  # the name of the queue; the default is "default"
     priority: int  # 0 to 255; higher priorities start first

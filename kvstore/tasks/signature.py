@@ -6,6 +6,11 @@ values are JSON data already. Other values, such as dataclasses, are converted a
 A decorator may supply arguments of its own, as when it turns `greet(db, user)` into `wrapper(user)`. A call must fit
 the outer function's signature (`wrapper_signature`). Arguments get their names from `naming_signature`, which is the
 inner function's unless the wrapper lists fewer parameters. With `wrapper(*args)`, their positions may shift unnoticed.
+
+To avoid that, pass the other arguments by keyword, or name them as the parameters of the wrapper.
+
+The worker warns if a signal, or an argument of a function without a wrapper, is text where `bool`, `int` or `float` is
+declared. An annotation that cannot be evaluated at run time counts as none.
 """
 
 import json

@@ -23,6 +23,8 @@ class AdministrationCalls(TaskCallsBase):
     async def queues(self, *names: str, with_finished: bool = False, timeout: float | None = None) -> list[QueueInfo]:
         """Return the queues that the user may read, or those of `names` that exist, with their limits and task counts.
 
+        A queue exists while it has a waiting, delayed, running or dead-lettered task, a worker or a limit.
+
         with_finished: also return the queues that have only completed or cancelled tasks.
         """
         request = pb.TaskQueuesRequest(names=names, with_finished=with_finished)
@@ -57,7 +59,9 @@ class AdministrationCalls(TaskCallsBase):
     ) -> None:
         """Pause a queue or change its limits. A limit of 0 means no limit, and omitted settings are unchanged.
 
-        key_concurrency: the limit on the tasks of one key that have started and not finished.
+        key_concurrency: the limit on the tasks of one key that have started and not finished. A lower limit stops no
+            task that has started, and a higher one reaches the waiting keys in steps.
+        rate: the limit on assignments per second. A consumer group's prefetched messages count when they are assigned.
         """
         for option, limit in (("concurrency", concurrency), ("key_concurrency", key_concurrency)):
             if limit is not None and not (isinstance(limit, int) and 0 <= limit < 2**32):

@@ -44,7 +44,8 @@ class DeletingCalls(FindingCalls):
     ) -> None:
         """Delete one dead-lettered or cancelled task, but not its descendants. Raises `PreconditionFailed` for others.
 
-        While the task's group is unfinished, a dead letter is marked as "cancelled" instead of being deleted.
+        While the task's group is unfinished, a dead letter is marked as "cancelled" instead of being deleted, so
+        dismiss the final task first. A completed task is refused by default, since its id keeps it from running twice.
 
         if_state: delete the task only if it is in this state. With "done", a completed task is deleted, unless its
             group is unfinished.

@@ -9,6 +9,9 @@ Parts may have parts of their own, so the steps recurse:
     _delete_batch -> _delete_or_refuse -> _delete_with_parts -> _delete_parts -> _delete_batch
 
 An id is *exact* if it comes from the cluster. Only an id from the program may have to be looked for in other queues.
+
+The children of an expired child are found through the run's journal. If that link is gone too, or another run has taken
+the child's id, only the text filter finds them. A part in a queue that the user may not read also keeps its task.
 """
 
 import asyncio

@@ -106,7 +106,8 @@ class FindingCalls(TaskCallsBase):
     ) -> tuple[list[TaskInfo], str]:
         """Return a page of tasks, and the `after` value for the next page ("" after the last page).
 
-        A page may have fewer than `limit` tasks although more follow. Only the last page can be empty.
+        A page may have fewer than `limit` tasks although more follow. Only the last page can be empty. A pruned task
+        that keeps its id appears only in lists that are newest first, with `is_pruned`, and can be deleted.
 
         queue: return only tasks in this queue.
         state: return only tasks in this state: "waiting", "delayed" (which includes "suspended"), "suspended",

@@ -2,6 +2,15 @@
 
 A payload never names a class to import. It can only become an instance of a type that the function declares. Values
 that are JSON data already are left as they are.
+
+A `datetime` keeps its offset from UTC but not its time zone, so convert it with `astimezone` before adding days across
+a change of daylight saving time.
+
+The keys of a dict arrive as the type that the annotation names, as in `dict[int, str]`. Without one, a key that is not
+text causes a warning. A dict in which two keys would become the same is refused.
+
+A pydantic model is refused if a field that was set would be lost, such as a secret or an excluded one. A field that is
+`None` by default and was not set arrives unset; other defaults arrive as set.
 """
 
 from kvstore.common.codec.decoding import decode

@@ -2,6 +2,8 @@
 
 A timer is a row whose key sorts by the time at which it is due. Its value is one byte for its kind, followed by its
 subject, such as the id of a task or the name of a schedule.
+
+After an outage, a new leader gives running tasks five seconds to complete before it applies a `run_timeout`.
 """
 
 import asyncio

@@ -6,6 +6,9 @@
 
 Only an email address is matched in any case. A *whole* match, which is used for deleting tasks, is stricter: 1042 then
 does not find 1042.5, and ann@x.co does not find ann@x.co.uk.
+
+In a script without spaces between words, such as Chinese, any substring matches. A match inside a longer run of such
+text is only partial.
 """
 
 import json

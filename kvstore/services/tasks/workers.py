@@ -7,6 +7,10 @@ Each task is checked against the stream's user when it is sent, and the whole st
 
 A worker is identified by the id of its lease. An *attempt* is one run of a task on a worker, and is identified by its
 fencing token. The *ledger* is the replicated state of queues and workers, and has a Delivery for each running attempt.
+
+A worker's lease belongs to the first user who names it in `Work`. No other user may work with it, and no other user
+except root may revoke it or attach keys to it. Until then it is an ordinary lease. After a password change, a worker
+has two seconds to reconnect. An expired token does not close a stream.
 """
 
 from typing import Final, final

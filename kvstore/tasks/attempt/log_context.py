@@ -1,4 +1,8 @@
-"""Adds the running task to the records of `logging`, so that any handler's format can name it."""
+"""Adds the running task to the records of `logging`, so that any handler's format can name it.
+
+A record's `kvstore_task_` attributes are empty or 0 outside a task, which includes a `threading.Thread` that a task
+starts. Processes other than workers and their children do not have them.
+"""
 
 import logging
 from functools import cache

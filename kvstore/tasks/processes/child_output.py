@@ -3,6 +3,8 @@
 The system may split a long write to a pipe or a socket, so the lines of different processes could be interleaved.
 Within one process, the lock of a buffered stream keeps lines whole. Writes to a file or a terminal are not split, so a
 child writes to those directly.
+
+Forwarded lines of up to 4 MiB stay whole.
 """
 
 import os

@@ -4,6 +4,8 @@
 
 The guard runs none of the user's code, so it can act while the child hangs or holds the GIL. It kills the child when
 the worker sends KILL_SIGNAL or dies. It forks before kvstore is imported, which keeps it small and free of threads.
+
+On Linux, it also kills the descendants that have started their own session.
 """
 
 import ctypes

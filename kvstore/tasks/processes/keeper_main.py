@@ -5,6 +5,8 @@ alive and not suspended, the keeper renews the lease. It also takes over the wor
 to send the heartbeats (stand_in.py). The worker takes the stream back by reconnecting.
 
 Most workers never block, so this file runs as a script, and imports nothing from kvstore until the client is needed.
+
+The keeper notices a blocked worker in about a second, and gives up after five minutes.
 """
 
 import math

@@ -1,4 +1,8 @@
-"""Finds a task function in a child process, which has none of its worker's objects."""
+"""Finds a task function in a child process, which has none of its worker's objects.
+
+The entry point is the `MODULE:APP` of the command, Django's settings, or the option `entry_point` of a `Worker`. If it
+fails or its app lacks the function, the attempt fails.
+"""
 
 import importlib
 from collections.abc import Callable, Sequence

@@ -2,6 +2,10 @@
 
 The cluster frees the task's key, and starts its duplicate, when the worker reports the attempt. So the worker delays
 that report until the function has ended, for at most the grace that the thread of a workflow's step has by default.
+
+The wait covers a child process and the steps of a run, but no thread that the function has started, as with
+`asyncio.to_thread`. Meanwhile the task keeps its place in the worker, and a request to retry or delete it is refused.
+The app's `defaults` do not change this grace.
 """
 
 import asyncio

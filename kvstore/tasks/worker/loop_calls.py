@@ -3,6 +3,8 @@
 A coroutine is stopped by cancelling it. One that ignores its cancellation is *abandoned*: it keeps running, and its
 outcome is discarded. One that blocks the loop beyond its `run_timeout` is interrupted by a signal from the `Keeper`,
 a process that watches the worker.
+
+That signal is SIGURG, and it needs the loop to run in the main thread, as it does in `kvstore worker`.
 """
 
 import asyncio

@@ -1,4 +1,12 @@
-"""A worker's log lines about its attempts and about outages of the cluster."""
+"""A worker's log lines about its attempts and about outages of the cluster.
+
+A failed attempt is an error. A dead letter and an outcome that could not be reported are warnings. So is a task that
+was put back or stopped, unless the cause is a stopping worker or a cancellation. All else is info. Each line has
+`task`, `name`, `queue` and `attempt`, and after the start `seconds`.
+
+`exception` has up to 100,000 characters of the traceback. The task's stored error leaves out the frames of kvstore and
+asyncio. If it still exceeds 4,000 characters, `[...]` stands for whole frames in its middle.
+"""
 
 import logging
 import time

@@ -3,6 +3,8 @@
 A thread cannot be cancelled. If its attempt is stopped, it is *abandoned*: it keeps running, and its outcome is
 discarded. Soon after its `run_timeout`, a `TimeLimit` cancels the coroutine that the thread runs for the task, if there
 is one. Only with the worker's option `interrupt_threads` does it raise an exception in a plain function.
+
+So a coroutine task with a thread of its own, as under Django, is cancelled three seconds after its time limit.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Finds out when a worker with the option `until_empty` has no work left."""
+"""Finds out when a worker with the option `until_empty` has no work left.
+
+Nor do future runs of schedules, or a group whose remaining tasks are in other queues. The worker exits with 0 even if
+it leaves such tasks behind.
+"""
 
 import asyncio
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,7 @@
-"""`kvctl task delete`. With --erase, erasure.py then removes the deleted tasks from the members' files."""
+"""`kvctl task delete`. With --erase, erasure.py then removes the deleted tasks from the members' files.
+
+A run that is astray is deleted without compensation. The confirmation counts such runs.
+"""
 
 from collections.abc import Collection
 from contextlib import AbstractContextManager, nullcontext

@@ -1,4 +1,7 @@
-"""`kvctl task watch`."""
+"""`kvctl task watch`.
+
+It follows up to 100 running tasks, and draws a bar for progress such as `3/10`, `3 of 10` or `30%`.
+"""
 
 import asyncio
 import re
