@@ -54,7 +54,6 @@ async def copying(cluster: Cluster, learner: Member, size: int = 240_000, rate: 
     yield
     del world.network.rates[learner.id]
     del cluster.votes.ailments[learner]
-    await cluster.settle()
     await cluster.delete(b"large/")
 
 

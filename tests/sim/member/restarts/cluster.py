@@ -47,12 +47,13 @@ class Cluster:
         if vote_after is not None:
             member.config = replace(member.config, **_settings_of("vote-after", vote_after))
         self.votes.vote_after[member] = vote_after
+        self.votes.note_start(member)
         member.on_end = self._ended
         member.note("is configured", f"vote-after={vote_after}")
 
     def _ended(self, member: Member, how: str, error: BaseException | None) -> None:
         member.note(how, "" if error is None else repr(error).replace(str(self.world.path), ""))
-        self.votes.down_since.setdefault(member, self.world.loop.now)
+        self.votes.note_exit(member)
         if error is None:
             return
         member.kill(power=False)
@@ -92,7 +93,8 @@ class Cluster:
         def is_current(member: Member) -> bool:
             return member.is_published and member.server.store.applied_index >= index
 
-        await self.expect(30, lambda: all(map(is_current, self.well())), "the healthy members have not caught up")
+        seconds = 200 if self.world.network.rates else 30  # a leader serves one copy at a time
+        await self.expect(seconds, lambda: all(map(is_current, self.well())), "the healthy members have not caught up")
 
     def well(self) -> list[Member]:
         return [member for member in self.world.members if self.votes.is_well(member)]
@@ -157,14 +159,14 @@ class Cluster:
         for member in members:
             if member.process is None:
                 member.start()
-                del self.votes.down_since[member]
+                self.votes.note_start(member)
 
     def crash(self, *members: Member) -> None:
         for member in members:
             if member.process is not None:
                 member.note("crash")
                 member.kill(power=False)
-                self.votes.down_since[member] = self.world.loop.now
+                self.votes.note_exit(member)
 
     async def stop(self, member: Member) -> None:
         member.note("SIGTERM")

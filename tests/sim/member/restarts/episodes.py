@@ -330,6 +330,7 @@ async def handover_amid_dispatch(cluster: Cluster) -> None:
         leader.before_apply = hand_over_first
         await client.publish(topic, b"last order")
         await cluster.within(5, lambda: len(acknowledged) == 2)
+        await asyncio.sleep(62)  # the members forget an acknowledged message after a minute
         for hold in holds:
             world.network.release(hold)
         await cluster.expect(SERVE_SECONDS, lambda: len(acknowledged) == 2, "a consumer group has not got a message")

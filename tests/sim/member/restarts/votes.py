@@ -4,13 +4,15 @@ It uses only what the operator knows: each member's flags, and what has happened
 """
 
 from collections.abc import Callable
-from typing import NamedTuple, final
+from typing import Final, NamedTuple, final
 
 from raft.core.membership import decode_configuration
 from raft.testing.loop import SECOND
 from raft.types import Entry, EntryKind
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
+
+_NOTICED: Final = 2 * SECOND  # a shorter run between two outages may fall between the polls of the leader
 
 
 class Ailment(NamedTuple):
@@ -25,7 +27,8 @@ class Votes:
         self.voters = list(world.members)
         self.vote_after: dict[Member, str | None] = {}  # each member's flag, or None if it has none
         self.ailments: dict[Member, Ailment] = {}
-        self.down_since: dict[Member, int] = {}
+        self._down_since: dict[Member, int] = {}  # the beginning of each member's last outage
+        self._up_since: dict[Member, int] = {}  # has no member that is down
         self.stopping: list[Member] = []  # from SIGTERM until the member is back
         self.is_shrinking = False  # the operator wants fewer voters than there are
         self._lost_to_own_stop: set[Member] = set()
@@ -41,7 +44,15 @@ class Votes:
         return len(self.voters) // 2 + 1
 
     def is_well(self, member: Member) -> bool:
-        return member not in self.down_since and member not in self.ailments
+        return member in self._up_since and member not in self.ailments
+
+    def note_start(self, member: Member) -> None:
+        self._up_since[member] = self._world.loop.now
+
+    def note_exit(self, member: Member) -> None:
+        now = self._world.loop.now
+        if now - self._up_since.pop(member, now) > _NOTICED or member not in self._down_since:
+            self._down_since[member] = now
 
     def standbys(self) -> list[Member]:
         """Return the learners that must take a vote if the cluster needs them."""
@@ -81,7 +92,8 @@ class Votes:
     def _check_loss(self, member: Member) -> None:
         world = self._world
         member.note("loses its vote")
-        seconds = (world.loop.now - self.down_since.get(member, world.loop.now)) / SECOND
+        is_back = world.loop.now - self._up_since.get(member, world.loop.now) > _NOTICED
+        seconds = 0 if is_back else (world.loop.now - self._down_since.get(member, world.loop.now)) / SECOND
         replace_after = member.config.replace_after
         if self.stopping:
             self._lost_during_stop.add(member)

@@ -19,6 +19,7 @@ class Episode(NamedTuple):
     weight: int
     voters_min: int = 1
     learners_min: int = 0
+    can_accompany: bool = True  # False if it takes long, or needs settings that another such episode cannot have
 
 
 EPISODES: Final = (
@@ -26,10 +27,10 @@ EPISODES: Final = (
     Episode(episodes.restart_beside_unwell_learners, 3, learners_min=1),
     Episode(episodes.divergence, 6),
     Episode(episodes.fewer_voters, 2, voters_min=2),
-    Episode(episodes.handover_amid_dispatch, 2, voters_min=2),
+    Episode(episodes.handover_amid_dispatch, 2, voters_min=2, can_accompany=False),
     Episode(episodes.outages, 2, voters_min=3, learners_min=1),
-    Episode(episodes.slow_copy, 2, learners_min=1),
-    Episode(episodes.full_store, 2),
+    Episode(episodes.slow_copy, 2, learners_min=1, can_accompany=False),
+    Episode(episodes.full_store, 2, can_accompany=False),
 )
 
 
@@ -46,8 +47,7 @@ class Script(NamedTuple):
         first = rng.choice(weighted)
         voters = max(first.voters_min, rng.choice([1] * 10 + [2] * 3 + [3] * 5 + [4, 5]))
         learners = max(first.learners_min, rng.choice([0, 1, 1, 1, 1, 2, 2, 2]))
-        # A slow copy needs more data than the quota of a full store allows.
-        others = [one for one in weighted if one.play not in (episodes.slow_copy, episodes.full_store)]
+        others = [one for one in weighted if one.can_accompany]
         others = [one for one in others if one.voters_min <= voters and one.learners_min <= learners]
         return cls(voters, learners, rng.sample([first, rng.choice(others)], 2))
 
