@@ -206,7 +206,7 @@ sim-failover: $(DEV_READY) ## sim: how long N exits of the leader stop writes, b
 exhaustive: $(DEV_READY) ## sim: every run of three nodes within narrow bounds: two terms, few deliveries
 	$(BIN)/python -m tests.sim exhaustive
 
-# -- make spec WHAT=name (docs/internals/specification.md; Spin, gcc and tcc)
+# -- make spec WHAT=name (tests/spec/README.md; Spin, gcc and tcc)
 
 spec-traces: $(DEV_READY) ## spec: (default) validate the simulator's traces of seeds FIRST..FIRST+N-1, or SEED=n
 	$(BIN)/python -m tests.spec traces $(SEEDS)
@@ -229,7 +229,7 @@ jepsen-sick: $(DEV_READY) build/proxies/.ready ## jepsen: every client's longest
 jepsen-harm: $(DEV_READY) build/proxies/.ready ## jepsen: leader changes and failed calls while all members have trouble (ARGS=overload)
 	$(BIN)/python -m tests.jepsen.sick.harm $(ARGS)
 
-# -- make suite WHAT=name (docs/internals/deployment-tests.md; the outside suites are jobs of `make evidence`)
+# -- make suite WHAT=name (tests/README.md; the outside suites are jobs of `make evidence`)
 
 clients: $(DEV_READY) ## suite: etcdctl and Go, grpcio and Node clients on kvstore and etcd (ARGS="--etcd PATH --etcdctl PATH")
 	$(BIN)/python -m tests.compat.clients $(ARGS)

@@ -174,6 +174,7 @@ def extensions() -> list[Extension]:
         found = mypycify(
             # Optional packages may be missing, which must not count as an error in the modules that use them.
             ["--follow-imports=silent", "--no-warn-unused-ignores", "--cache-dir", os.devnull, *FILES],
+            # -O2 and link-time optimization make a member no faster.
             opt_level=os.environ.get("MYPYC_OPT_LEVEL", "1"),
             debug_level="0",
             multi_file=True,

@@ -1,4 +1,13 @@
-"""`python -m bench.against OTHER`: this checkout beside etcd or another checkout, in alternating turns."""
+"""`python -m bench.against OTHER`: this checkout beside etcd or another checkout, in alternating turns.
+
+This uses the turns of the method in bench/README.md, in one round of 32 turns. Its interval, by the sign test, covers
+only the noise between those turns. A ratio is this checkout's figure divided by the other's, so for a time, lower is
+better. Four further rows use each checkout's own Python client and worker:
+
+- submit-1: a submission to a queue that has no worker
+- task-1, task-20: a submission and the wait for its result, one or 20 at a time
+- workflow-1: the same for a workflow of ten steps
+"""
 
 import argparse
 from collections.abc import Sequence

@@ -5,6 +5,8 @@
 Two kvstore clusters run side by side. One has 100 delayed and 100 ready tasks, and the other a million of each. They
 alternate on put-50 and then on assignments. A worker completes 20 tasks at a time, each with one follow-up task,
 so each completion has one assignment and the backlog stays constant.
+
+With the large backlog, an assignment reads no more rows, but finds them in RocksDB's files instead of its memory.
 """
 
 import argparse

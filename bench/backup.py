@@ -2,6 +2,8 @@
 
 One member of each system gets the same keys and values. Every step is the command that an operator would run, and is
 timed from the start of its process to the end. The systems take turns, and the median of the rounds is reported.
+
+A file of incompressible values below 4 KiB is larger than etcd's, because the store holds such a value twice.
 """
 
 import argparse

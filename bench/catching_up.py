@@ -3,6 +3,8 @@
 Both systems have their default settings but for the quota, and hold values of 16 KiB that cannot be compressed.
 The time runs from the start of the learner's process until it is less than a second behind.
 The filled clusters are kept for later runs. kvstore's voters share their files, so the disk needs twice the data.
+
+`--systems kvstore --gigabytes 30 --value-bytes 10000 --plain-copy` needs 66 GB.
 """
 
 import argparse

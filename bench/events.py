@@ -2,6 +2,9 @@
 
 Each store has streams of 100 events under a kept prefix, written among changes of other keys that are then pruned.
 The two stores take turns, and the costs are their members' CPU time.
+
+One member has a million kept events, and the other 100,000. The run compares an append, the loading of a stream and a
+replay, and also memory and a restart.
 """
 
 import argparse

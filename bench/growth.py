@@ -5,6 +5,11 @@
 
 All puts are of new keys. For keys and members there are 100 connections with 10 calls each, for connections one call
 on each.
+
+Three members serve 1,000 concurrent calls. The gets are linearizable, and of random keys. The two systems run one
+after the other, and rates differ widely between runs, so compare each system's rates only with its own. It goes up to
+ten million keys, five members and 5,000 connections. `--tenfold` uses one member whose files are locked in memory,
+since three stores may exceed the page cache.
 """
 
 import argparse

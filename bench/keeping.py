@@ -1,6 +1,9 @@
 """`make bench WHAT=keeping`: measures how a long history and idle subscriptions affect puts.
 
 For each question, two kvstore clusters alternate on the row put-50.
+
+One has a million retained changes, or 10,000 idle subscriptions. Watches need an event for each change anyway, so
+only its retention counts.
 """
 
 import argparse

@@ -1,4 +1,8 @@
-"""Data directories that take long to fill, and are therefore kept for later runs."""
+"""Data directories that take long to fill, and are therefore kept for later runs.
+
+They are in `build/bench/stores` (`--folder`), and a run measures a copy made of hard links, so a second run starts at
+once. Delete that folder to free its space, or after a change of what members write.
+"""
 
 import argparse
 import asyncio

@@ -2,6 +2,9 @@
 
 A third of the keys have values of 16 KiB, and the others of 256 bytes. No value can be compressed. The limit applies to
 the member's own memory, not to the page cache, from which the store's files are dropped before the member starts.
+
+The keys are written in key order, and 50 clients get or overwrite random keys. The disk needs 1.5 times the size of
+the store.
 """
 
 import argparse

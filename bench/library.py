@@ -4,6 +4,10 @@ Each library runs a counter in three processes, with its log on the disk of the 
 inside a member. PySyncObj runs with its defaults, and tuned for speed; it does not fsync its journal.
 
     python -m bench.library [--rounds 3] [--seconds 3]
+
+PySyncObj is release 0.3.17. Its default timers set its default rates, so the tuned one has ticks of 1 ms, and also
+runs unbatched. Its election timeout is 0.4 to 1.4 s, and that of `raft.Member` is 1 to 2 s, so it replaces a frozen
+leader sooner. Its commands do not survive a power failure.
 """
 
 import argparse

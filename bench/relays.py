@@ -1,4 +1,7 @@
-"""`python -m bench.relays`: measures how much CPU time --relays takes off the leader's event loop."""
+"""`python -m bench.relays`: measures how much CPU time --relays takes off the leader's event loop.
+
+The times are CPU time per call, with 50 clients, in five turns of one second.
+"""
 
 import statistics
 from typing import Final

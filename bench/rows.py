@@ -2,6 +2,61 @@
 
 Measurements of the same stage run one after another on the same new cluster. Several rows may show different numbers of
 one measurement, such as puts/s and CPU for a put.
+
+The rows that are not published (bench/README.md has the others) run only if `ROW` names them. "100 x 10" means 100
+connections with 10 concurrent calls each.
+
+These rows use etcd's Go client. The program in `go/` takes 50 to 300 us of CPU per call on the shared cores.
+
+- go-put-paced: One client puts every 10 ms.
+- user-*: go-put-1, go-put-paced, go-put-50, go-get-50 and go-kubernetes with mutual TLS and a user who is not root.
+- rtt2-*, rtt30-*: Paced puts and gets at the leader and at a follower, go-put-50, go-kubernetes and values of 1 MiB,
+  with that round trip in ms between the members.
+- far-*: The same with 2 ms between the leader and the follower that serves the load, and 30 ms to the third member.
+- rtt0-*: The paced calls without a proxy.
+- go-big-reads: One client puts while four repeatedly read 20,000 values of 2 kB in one range.
+- go-big-delete: One client puts during a delete of 300,000 keys, and for 2 s after it.
+
+These rows use the project's generator. It takes 6 to 20 us of CPU per call with 100 x 10, where a general client
+would need more than the servers. Its values are incompressible, and it puts no key twice.
+
+- put-1, put-50, put-1000: Puts of 256 B over 1 connection, 50 connections, and 100 x 10.
+- put-1m: 1,000,000 puts into a new cluster, 100 x 10. The other rows with a million keys use the same cluster.
+- get-lin-*, get-ser-*: Linearizable and serializable gets of existing keys.
+- mix-50: One put for every four linearizable gets.
+- txn-50: A transaction that puts a new key if it does not exist.
+- count-1m: A count of all keys by their common prefix, over 1 connection.
+- follower-put-50, follower-get-50: 50 connections to one follower.
+- watch-fanout: 1,000 watches of one prefix, 10 on each of 100 streams. (With 1,000 streams, etcd needs almost three
+  times the CPU.) At most 20 puts are undelivered at a time.
+- watch-full: put-1000 with one watcher, until the watcher has the last event.
+- watch-catchup: A watch that starts 500,000 revisions back, until it has the newest event, but for 10 s at most. etcd
+  needs minutes, so its figure is the rate at the start. That is several times below its average, so the ratio
+  overstates kvstore's lead.
+- tls-put-50, tls-get-50: put-50 and get-lin-50 with mutual TLS, also between the members.
+- value-64k, value-1m: Puts of 64 KiB and 1 MiB over 10 connections.
+- disk-1m: Mean size of a data directory, including the log.
+- cpu-put-1000: CPU time during put-1000.
+- cpu-idle: The mean CPU time of a member of an empty cluster without clients.
+- put-latency: p99 at a fixed rate of 2,000 puts per second over 50 connections.
+- rss-1m, rss-restart, restart-1m: Memory after put-1m and after a restart, and the time of that restart.
+- fsync: The syncs of all members for one put, counted with `strace`. The row is refused if they are too few for a
+  majority.
+
+These rows use other clients.
+
+- h2load-put, h2load-get: One key, with h2load (Debian: nghttp2-client) as the client.
+- check-perf-s, -m, -l, -xl: One minute of `etcdctl check perf`: 50 clients at 150 puts/s, 200 at 1,000, 500 at 8,000,
+  and 1,000 at 15,000. It fails below 90 % of that rate, or if a put takes more than half a second.
+- tasks-*-submit-20: 20 clients in one process submit tasks.
+- tasks-*-start-*: The time from submit to start, with one task every 50 ms.
+- tasks-celery-prefetch: complete-1 with both workers prefetching three tasks, as Celery does by default.
+- tasks-rq-*: The task rows beside RQ 3.1, which cannot prefetch.
+- topics-wait, topics-shared-*: Delivery to an ordered subscription, and to a consumer group of one, at 1,000 messages
+  per second.
+- topics-fan-*: Deliveries to consumers that each receive every message and track their own offsets (watches; ordered
+  consumers in NATS).
+- topics-etcd-*: kvstore's client, in the faster build of the run, puts and watches the same keys on etcd.
 """
 
 from collections.abc import Awaitable, Callable

@@ -11,6 +11,11 @@ within a quarter of an hour. An hour needs about 30 GB of disk, most of it for t
 The load leaves two cores some room for that work, since calls miss their deadlines otherwise. A soak cannot be resumed.
 
 The exit code is 0 only if nothing failed and every resource that can level off has done so (soak_verdict.py).
+
+The default load is 150 calls and 4 MiB per second. The table shows the mean of each third of the run, for the member
+with the largest value; the data directory is the mean of all three members. The allowed rise is from the second third
+to the last. Three pools of eight threads start only when the disk is slow, and the shipped log is pruned early once
+it takes a quarter of the free disk.
 """
 
 import argparse

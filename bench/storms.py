@@ -1,7 +1,47 @@
 """`python -m bench.storms`: a greedy client beside a bystander, on three members with a quarter of a core each.
 
-Prints the tables of docs/internals/storms.md, and exits with 1 if kvstore misses a condition. It needs root and Go.
+Prints the tables of bench/README.md, and exits with 1 if kvstore misses a condition. It needs root and Go.
 The logs of the members and the clients go to build/bench/storms.
+
+Each row has a new cluster of three members on one machine. After the set-up, a cgroup limits each member to a quarter
+of a core (25 ms in every 100 ms). The flags are those of the benchmarks, and kvstore has the response budget of a
+member with 2 GiB.
+
+The greedy client spreads 6 connections over the members, and exits after 30 s. Its callers call again at once after a
+success, and retry 1 s after the start of a failed attempt. Their deadline is 10 s unless the list gives another.
+With `--users`, the cluster has mutual TLS, each of the two clients has its own user, and the greedy one has 200
+connections that share a token.
+
+- mutex: 800 contenders, each with a session, lock and unlock one `concurrency.Mutex`, without a deadline. A success
+  is a lock with its unlock.
+- transactions: 1,000 callers send transactions of 100 small puts, with a deadline of 1 s. A success is a transaction.
+- values: 200 callers put incompressible values of 1 MB. A success is a put.
+- lists: 100 callers read a range of 5,000 values of 2 kB. A success is a range.
+- watchers: 5,000 watches open on one prefix, while 10 callers put keys under it. A success is an event or a put.
+- reconnects: 200 callers each open a further connection, get a key and disconnect. A success is a get.
+- expiry: 200 callers grant up to 10,000 leases with one key each. All expire halfway through the storm, when the
+  grants stop. A success is a lease with its key.
+- logins: 200 callers log in with a password. This storm always has TLS and users. A success is a login.
+
+The bystander is another process, with one connection to each member and no failover between them. Over each
+connection it holds a lock with a TTL of 10 s, and makes puts and linearizable gets in turns, 0.25 s apart and with a
+deadline of 5 s. The measurement lasts until 5 s after the storm, and the verdict names each condition that was
+missed.
+
+- pause: At most 2 s pass between two successful calls on each of the bystander's connections. That includes its own
+  0.25 s.
+- calls: None of the bystander's calls fails.
+- locks: None of the bystander's three sessions expires.
+- leader: Afterwards, the members that respond report the same leader and Raft term as before.
+- memory: No member has more than 2 GiB of anonymous resident memory, which is the Helm chart's limit.
+- recovery: From 3 s to 5 s after the storm, no pause exceeds 0.75 s.
+
+Goodput is the rate of calls that succeed within their deadline of 1 s. It is measured without a bystander, for
+transactions of 100 puts and for single puts of 256 B. The peak is the best rate of 12, 36, 108 and more callers, for
+3 s each, until the mean latency exceeds 0.25 s. Calls then start at five times that rate for 30 s, whether or not
+earlier ones have returned, and are not retried. The goodput must stay at 0.7 of the peak or more. If the generator
+needs all the cores that the members leave, calls expire before they are sent, and the row understates the system's
+goodput. That happens with single puts on two cores.
 """
 
 import argparse

@@ -1,6 +1,9 @@
 """`make bench WHAT=task-keys`: the CPU time of a task and a member's memory, with and without keys.
 
 Each cluster has a backlog of the same size, and they take turns on the assignments of backlog.py.
+
+A worker claims tasks from one member with a backlog of 100,000, in 24 alternating turns. The backlog has no keys, a
+key for each task, one key, or one key that is at its limit while tasks with other keys run.
 """
 
 import argparse

@@ -1,4 +1,9 @@
-"""Compares systems in many short, alternating turns, to resolve a few percent on a machine of varying speed."""
+"""Compares systems in many short, alternating turns, to resolve a few percent on a machine of varying speed.
+
+To measure what a feature costs, two clusters, one with the feature and one without, alternate in 80 short turns. The
+ratio is the rate of 50 clients' puts with the feature, divided by the rate without. The interval covers the noise
+between turns, but not the few percent by which any two clusters differ.
+"""
 
 import statistics
 from collections.abc import Awaitable, Callable, Mapping, Sequence

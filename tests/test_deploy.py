@@ -1,4 +1,11 @@
-"""Tests deploy/Dockerfile, compose.yaml and kvstore.service by running their commands without Docker or systemd."""
+"""Tests deploy/Dockerfile, compose.yaml and kvstore.service by running their commands without Docker or systemd.
+
+These runs were made by hand, and no test repeats them:
+
+- kvstore.service with systemd 252 in a container: `kill -9`, reload, a removed member, and backups to `/mnt/backups`.
+- compose.yaml with `docker compose` 5.6 and Debian's `docker-compose` 1.29. The entry point that idles a removed
+  member ran only as a local process.
+"""
 
 import json
 import os

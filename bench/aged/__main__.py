@@ -3,6 +3,20 @@
 The three members of a system take turns. A cost is the median of several calls after a warm-up, and counts all threads.
 A stall is the most CPU time that the main thread uses while a small get waits. It is measured in the warm-up, so it
 includes the very first call.
+
+A call that coincides with a compaction in RocksDB's threads, which removes tombstones once, seems to cost more than
+it does. The median is of nine calls.
+
+With `--keys N`, the aged store has been through these steps. etcd gets those that it supports.
+
+1. N keys come and go under one prefix. The store is compacted, and their history pruned.
+2. N/10 keys expire, N/20 messages are published, and N/50 tasks run.
+3. N keys come and go among 1,000 pods, and ten hot keys change N/4 times. The store is compacted at *the old
+   revision*.
+4. Ten other keys change N/2 times.
+5. The member restarts, and N/50 keys of a lock come and go. *The recent revision* follows.
+
+`--keys 200000` ages ten times as much as the default.
 """
 
 import argparse

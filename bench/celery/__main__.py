@@ -2,6 +2,8 @@
 
 Redis is one process that syncs every write (appendfsync always), and kvstore has three members. The worker has 20
 child processes and `acks_late`. A run submits a backlog from 20 threads, and then lets the worker drain it.
+
+The backlog has 1,500 tasks.
 """
 
 import argparse

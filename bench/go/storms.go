@@ -1,4 +1,4 @@
-// The greedy client and the bystander of bench/storms.py. docs/internals/storms.md describes each storm.
+// The greedy client and the bystander of bench/storms.py, which describes each storm.
 package main
 
 import (

@@ -1,4 +1,4 @@
-"""The failpoints of a member. docs/internals/failpoints.md lists them together with those of raft.
+"""The failpoints of a member. `python -m tools.list_failpoints` prints them together with those of raft.
 
 kvstore.mvcc and kvstore.state may not import raft, so this module re-exports raft's failpoint functions for them.
 """

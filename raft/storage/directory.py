@@ -65,6 +65,7 @@ class LogDirectory:
         spares = [path.with_suffix(TEMPORARY_SUFFIX) for path in paths[: max(room, 0)]]
         for spare in spares:
             self.file_system.rename(spare.with_suffix(LOG_SUFFIX), spare)
+        # Each file is removed at once. Removing it piece by piece costs up to a fifth of the rate of large puts.
         for path in paths[len(spares) :]:
             self.file_system.unlink(path)
         self.sync()

@@ -4,7 +4,27 @@ Run it with `make suite WHAT=chart`. It needs root, and leaves its logs in build
 
 Everything runs in new network, mount and PID namespaces. When their first process exits, for whatever reason, the
 kernel kills the others and removes the interfaces and mounts.
-docs/internals/deployment-tests.md says which parts are real.
+
+The test installs the chart, upgrades it while a pod is down, scales it from 3 to 5 to 3 to 5, rolls it back, takes a
+backup, restores it, uninstalls it and installs it again, with the blocks of docs/operations/kubernetes.md. A client
+writes throughout, and after each step every acknowledged write must be there, except those newer than the restored
+backup. The run needs root and micromamba, changes nothing outside its own namespaces, `build/` and the checkout's
+bytecode, and is not part of CI. `deploy/kubernetes.yaml` is generated from the chart, and not tested separately.
+
+In every step, the namespace has a ResourceQuota and enforces the `restricted` Pod Security Standard. The test adds
+`jobResources` to the default values, as the quota requires. The first step submits every object and pod in a dry run,
+with these values and with those of that page's cluster policies. `ARGS=--admission-only` stops after that step.
+
+These parts are real, and these are not:
+
+- Helm 4, kubectl, and the API server, scheduler and controller manager of Kubernetes 1.34: real, from conda-forge;
+  three kvstore members are the API server's store
+- members, hooks and jobs: real processes with their rendered commands, variables and probes, as user 10001 with a
+  read-only root, each pod in its own network namespace
+- kubelet, container runtime and image: a stand-in, which runs the checkout in place of the image
+- DNS, kube-proxy and the volume provisioner: stand-ins; the storage class is `WaitForFirstConsumer`, and a volume is
+  a tmpfs on one of five nodes
+- OpenShift, cert-manager, Secrets, the Prometheus Operator, the network policy and resource limits: not tested
 """
 
 import argparse

@@ -218,13 +218,17 @@ def test_descriptions_on_pypi_have_no_relative_links(project: Path) -> None:
 
 
 def test_each_guarantee_cites_tests_that_exist() -> None:
-    text = (ROOT / "docs/concepts/guarantees.md").read_text()
-    lists = re.findall(r"^\*\*Promised\*\*\n(.*?)\n\n", text, re.DOTALL | re.MULTILINE)
-    assert lists
-    assert [promise for one in lists for promise in one.split("\n- ")[1:] if "*Evidence:*" not in promise] == []
-    named = re.findall(r"`(tests/[^`]+)`", text)
-    assert named
-    assert [path for path in named if not (ROOT / path).exists()] == []
+    guarantees = (ROOT / "docs/concepts/guarantees.md").read_text()
+    promised = re.findall(r"^## ([^\n]*)\n(?:(?!^## ).)*?^\*\*Promised\*\*\n(.*?)\n\n", guarantees, re.S | re.M)
+    text = (ROOT / "docs/internals/testing.md").read_text()
+    checked = re.findall(r"^### (.*)\n((?:\n- .*`(?:tests/|sim:|jepsen:).*)+)", text, re.MULTILINE)
+    assert promised
+    assert {name: items.count("\n- ") for name, items in checked} == {
+        name: items.count("\n- ") for name, items in promised
+    }, "testing.md needs one line for each promise"
+    assert [path for path in re.findall(r"`(tests/[^`]+)`", text) if not (ROOT / path).exists()] == []
+    for harness, workload in re.findall(r"`(sim|jepsen):(\w+)`", text):
+        assert f"`{workload}`" in (ROOT / "tests" / harness / "README.md").read_text()
 
 
 def test_site_navigation_lists_all_pages() -> None:

@@ -23,9 +23,14 @@ def main(arguments: list[str], table: list[Job], root: Path, folder: Path, publi
     form.add_argument("--check", action="store_true", help="only print what is missing, failed or of other code")
     form.add_argument("--list", action="store_true", help="only print each job with its minutes and its state")
     form.add_argument("--tables", action="store_true", help="only write the manual's tables from the records")
+    parser.add_argument("--release", help="with --tables: take the records of this earlier release, such as 0.6.0")
     options = parser.parse_intermixed_args(arguments)
     if options.slots < 1:
         parser.error("--slots must be at least 1")
+    if options.release:
+        folder = folder.parent / options.release
+        if not options.tables or not folder.is_dir():
+            parser.error(f"--release needs --tables, and the name of a folder in {folder.parent}")
     for name in options.names:
         if not any(job.is_named(name) for job in table):
             parser.error(f"no job is named {name}; --list prints the names")

@@ -1,4 +1,10 @@
-"""Writes the manual's tables of results. A table stays as it is until each of its jobs has recorded figures."""
+"""Writes the tables of results. A table stays as it is until each of its jobs has recorded figures.
+
+A table shows one run, which is one attempt of each of its jobs. Which attempt is fixed here, whatever its result:
+
+- Other projects' suites and the times of a fresh clone show the first, since a repeat could only pick the luckier one.
+- Our own checks show the last. They are repeated on the same code after a check or its load has been corrected.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -13,17 +19,20 @@ from kvstore.version import VERSION
 from tests.compat.conformance.differential import record as differential
 from tests.compat.suites.modules import ETCD, H2SPEC, KUBERNETES
 from tests.evidence.jobs import JOBS
-from tests.evidence.records import FAILED, RELEASE, Attempt, Records, code_hash
-from tests.evidence.rows import Runs, counts, ranges
+from tests.evidence.records import RELEASE, Attempt, Records, code_hash
+from tests.evidence.rows import Run, counts, listed, noted, totals
 from tests.jepsen import availability, matrix
 from tests.support.builds import ROOT
 from tools.pages import filled
 
-FAULTS = "docs/internals/fault-injection.md"
-SIMULATION = "docs/internals/simulation.md"
-STORMS = "docs/internals/storms.md"
-SUITES = "docs/internals/compatibility-suites.md"
+TESTING = "docs/internals/testing.md"
 BENCHMARKS = "docs/reference/benchmarks.md"
+BENCH = "bench/README.md"
+FAULTS = "tests/jepsen/README.md"
+SIMULATION = "tests/sim/README.md"
+SUITES = "tests/compat/README.md"
+DETAILS = "build/evidence/details.md"  # gets the tables that are too long for a page
+BY_FIRST_ATTEMPT = ("suite", "clone")  # families of jobs
 PASSES = f"etcd {ETCD} passes | kvstore passes"
 OF_THESE = f"etcd {ETCD} passes | of these kvstore passes"
 RATIOS = (
@@ -36,19 +45,19 @@ class Table(NamedTuple):
     page: str
     place: str  # the name in the comments around it
     jobs: str
-    draw: Callable[[Runs], str]
+    draw: Callable[[Run], str]
 
 
 def _measured(attempt: Attempt) -> list[dict[str, Any]]:
     return [figure for figure in attempt.figures if figure.keys() - {"missing", "failures"}]
 
 
-def _figures(runs: Runs) -> list[dict[str, Any]]:
-    return [figure for attempts in runs for attempt in attempts for figure in _measured(attempt)]
+def _figures(run: Run) -> list[dict[str, Any]]:
+    return [figure for attempt in run for figure in _measured(attempt)]
 
 
-def _simulation(runs: Runs) -> str:
-    figures = _figures(runs)
+def _simulation(run: Run) -> str:
+    figures = _figures(run)
 
     def total(name: str) -> int:
         return sum(figure[name] for figure in figures)
@@ -66,25 +75,29 @@ def _simulation(runs: Runs) -> str:
     return markdown(list(cells), [list(cells.values())])
 
 
-def _bench(draw: Callable[[list], str], runs: Runs) -> str:
-    return draw(bench.unpacked([attempt.figures for attempts in runs for attempt in attempts]))
+def _bench(draw: Callable[[list], str], run: Run) -> str:
+    return draw(bench.unpacked([attempt.figures for attempt in run]))
 
 
-def _against(runs: Runs) -> str:
+def _against(run: Run) -> str:
     rounds = defaultdict(list)
-    for figure in _figures(runs):
+    for figure in _figures(run):
         rounds[figure["row"].partition(":")[0]].append(figure["ratio"])
     rows = [[row.what, str(Ratio.of_rounds(rounds[row.measure]))] for row in HEADLINES]
     return markdown(["", "rate, as a ratio to the previous release's"], rows)
 
 
-def _storms(runs: Runs) -> str:
+def _storms(run: Run) -> str:
     storm = (
         "storm | system | longest pause, s | failed calls | lost locks | leader | memory, MiB | pause afterwards, s"
         " | greedy: succeeded / failed | verdict"
     )
     goodput = "load | system | peak, calls/s | at five times the peak | ratio | generator, cores | verdict"
-    return f"{ranges('storm', storm, runs)}\n\n{ranges('goodput', goodput, runs)}\n\netcd is release {ETCD}."
+    return f"{listed('storm', storm, run)}\n\n{listed('goodput', goodput, run)}\n\netcd is release {ETCD}."
+
+
+def _cells(run: Run) -> list[matrix.Cell]:
+    return [matrix.Cell(**cell) for cell in _figures(run)]
 
 
 def _noted(page: str, place: str, jobs: str, combine: Callable[..., str], head: str) -> Table:
@@ -93,77 +106,146 @@ def _noted(page: str, place: str, jobs: str, combine: Callable[..., str], head: 
 
 TABLES = [
     Table("README.md", "bench", "bench", partial(_bench, bench.headline)),
-    Table(BENCHMARKS, "bench", "bench", lambda runs: f"{_bench(bench.table, runs)}\n\n{RATIOS}"),
-    Table(BENCHMARKS, "against", "against", _against),
-    Table(
-        "docs/reference/other-measurements.md",
-        "soak",
-        "soak",
-        lambda runs: "\n\n".join(figure["text"] for figure in _figures(runs)),
-    ),
+    Table(BENCHMARKS, "bench", "bench", lambda run: f"{_bench(bench.table, run)}\n\n{RATIOS}"),
+    Table(BENCH, "soak", "soak", lambda run: "\n\n".join(figure["text"] for figure in _figures(run))),
+    Table(BENCH, "storms-plain", "storms-plain", _storms),
     Table(SIMULATION, "sim", "sim", _simulation),
     _noted(SIMULATION, "mutants", "mutants", counts, "mutants | detected"),
-    Table(FAULTS, "matrix", "matrix", lambda runs: matrix.document([matrix.Cell(**cell) for cell in _figures(runs)])),
-    Table(FAULTS, "availability", "availability", lambda runs: availability.table(_figures(runs))),
-    _noted(FAULTS, "planted", "planted", ranges, "mutant | run | detected after, s | failed verdicts"),
-    _noted(
-        "docs/internals/sick-members.md",
-        "sick",
-        "sick",
-        ranges,
-        "fault | at the | direct | behind nginx | failed calls | lost locks",
-    ),
-    Table(STORMS, "storms-plain", "storms-plain", _storms),
-    Table(STORMS, "storms-users", "storms-users", _storms),
-    _noted("docs/internals/fuzzing.md", "fuzz", "fuzz", counts, "target | minutes | inputs | findings"),
-    _noted("docs/internals/testing.md", "clone", "clone", ranges, "on a fresh clone | seconds"),
+    Table(FAULTS, "matrix", "matrix", lambda run: "\n".join(matrix.summary(_cells(run))).rstrip()),
+    Table(BENCHMARKS, "availability", "availability", lambda run: availability.table(_figures(run))),
+    _noted(FAULTS, "sick", "sick", listed, "fault | at the | direct | behind nginx | failed calls | lost locks"),
+    _noted("tests/fuzz/README.md", "fuzz", "fuzz", counts, "target | minutes | inputs | findings"),
+    _noted("tests/README.md", "clone", "clone", listed, "on a fresh clone | seconds"),
     _noted(SUITES, "etcd-tests", "suite-etcd", counts, f"tests | {OF_THESE}"),
     _noted(SUITES, "h2spec", "suite-h2spec", counts, f"h2spec {H2SPEC}, with `--strict` | cases | {PASSES}"),
     _noted(SUITES, "kubernetes-storage", "suite-storage", counts, f"k8s.io/apiserver {KUBERNETES} | run | {OF_THESE}"),
     _noted(SUITES, "robustness", "suite-robustness", counts, f"scenarios | run | {PASSES}"),
-    _noted(SUITES, "known-bugs", "suite-robustness", ranges, "known bug | detected in | by the check"),
     _noted(SUITES, "backends", "suite-backends", counts, "suite | backend | tests | passed"),
-    _noted(SUITES, "celery", "suite-celery-tests", counts, "on | tests | passed at the first try | at the second"),
+    _noted(SUITES, "celery", "suite-celery-tests", counts, "on | tests | passed"),
+    Table(DETAILS, "outages", "matrix", lambda run: matrix.document(_cells(run))),
+    _noted(DETAILS, "planted", "planted", listed, "mutant | run | detected after, s | failed verdicts"),
+    _noted(DETAILS, "known-bugs", "suite-robustness", listed, "known bug | detected in | by the check"),
+    Table(DETAILS, "storms-users", "storms-users", _storms),
+    Table(DETAILS, "against", "against", _against),
 ]
 
 
-def runs_of(name: str, records: Records) -> Runs:
+def _simulated(run: Run) -> str:
+    figures = _figures(run)
+    violations = sum(len(figure["failures"]) for figure in figures)
+    return f"{violations} violations in {sum(figure['seeds'] for figure in figures):,} seeds"
+
+
+def _injected(run: Run) -> str:
+    cells = _cells(run)
+    operations = sum(sum(cell.operations.values()) for cell in cells)
+    text = f"{sum(cell.is_violation for cell in cells)} violations in {operations:,} operations"
+    text += f" under {sum(cell.faults for cell in cells):,} faults"
+    unchecked = sum(cell.is_unchecked for cell in cells)
+    return f"{text}; {unchecked} runs unchecked" if unchecked else text
+
+
+def _differences(run: Run) -> str:
+    differences, operations = (sum(figure[name] for figure in _figures(run)) for name in ("differences", "operations"))
+    return f"{differences} unknown differences in {operations:,} operations"
+
+
+def _longest_pause(run: Run) -> str:
+    pauses = [float(cell) for row in noted("sick", run) for cell in row["cells"][:2]]
+    return f"No Python client paused for more than {max(pauses)} s"
+
+
+def _totals(table: str, text: str) -> Callable[[Run], str]:
+    return lambda run: text.format(*totals(table, run))
+
+
+# The summary in the manual: each check with its jobs and its result.
+SUMMARY = [
+    ("Deterministic simulation", "sim", _simulated),
+    ("Bugs planted in the simulation", "mutants", _totals("mutants", "{1} of {0} detected")),
+    ("Fault injection in Docker", "matrix", _injected),
+    ("One slow, stalled or cut-off member", "sick", _longest_pause),
+    ("Fuzzing of the parsers", "fuzz", _totals("fuzz", "{2} findings in {1:,} inputs")),
+    ("Differential tests against etcd", "differential", _differences),
+    ("etcd's end-to-end tests", "suite-etcd", _totals("etcd-tests", "{1} of the {0} that etcd passes")),
+    ("etcd's robustness test", "suite-robustness", _totals("robustness", "{2} of {0} scenarios; etcd passes {1}")),
+    (
+        "Kubernetes' storage tests and subtests",
+        "suite-storage",
+        _totals("kubernetes-storage", "{2} of the {1} that etcd passes"),
+    ),
+    ("h2spec, for HTTP/2", "suite-h2spec", _totals("h2spec", "{2} of {0} cases; etcd passes {1}")),
+]
+
+
+def attempts_of(name: str, records: Records) -> list[list[Attempt]]:
     """Return each job's attempts with figures, on the last code that it has measured."""
-    runs = []
+    of_jobs = []
     for job in JOBS:
         if job.is_named(name):
             attempts = [attempt for attempt in records.of(job.name) if attempt.has_verdict and _measured(attempt)]
-            runs.append([attempt for attempt in attempts if attempt.code == attempts[-1].code])
-    return runs
+            of_jobs.append([attempt for attempt in attempts if attempt.code == attempts[-1].code])
+    return of_jobs
 
 
-def _build(runs: Runs, code: str) -> str:
-    if VERSION != RELEASE:
-        return f"a development build of {RELEASE}"
-    is_current = all(attempts[-1].code == code for attempts in runs)
-    return f"release {RELEASE}" if is_current else f"release {RELEASE} before its last fixes"
+def run_of(name: str, records: Records) -> Run:
+    """Return the attempt of each job that its tables show, or none at all if a job lacks figures."""
+    of_jobs = attempts_of(name, records)
+    return [attempts[0 if _shows_first(name) else -1] for attempts in of_jobs] if all(of_jobs) else []
 
 
-def _caption(name: str, runs: Runs, records: Records, code: str) -> str:
-    machines = " and ".join(sorted({attempt.machine for attempts in runs for attempt in attempts}))
-    text = f"Measured on {_build(runs, code)}, by `make evidence JOBS={name}` on {machines}."
-    results = [attempt.result for attempts in runs for attempt in records.of(attempts[0].job) if attempt.has_verdict]
-    if FAILED in results:
-        text += f"\nOf the {len(results)} attempts of these jobs for this release, {results.count(FAILED)} failed."
-    return text
+def _shows_first(name: str) -> bool:
+    return name.partition("-")[0] in BY_FIRST_ATTEMPT
+
+
+def _build(run: Run, records: Records) -> str:
+    release = records.folder.name
+    if release == RELEASE != VERSION:
+        return f"a development build of {release}"
+    # An earlier release's code is that of its last job.
+    code = code_hash(ROOT) if release == RELEASE else records.all()[-1].code
+    is_current = all(attempt.code == code for attempt in run)
+    return f"release {release}" if is_current else f"release {release} before its last fixes"
+
+
+def _caption(run: Run, records: Records, source: str) -> str:
+    machines = " and ".join(sorted({attempt.machine for attempt in run}))
+    return f"Measured on {_build(run, records)}, by {source} on {machines}."
+
+
+def _drawn(table: Table, records: Records) -> str:
+    run = run_of(table.jobs, records)
+    if not run:
+        return ""
+    source = f"`make evidence JOBS={table.jobs}`"
+    if any(len(attempts) > 1 for attempts in attempts_of(table.jobs, records)):
+        source = f"the {'first' if _shows_first(table.jobs) else 'last'} run of {source}"
+    return f"{table.draw(run)}\n\n{_caption(run, records, source)}"
+
+
+def _summary(records: Records) -> str:
+    runs = {jobs: run_of(jobs, records) for _, jobs, _ in SUMMARY}
+    if not all(runs.values()):
+        return ""
+    table = markdown(["check", "result"], [[check, result(runs[jobs])] for check, jobs, result in SUMMARY])
+    caption = _caption([attempt for run in runs.values() for attempt in run], records, "`make evidence`")
+    return f"{table}\n\n{caption}\nOther projects' suites show their first run, and our own checks their last."
 
 
 def publish(records: Records) -> None:
-    code = code_hash(ROOT)
-    for table in TABLES:
-        runs = runs_of(table.jobs, records)
-        if all(runs):
-            page = ROOT / table.page
-            text = f"{table.draw(runs)}\n\n{_caption(table.jobs, runs, records, code)}"
-            page.write_text(filled(page, table.place, text))
-        print(f"{'written' if all(runs) else 'lacks records'}: {table.place} in {table.page}")
+    texts = {(table.page, table.place): _drawn(table, records) for table in TABLES}
+    texts[TESTING, "results"] = _summary(records)
+    details = []
+    for (page, place), text in texts.items():
+        if text and page == DETAILS:
+            details.append(f"## {place}\n\n{text}\n")
+        elif text:
+            (ROOT / page).write_text(filled(ROOT / page, place, text))
+        print(f"{'written' if text else 'lacks records'}: {place} in {page}")
+    (ROOT / DETAILS).parent.mkdir(parents=True, exist_ok=True)
+    (ROOT / DETAILS).write_text("\n".join(details))
 
-    runs = runs_of("differential", records)
-    if all(runs):
-        differential.publish([figure | {"build": _build(runs, code)} for figure in _figures(runs)])
-    print(f"{'written' if all(runs) else 'lacks records'}: {differential.PAGE.name}")
+    run = run_of("differential", records)
+    if run:
+        differential.publish([figure | {"build": _build(run, records)} for figure in _figures(run)])
+    print(f"{'written' if run else 'lacks records'}: {differential.RESULTS.name}")

@@ -12,8 +12,8 @@ import pytest
 from tests.evidence import tables
 from tests.evidence.jobs import APART, JOBS
 from tests.evidence.outside_ci import left_by_ci
-from tests.evidence.records import FAILED, PASSED, Attempt, Records
-from tests.evidence.rows import counts, ranges
+from tests.evidence.records import FAILED, PASSED, RELEASE, Attempt, Records
+from tests.evidence.rows import counts
 from tests.jepsen import engine, probe
 from tests.support.builds import ROOT
 from tools.pages import filled
@@ -99,26 +99,38 @@ def test_matrix_needs_an_engine_and_builds_its_own_base_image(tmp_path, monkeypa
 
 
 def test_each_table_has_its_place_in_the_manual():
-    for table in tables.TABLES:
-        assert "new figures" in filled(ROOT / table.page, table.place, "new figures")
+    places = [(table.page, table.place) for table in tables.TABLES if table.page != tables.DETAILS]
+    for page, place in [*places, (tables.TESTING, "results")]:
+        assert "new figures" in filled(ROOT / page, place, "new figures")
 
 
-def attempt(job, table, *cells):
+def attempt(job, table, *cells, began="now"):
     return Attempt(
-        job, "now", "code", None, "a machine", PASSED, figures=[{"table": table, "labels": [], "cells": cells}]
+        job, began, "code", None, "a machine", PASSED, figures=[{"table": table, "labels": [], "cells": cells}]
     )
 
 
-def test_count_is_of_the_first_try_and_a_figure_is_a_range():
-    runs = [[attempt("a", "t", 10, 8), attempt("a", "t", 10, 10)], [attempt("b", "t", 10, 9)]]
-    assert counts("t", "run | passed", runs).endswith("\n| 20 | 17 (later 19) |")
-    assert ranges("t", "run | passed", runs).endswith("\n| 10 | 8 to 10 |")
+def test_counts_of_the_jobs_are_added():
+    assert counts("t", "run | passed", [attempt("a", "t", 10, 8), attempt("b", "t", 10, 9)]).endswith("\n| 20 | 17 |")
+
+
+@pytest.mark.parametrize("passed", [(8, 10), (10, 8)])
+@pytest.mark.parametrize(("job", "shown", "word"), [("suite-h2spec", 0, "first"), ("soak", 1, "last")])
+def test_table_shows_one_run_whatever_its_result_and_says_which(tmp_path, monkeypatch, job, shown, word, passed):
+    monkeypatch.setattr(tables, "ROOT", tmp_path)
+    monkeypatch.setattr(tables, "TABLES", [tables.Table(tables.DETAILS, "t", job, lambda run: counts("t", "n", run))])
+    records = Records(tmp_path / "0.1.0")
+    for number, count in enumerate(passed):
+        records.save(attempt(job, "t", count, began=str(number)))
+    tables.publish(records)
+    expected = f"| {passed[shown]} |\n\nMeasured on release 0.1.0, by the {word} run of `make evidence JOBS={job}`"
+    assert expected in (tmp_path / tables.DETAILS).read_text()
 
 
 def test_name_of_a_failure_is_no_figure_for_a_table(tmp_path):
     records = Records(tmp_path)
     records.save(Attempt("soak", "now", "code", None, "a machine", FAILED, figures=[{"failures": ["memory"]}]))
-    assert tables.runs_of("soak", records) == [[]]
+    assert tables.run_of("soak", records) == []
 
 
 def test_table_stays_until_each_of_its_jobs_has_figures(tmp_path, monkeypatch):
@@ -126,7 +138,7 @@ def test_table_stays_until_each_of_its_jobs_has_figures(tmp_path, monkeypatch):
     page = tmp_path / tables.SIMULATION
     page.parent.mkdir(parents=True)
     page.write_text("<!-- mutants -->\nold\n<!-- /mutants -->\n")
-    records = Records(tmp_path)
+    records = Records(tmp_path / RELEASE)
     jobs = [job for job in JOBS if job.is_named("mutants")]
     for job in jobs:
         assert "old" in page.read_text()

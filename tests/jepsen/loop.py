@@ -1,6 +1,10 @@
 """A real event loop whose programs can be paused and killed as if they were processes.
 
 They cannot be real processes, because the programs of a workload share its records in memory.
+
+A killed program's connections close, and not even its `finally` blocks run. The process and the thread that renew a
+lease while an event loop is blocked are left out. Real worker processes are killed in `tests/e2e/tasks`, and
+`test_worker_signals.py` kills and suspends one in a workflow that runs in threads.
 """
 
 import asyncio

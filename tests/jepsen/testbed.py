@@ -1,4 +1,8 @@
-"""RealTestbed: runs the workloads of tests/workloads in the client process, against real members."""
+"""RealTestbed: runs the workloads of tests/workloads in the client process, against real members.
+
+The workloads set their own pace and record no calls. The clients of `register` run beside them, so `--clients`,
+`--rate`, `--operations` and the verdicts `operations`, `revisions` and `availability` refer to those clients.
+"""
 
 import asyncio
 import gc

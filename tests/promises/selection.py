@@ -1,4 +1,10 @@
-"""Which tests of a release stand for its users' programs. No test is chosen by whether it passes."""
+"""Which tests of a release stand for its users' programs. No test is chosen by whether it passes.
+
+Tests are chosen by their subject: all files that test the manual, the client, tasks, workflows, integrations,
+commands, HTTP or `raft.Member`, and those tests of services whose file imports the client. The selection leaves out
+`long` tests, and those of a member's internals, of faults, of the web UI's views and of etcd's clients. The release's
+own client is not run, and the three helpers that assemble a member come from the package under test.
+"""
 
 import re
 from pathlib import Path

@@ -1,4 +1,22 @@
-"""Tests the fitness rule in whole members, with one fault at a time, so that the clients' pauses have a bound."""
+"""Tests the fitness rule in whole members, with one fault at a time, so that the clients' pauses have a bound.
+
+The clusters have three and five members. At each member, a raw client puts, gets, watches and renews a lease. Calls
+move to the next member after a second, and streams only when they are closed. Under the first fault below, programs
+with the real client run too, and none of their calls may fail. `make mutants ARGS=H-` breaks the rule in sixteen
+ways.
+
+Each fault is followed by what must hold.
+
+- The leader or a follower has a slow or hung fsync, a slow or hung apply, no CPU time, a cut in either direction or
+  both: No client pauses for more than 5 s, no lease is lost, and the leadership moves only away from the sick member.
+- All disks are slow, or all but one; all members lack CPU time; the leader is overloaded; a large entry: The leader
+  stays, and no call is refused.
+- An apply hangs 3 s after a peer was slow: The member is stalled within 3 s.
+- A slow leader hands over: No write fails.
+- The only member has a hung fsync: No lease is lost.
+- The leader loses its quorum: It campaigns later than the others.
+- The preferred leader is slow; whoever leads is slow: The leadership moves once; it moves less and less often.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable

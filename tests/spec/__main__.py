@@ -1,4 +1,4 @@
-"""Checks the specification of Raft, and the code against it (docs/internals/specification.md).
+"""Checks the specification of Raft, and the code against it (tests/spec/README.md).
 
     models [NAME...]      search each model exhaustively
     bugs [NAME...]        find a counterexample for each planted bug

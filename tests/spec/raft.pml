@@ -1,5 +1,5 @@
 /* The specification of the protocol that raft/core runs, in Promela. Numbers such as (3.6.2) are sections of Ongaro's
- * thesis. README.md says what is abstracted, and docs/internals/specification.md what has been checked.
+ * thesis. README.md says what is abstracted, and what has been checked.
  *
  * An action is an inline with a capital letter. It is one atomic step of node `n`, whose state is `me`. It may happen
  * whenever its `when` holds. There is no time, so a timer may fire at any moment.

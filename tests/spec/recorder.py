@@ -2,6 +2,18 @@
 
 Each call of RawNode becomes the actions of raft.pml that it stands for, the messages that it created, and the node's
 state afterwards. The recorder only names actions and translates values. The specification computes every result.
+
+`tests/spec/replay.pml` takes each action in the specification, and rejects the trace if:
+
+- the action is not enabled, or breaks an invariant
+- the code creates other messages or read results than the specification, or saves or applies other entries
+- a message leaves before the specification allows it, or arrives without having been sent
+- a Ready hands the driver a read result that the specification has not produced
+- the state differs afterwards: term, vote, role, leader, the log's end, stable, commit and applied index,
+  configuration, counted votes, transfer, read round, or what a leader knows of each peer
+
+Messages are compared by a 64-bit hash, and commands by a checksum. A trace that overflows the replayer's arrays is an
+error, and not a rejection.
 """
 
 from collections.abc import Callable

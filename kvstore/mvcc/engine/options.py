@@ -8,6 +8,7 @@ from kvstore.common.descriptors import store_files_max
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine.tombstones import compact_dense_files
 
+# With 12 MiB, small puts are 10 % slower. They gain nothing from 48 MiB, or from compactions at 12 files.
 BUFFER_BYTES: Final = 32 << 20  # the size of a memtable
 BUFFERS_MAX: Final = 3  # one being written, two being flushed
 _FILES_MERGED: Final = 8  # number of level-0 files that triggers a compaction
@@ -62,6 +63,8 @@ def database_options(cache_bytes: int) -> Options:
 
     # Large values are in blob files, which compactions do not rewrite. They belong to events, which are pruned oldest
     # first. So garbage is in the oldest files, and only these are cleaned (`MergeMode.update_blob_cleaning`).
+    # A threshold of 12 kB gives 1 % more of Kubernetes' updates for 15 MB more memory, and a cache of the newest 64 MiB
+    # of large values saves 7 % of their CPU time for 55 MB. Neither is worth its memory.
     options.set_enable_blob_files(True)
     options.set_min_blob_size(schema.LARGE_BYTES)
     # With lz4, 15 kB JSON objects shrink to a quarter, and are written and read faster than uncompressed ones. zstd

@@ -35,7 +35,8 @@ log = structlog.get_logger(__name__)
 
 ENTRY_BYTES_MAX: Final = 512 * 1024  # maximum size of a log entry; members append and apply whole entries
 # While one entry is in flight, a second is proposed as soon as this many bytes are queued. A third or later entry is
-# proposed early only if it reaches ENTRY_BYTES_MAX or ENTRY_REQUESTS_MAX.
+# proposed early only if it reaches ENTRY_BYTES_MAX or ENTRY_REQUESTS_MAX. Throughput is the same with a threshold of 48
+# or 512 KiB. Always having two or three entries in flight costs 50 clients on loopback 10 % of their puts.
 EARLY_BATCH_BYTES: Final = 128 * 1024
 ENTRY_REQUESTS_MAX: Final = 1_000  # maximum requests per entry; applying this many blocks for 3 ms
 NO_TIME: Final = 0  # the time of a batch that is not a log entry

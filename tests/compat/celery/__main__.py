@@ -1,6 +1,14 @@
 """`python -m tests.compat.celery`: run Celery's own integration tests on Redis and on kvstore, and compare them.
 
 The run fails unless kvstore passes 95 % of the tests that Redis passes, and each other one has a reason.
+
+It runs `t/integration` of Celery 5.7.0's source package. Each of its parallel shards has its own servers in a network
+namespace, and the logs are in `build/celery-tests/`.
+
+The tests are unchanged. About a hundred of them run only if the backend's name begins with `redis`, mostly because
+their tasks take notes in Redis. So our backend gets such a name, and the tests get a Redis for their notes. Left out
+on both sides are the tests for Azure, three slow ones that use no broker, and those that connect to an address at
+which they expect no server.
 """
 
 import argparse

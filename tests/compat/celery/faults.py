@@ -2,6 +2,10 @@
 
 The run fails if an accepted task is lost or missing in Flower, or if a task runs again although the worker of its other
 run was neither killed nor frozen around that time. One task runs from before the first fault until after the last.
+
+It sends 10,000 tasks with `acks_late` to workers with the pools prefork, threads and gevent. It kills and partitions
+leaders, kills a majority, kills workers, and freezes a worker until its lease has expired. A task may run again if
+its worker was killed or frozen within three seconds of its start.
 """
 
 import argparse

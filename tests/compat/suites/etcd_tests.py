@@ -5,6 +5,17 @@
 The tests come from etcd's published Go module and stay outside the project. Each runs first against etcd. A test
 that etcd fails or skips on this machine is not run against kvstore. Each test's output is kept in the results folder.
 The exit code is 1 if kvstore fails a test that differences.tsv does not explain.
+
+Two tests that need a route to the internet or a file that the module lacks are not counted. If etcd fails any other,
+the job is incomplete.
+
+The three TestWatchDelay tests measure time, so they have a job that runs alone. A few others can fail on a busy
+machine; repeat their part with `ARGS="--again --slots=1"`. etcd itself may then fail TestAuthority. In
+TestCtlV3ConsistentMemberList, a client must reach a member in the 100 ms between two restarts.
+TestEtcdHealthyWithTinySnapshotCatchupEntries allows 30 s for 1,000 runs of etcdctl. TestMemberAdd allows 10 to 15 s
+to start four members, and the cleanup of TestEtcdUnixPeers deletes a data directory without waiting for its member to
+exit. TestCtlV3SerializableRead fails if it reads from a restarted member before that member has applied its last
+writes again.
 """
 
 import argparse

@@ -4,6 +4,12 @@
 
 Each member is tested with and without TLS. h2spec's reports are kept in the results folder.
 The exit code is 1 if kvstore does not pass a case that etcd passes.
+
+h2spec reaches both servers through a relay that passes on its frames in batches of 20 ms. It writes each frame
+separately, and fails a server that responds or closes the connection before the next frame has arrived. Without the
+relay, a few cases therefore pass or fail by timing. One is `http2/8.1/1` without TLS, which etcd always passes and
+kvstore only sometimes, because kvstore ignores frames on a stream that it has already refused. The relay also turns a
+TCP reset into an orderly close; without that, h2spec can fail kvstore's reset after a client's GOAWAY.
 """
 
 import argparse

@@ -5,6 +5,16 @@
 The server is the API server for custom resources that Kubernetes publishes as a Go module, and this script is its HTTPS
 client. The two systems alternate step by step. The script prints each step's result and duration, and the exit code is
 1 if a result differs from etcd's.
+
+The API server stores 5,000 custom objects in three members and compacts the store every 5 minutes, which is its
+default. A client creates, lists, updates, watches and deletes the objects through the API server.
+
+The suite checks paged lists, optimistic concurrency, watches while the store's leader is killed, and that a list
+cannot be continued after a compaction.
+
+In the compaction phase, the system that goes first waits for the compaction of both, so those two times are not
+comparable. The API server deletes one object at a time, with a linearizable get and a conditional delete. These calls
+cannot share an entry, so that phase is limited by the CPU time of a single request, like `go-put-1`.
 """
 
 import argparse

@@ -4,6 +4,11 @@
 
 Each test runs first against etcd. It is run against kvstore if it has started a server and etcd has passed it or
 one of its subtests. The exit code is 1 if either server fails a test.
+
+Kubernetes tests its storage layer against an etcd inside the test's process. In a copy of the module, our own
+`testserver.RunEtcd` starts a server program instead; the tests are unchanged. The logs are in
+`build/kubernetes-storage/`. Four subtests of `TestLists` skip themselves with any server, because they do not apply
+to the watch cache.
 """
 
 import argparse

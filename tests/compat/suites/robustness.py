@@ -4,6 +4,30 @@
 
 Each scenario runs once on each server. The exit code is 1 if kvstore does not pass a scenario, or if a known bug
 is not detected.
+
+There are 246 scenarios: ten that reproduce past bugs of etcd, and 36 faults with four kinds of traffic on three
+members and, where that is possible, on one. The first 46 include every fault. The suite's two downgrade faults need
+an older etcd and are left out.
+
+The three known bugs are from `tests/jepsen/mutants`. With these bugs, a compaction removes a tombstone but not the
+versions before it, each put of a transaction gets a revision of its own, and a watch that starts in the past misses
+its first revision.
+
+The checks are unchanged. The files robustness*.py and go/scenarios_test.go adapt the rest:
+
+- The suite arms etcd's failpoints by gofail's HTTP protocol. A launcher serves that protocol and arms the nearest
+  failpoint of ours. An installed member has no such port.
+- The suite replays etcd's log, and skips the checks of watches and historical reads if it finds none. The requests in
+  our members' logs are written as a log of etcd. The launcher keeps removed segments, and a skipped check fails the
+  scenario.
+- The suite counts revisions to know when a member needs a snapshot. In those scenarios, our members have small log
+  segments and keep a tenth of the entries.
+- The suite expects a compaction to delete rows. Scenarios with a small batch limit run with `kvctl history retention
+  --size 0`.
+- The suite ends its traffic 1 s after the fault. The traffic goes on for 2.5 s with both servers, so that clients
+  reach a restarted member.
+- The suite has a peer proxy that stops after 16 failed dials, and overlooks one of gRPC's errors for a crashed
+  server. Both are corrected for both servers.
 """
 
 import argparse

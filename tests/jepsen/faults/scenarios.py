@@ -1,6 +1,25 @@
 """Sequences of faults, with extra checks, for the scenarios (S-nn) that need real members.
 
-tests/jepsen/README.md describes them, and tests/sim/SCENARIOS.md lists all scenarios.
+tests/sim/SCENARIOS.md lists all scenarios.
+
+- `s-04`: Some pairs that include the leader are partitioned. Terms must not keep rising, so at most six may pass.
+- `s-07`: A partitioned member returns. It must not disrupt the cluster, so only a few terms may pass.
+- `s-21`: A member receives a snapshot over narrow links. Only a few terms may pass.
+- `s-24`: Compaction, defragmentation and backups run while a member needs a snapshot.
+- `s-32`: The leader is removed, and then a random member is killed and a random member is partitioned.
+- `s-45`: Compactions run several times per second, and a minority prunes the history in slow slices. Run it with
+  `topics`, the only workload that prunes.
+- `s-53`: Watches receive their events slowly during compactions. Run it with `watch`.
+- `s-58`: The leader stalls just before it revokes a lease, and resumes after it has been deposed. Run it with
+  `lease`.
+- `s-65`: Requests forwarded to the leader are delayed, or lost with their stream. Run it with `counter`, `append`.
+- `s-71`: The leader is killed repeatedly. The other members must not leak file descriptors or asyncio tasks. Run it
+  with `TIME=3600`; for memory, `make evidence JOBS=soak`.
+
+Eight more scenario names are aliases: `s-08` is `fp-stall-leader` (with a real disk, use `disk-hang-leader`), `s-18`
+is `fp-crash`, `s-39` is `pause-leader` (run it with `register` or `reads`), `s-46` is `power-cut-all`, `s-50` is
+`disk-full-leader`, `s-52` is `needs-snapshot` (`watch`), `s-57` is `isolate`, and `s-64` is `restart-storm`
+(`append`, `counter` or `register`).
 """
 
 from __future__ import annotations

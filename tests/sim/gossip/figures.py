@@ -1,4 +1,19 @@
-"""Measures failure detection times and false positives for several network conditions."""
+"""Measures failure detection times and false positives for several network conditions.
+
+A probe finds an unreachable member within seconds. The rest of the time is the suspicion timeout, during which the
+suspect can refute the suspicion. It is 4 s times the base-10 logarithm of the number of members, but at least 4 s,
+and longer until two other members confirm the suspicion. When nothing changes, a member sends one ping per second and
+answers one.
+
+SWIM's analysis expects the first failed probe after 1.6 periods, regardless of the number of members. With a
+suspicion timeout of 12 s, that gives 13.6 s for a thousand members.
+
+The Lifeguard paper reports over 50 times fewer false positives than SWIM when members are slow, at a modest cost in
+detection time. This simulation loses messages instead, and there the number of indirect probes matters more. That
+number grows with the logarithm of the cluster size, to nine for a thousand members. With only three, false suspicions
+crowd out other updates, and live members are declared dead: many without Lifeguard, and a few with it when links are
+also cut.
+"""
 
 from statistics import median
 

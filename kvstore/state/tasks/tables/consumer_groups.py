@@ -5,7 +5,8 @@
 The subscription has the subscribed keys and the offset (a Place) up to which their changes are enqueued. A dispatch
 adds tasks and advances the offset atomically, and is refused unless it starts at the current offset. So each change
 becomes exactly one task, even if the leader changes. The change itself stays in the history, and the task's id contains
-its offset.
+its offset. Without a task's rows for each message, a group would be a fifth to a quarter faster, but could not deliver
+a message again, and would need a new store format.
 
 An offset is a revision and a position within it (`sub`). END_OF_REVISION is the position after all its changes.
 """

@@ -2,6 +2,14 @@
 
 Each seed generates one case (generator.py). A case that differs is shrunk and printed, and the search continues. The
 exit code is 1 if any case differed. With `--members 3`, the requests go to a follower of three kvstore members.
+
+A case has valid, borderline and invalid requests from several clients. They cover watches, leases, compactions,
+nested transactions, users and permissions, locks, elections, membership, alarms and downgrades. Responses, error
+codes and error texts are compared field by field, and watches by their sequences of events. IDs, terms and times are
+normalized first. Hashes, the contents of a snapshot, and the version, sizes and indexes in Status are not compared.
+The reference server has one member, and gets a Range in place of a RangeStream. `--theme` restricts the requests to
+one kind. With three members, membership changes and MoveLeader are left out, and the lists of members are not
+compared.
 """
 
 import argparse

@@ -16,7 +16,7 @@ from tests.compat.conformance.differential import record
 from tests.compat.conformance.differential.cases import BASE, LEASE, MEMBER, SYNC, WATCH, Case, Names, Step
 from tests.compat.conformance.differential.coverage import Coverage
 from tests.compat.conformance.differential.generator import Generator
-from tests.compat.conformance.differential.known import Seen, excuse
+from tests.compat.conformance.differential.known import KNOWN, Seen, excuse
 from tests.compat.conformance.differential.runner import Pair
 from tests.compat.conformance.differential.servers import REFERENCES, is_installed, running_pair
 from tests.compat.conformance.differential.shrink import report, shrink
@@ -235,9 +235,9 @@ def test_injected_difference_is_found_and_shrunk(pair: Pair, monkeypatch: pytest
     assert "limit" not in found.partition("step")[0], found
 
 
-def test_pages_match_the_recorded_results() -> None:
-    for path, text in record.pages().items():
-        assert path.read_text() == text
+def test_report_of_the_recorded_results_has_each_known_difference() -> None:
+    text = record.report()
+    assert [name for name, known in KNOWN.items() if known.what not in text] == []
 
 
 def test_coverage_records_only_listed_error_texts() -> None:

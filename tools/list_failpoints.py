@@ -1,4 +1,4 @@
-"""Generates the table of docs/internals/failpoints.md from the code: `python -m tools.record_failpoints`."""
+"""Prints each failpoint with its file, and what a sleep there blocks: `python -m tools.list_failpoints`."""
 
 import ast
 from dataclasses import dataclass
@@ -7,10 +7,8 @@ from typing import Final
 
 import kvstore.common.failpoints  # noqa: F401  # declares its points
 from raft.failpoints import POINTS
-from tools.pages import filled
 
 ROOT: Final = Path(__file__).parent.parent
-PAGE: Final = ROOT / "docs/internals/failpoints.md"
 CALLS: Final = {"fail": "call", "fail_async": "task"}
 
 
@@ -50,10 +48,5 @@ def table() -> str:
     return "\n".join(lines)
 
 
-def page() -> str:
-    """Return the page with a regenerated table."""
-    return filled(PAGE, "points", table())
-
-
 if __name__ == "__main__":
-    PAGE.write_text(page())
+    print(table())
