@@ -343,15 +343,19 @@ class MemberChange(_message.Message):
     OP_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
-    IS_FOR_STOP_FIELD_NUMBER: _builtins.int
+    LENDERS_FIELD_NUMBER: _builtins.int
     op: Global___MemberChange.Op.ValueType
     replaces: _builtins.int
     """PROMOTE: the voter that becomes a learner in the same step. 0: none."""
-    is_for_stop: _builtins.bool
-    """PROMOTE: `replaces` loses its vote to a clean stop. Apply ignores this."""
     @_builtins.property
     def member(self) -> _rpc_pb2.Member:
         """ADD: the whole member. Otherwise: its id and the fields that change."""
+
+    @_builtins.property
+    def lenders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The learners that have lost their votes to clean stops, and may get them back. Each change carries the whole list, so
+        the stored configuration has it although apply ignores it. A change by a leader up to 0.6 empties the list.
+        """
 
     def __init__(
         self,
@@ -359,11 +363,11 @@ class MemberChange(_message.Message):
         op: Global___MemberChange.Op.ValueType = ...,
         member: _rpc_pb2.Member | None = ...,
         replaces: _builtins.int = ...,
-        is_for_stop: _builtins.bool = ...,
+        lenders: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_for_stop", b"is_for_stop", "member", b"member", "op", b"op", "replaces", b"replaces"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lenders", b"lenders", "member", b"member", "op", b"op", "replaces", b"replaces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,7 +34,7 @@ from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
 from kvstore.server.data.catching_up import CatchUp
 from kvstore.server.data.directory import OpenMember
-from kvstore.server.data.repair import SUSPECT
+from kvstore.server.data.repair import is_suspected
 from kvstore.server.data.rollback import RollbackGuard
 from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
@@ -425,7 +425,7 @@ class KvServer:
         await self.node.wait_applied(_committed_at_start(self.node.status()))
         self.auth.drop_simple_tokens()  # including those that the log replay has reissued
         await self.corruption.start(self._spawn)
-        self.peers.is_suspect = (self.config.data_dir / SUSPECT).exists()
+        self.peers.is_suspect = is_suspected(self.config.data_dir)
         self._spawn(self._publish())
 
     def _start_background_work(self) -> None:

@@ -15,7 +15,7 @@ from tests.jepsen.plan import SIZES
 from tests.jepsen.sick.faults import FAULTS as SICKNESSES
 from tests.jepsen.workloads import WORKLOADS
 
-RELEASES = ("446ef5fa", "786f80fd", "2dfad5a9", "62fce67")  # the newest comes first
+RELEASES = ("da65bb20", "446ef5fa", "786f80fd", "2dfad5a9", "62fce67")  # the newest comes first
 PYTHON = "env $SCRATCH python -m"  # for programs that need no real disk; the Makefile sets SCRATCH
 WITH_ETCD = "ETCD=$(make -s etcd) python -m"
 NETNS = "backend netns"

@@ -11,7 +11,7 @@ from kvstore.client.errors import ClientError
 from kvstore.errors import KvError
 from kvstore.gateway.metrics.cluster import raft_metrics
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
-from kvstore.server.data.repair import SUSPECT
+from kvstore.server.data.repair import is_suspected, mark
 from kvstore.server.members.leader_calls import PREPARE_STOP
 from raft.messages import AppendEntries
 from raft.testing.loop import SECOND
@@ -165,8 +165,9 @@ async def make_unwell(world: World, member: Member, trouble: str) -> None:
     elif trouble == "applies nothing":
         member.delay_apply(1000)
     elif trouble == "has found corruption":
+        members = member.server.peers.table()
         await stop(world, member)
-        (member.config.data_dir / SUSPECT).touch()
+        mark(member.config.data_dir, "a read has failed", members, is_decided=False)
         await restart(world, member)
     else:
         named = member.id if trouble == "has an alarm" else 0
@@ -261,6 +262,58 @@ def test_demoted_founder_gets_no_vote_although_it_once_lost_one_to_a_stop() -> N
         assert voters(world) == {joined}
 
     simulate(script, members=1, settings={"vote_after": 0})
+
+
+def test_member_that_catches_up_by_snapshot_still_gets_back_the_vote_that_it_lost_to_a_stop() -> None:
+    async def script(world: World) -> None:
+        _, absent, restarted = await start(world.members)
+        await join(world)
+        await stop(world, absent)
+        await stop(world, restarted)
+        await restart(world, restarted)
+        await join(world, vote_after=0)  # a later change, so that the snapshot has another configuration
+        for _ in range(80):
+            await put(world)
+        await asyncio.sleep(10)
+        snapshots = world.marks["snapshot_installed"]
+        await restart(world, absent)
+        assert world.marks["snapshot_installed"] > snapshots
+        assert absent not in voters(world)
+        for member in sorted(voters(world), key=lambda member: member.leads)[:2]:
+            await stop(world, member)
+        await put(world)
+
+    small_log = {"snapshot_count": 5, "snapshot_catchup_entries": 0, "snapshot_catchup_bytes": 0}
+    simulate(script, segment_bytes=512, settings={"vote_after": 0, "voters_max": 3, **small_log})
+
+
+def test_suspect_voter_holds_up_neither_a_promotion_nor_the_demotion_of_a_lost_voter() -> None:
+    async def script(world: World) -> None:
+        leader, suspect, lost = await start(world.members)
+        await make_unwell(world, suspect, "has found corruption")
+        joined = await join(world, vote_after=1)
+        await until(lambda: joined in voters(world))
+        world.members.remove(lost)
+        lost.kill(power=False)
+        await leader.spawn(leader.server.membership.want_voters(3))
+        await until(lambda: voters(world) == {leader, suspect, joined}, seconds=30)
+
+    simulate(script, settings={"replace_after": 1})
+
+
+def test_suspect_learner_of_a_sole_voter_keeps_its_readable_store_and_can_vote_again() -> None:
+    async def script(world: World) -> None:
+        [voter] = await start(world.members)
+        learner = await join(world)
+        await make_unwell(world, learner, "has found corruption")
+        await stop(world, learner)
+        learner.config = replace(learner.config, repair_from_peers=True)
+        await restart(world, learner)
+        assert not is_suspected(learner.config.data_dir)
+        await stop(world, voter)
+        assert voters(world) == {learner}
+
+    simulate(script, members=1, settings={"voters_max": 1})
 
 
 def test_peers_shows_the_moved_votes_without_a_leader() -> None:

@@ -19,11 +19,12 @@ from kvstore.common.room import DISK_RESERVE_BYTES, free_disk_bytes
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.pb.peer_pb2 import CatchUpRequest, CatchUpResponse
 from kvstore.server.data.fetching import fetch
-from kvstore.server.data.sharing import FOUND_CORRUPT, corrupt_members
+from kvstore.server.data.sharing import FOUND_CORRUPT
 from kvstore.server.data.stalls import TimedArrival, unless_stalled
 from kvstore.server.members.leader_calls import CATCH_UP, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.alarms import corrupt_members
 from raft.core.progress import ProgressState
 from raft.snapshot import SnapshotArrival, SnapshotFailed, SnapshotHeader
 
@@ -78,7 +79,7 @@ class CatchUp:
             # The peer is unreachable, so the leader could not send to it either.
             if error in (TIMEOUT, TIMEOUT_CONNECTION_LOST):
                 raise SnapshotFailed(error.message) from error
-            if replica.member_id in corrupt_members(replica):
+            if replica.member_id in corrupt_members(replica.store):
                 raise SnapshotFailed(FOUND_CORRUPT.message) from error
             log.info("member cannot fetch a snapshot; the leader sends its own", member=name, reason=error.message)
             return False
@@ -100,7 +101,7 @@ class CatchUp:
         """
         connected = {link.member for link in self._peers.links() if link.is_connected}
         connected.discard(peer)
-        connected -= corrupt_members(self._replica)
+        connected -= corrupt_members(self._replica.store)
         followers = []
         for member, progress in self._replica.node.status().progress.items():
             if member in connected and progress.state is not ProgressState.SNAPSHOT:

@@ -41,7 +41,7 @@ from kvstore.server.data.layout import (
     take_lock,
 )
 from kvstore.server.data.log_and_store import Opener, OpenMember
-from kvstore.server.data.repair import Repair, allow_repair, is_marked_corrupt
+from kvstore.server.data.repair import Repair, is_marked_corrupt, is_suspected
 from kvstore.server.data.repair import mark as mark_corrupt
 from kvstore.server.data.start_checks import check_empty, check_no_restore, check_restart, warn_of_changed_urls
 from kvstore.server.members.auto_join import ServerFactory, join
@@ -238,9 +238,8 @@ async def _open_healthy(config: ServerConfig, opener: Opener, channel_factory: C
     """Open the directory. If its state is corrupt, first replace it by another member's."""
     identity = PeerIdentity(opener.identity.cluster_id, opener.identity.member_id, opener.identity.instance)
     repair = Repair(config=config, identity=identity, options=opener.store_options, channel_factory=channel_factory)
-    if config.repair_from_peers:
-        # If an earlier process found corruption but was not allowed to repair it, mark it for repair now.
-        allow_repair(config.data_dir)
+    if config.repair_from_peers and is_suspected(config.data_dir) and not is_marked_corrupt(config.data_dir):
+        await repair.settle_suspicion()
     if is_marked_corrupt(config.data_dir):
         await repair.run()
 

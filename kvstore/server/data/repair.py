@@ -1,7 +1,7 @@
 """Repair: a member with a corrupt state copies the state of a healthy member before it serves again.
 
     DATA/damaged    the state must not be used, and why; written when other members or RocksDB detect corruption
-    DATA/suspect    the same, but written without --repair-from-peers; a start with that flag renames it to `damaged`
+    DATA/suspect    the same, but written without --repair-from-peers; a start with that flag settles it
     DATA/repaired   the state was replaced, and is compared with the peers once more before the member serves
 
 Only the state is replaced. The log, term and vote are kept, because a member that forgot them could help to elect a
@@ -15,7 +15,7 @@ is replaced. A store that cannot be read is no copy that could be lost, so a sol
 import asyncio
 import json
 from collections.abc import Collection
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -67,10 +67,8 @@ def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = T
     replace_durably(path / (DAMAGED if is_decided else SUSPECT), text)
 
 
-def allow_repair(path: Path) -> None:
-    """Allow the repair of any corruption that an earlier process has recorded."""
-    with suppress(FileNotFoundError):
-        (path / SUSPECT).replace(path / DAMAGED)
+def is_suspected(path: Path) -> bool:
+    return (path / SUSPECT).exists()
 
 
 def is_marked_corrupt(path: Path) -> bool:
@@ -158,6 +156,18 @@ class Repair:
     identity: PeerIdentity
     options: StoreOptions
     channel_factory: ChannelFactory
+
+    async def settle_suspicion(self) -> None:
+        """Act on a read that failed in an earlier process. A store that is readable now does not wait for a repair."""
+        path = self.config.data_dir
+        if not await self._is_store_readable():
+            (path / SUSPECT).replace(path / DAMAGED)
+        elif await self._try_repair(json.loads((path / SUSPECT).read_bytes())["peer_urls"]):
+            (path / SUSPECT).replace(path / REPAIRED)
+        else:
+            log.warning("keeping this member's store, all of which can be read now")
+            (path / SUSPECT).unlink()
+        await in_thread(lambda: sync_directory(path))
 
     async def run(self) -> None:
         """Try the repair repeatedly until the directory has a healthy state."""

@@ -16,7 +16,6 @@ from kvstore.common import failpoints, timeouts
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
-from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.data.snapshot_reader import FolderReader
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.data.stalls import unless_stalled
@@ -25,7 +24,7 @@ from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, LeaderCa
 from kvstore.server.members.traffic import PeerTraffic
 from kvstore.server.node_settings import UNLIMITED_RATE
 from kvstore.server.replica import Replica
-from kvstore.state.cluster.alarms import of_type, read_alarms
+from kvstore.state.cluster.alarms import corrupt_members
 from raft.snapshot import SnapshotFailed, SnapshotHeader
 from raft.transport.base import Pace
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, encode_header, encode_piece
@@ -38,11 +37,6 @@ LARGE_PIECE_BYTES: Final = 2 << 20  # a receiver with the lowest rate limit must
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
 BEHIND: Final = KvError(Code.UNAVAILABLE, "etcdserver: this member is too far behind to provide a snapshot")
 FOUND_CORRUPT: Final = KvError(Code.FAILED_PRECONDITION, "etcdserver: a corrupt member provides no snapshot")
-
-
-def corrupt_members(replica: Replica) -> set[int]:
-    """Return the members with a CORRUPT alarm. With a copy of its state, such a member could outvote a healthy one."""
-    return {alarm.memberID for alarm in of_type(read_alarms(replica.store), AlarmType.CORRUPT)}
 
 
 @dataclass(slots=True)
@@ -77,7 +71,7 @@ class StateSource:
             return OpenStateResponse().SerializeToString()
 
         await self._wait_for_entry(request.index)
-        if self._replica.member_id in corrupt_members(self._replica):
+        if self._replica.member_id in corrupt_members(self._replica.store):
             raise FOUND_CORRUPT.fresh()
         for number, copy in list(self._open_copies.items()):
             if request.member and copy.receiver == request.member:  # it has given up its earlier attempt

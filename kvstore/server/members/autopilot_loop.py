@@ -109,6 +109,7 @@ class AutopilotLoop:
         unfit_reason = self._why_unfit(member.id, view)
         if view is None:
             view = MemberView(leader_priority=peers.views.priority_of(member.id), chosen_term=peers.views.chosen_term)
+            view.is_suspect = member.id == self._replica.member_id and peers.is_suspect  # the leader is not queried
         else:
             match_index = min(match_index, view.index)
         return ObservedMember(

@@ -73,6 +73,7 @@ class MemberLists:
         self._reported = reported
         self.known: dict[NodeId, Member] = {}  # the newer of `applied` and `_reported`, plus `pending`
         self.removed: set[NodeId] = set()
+        self.lenders: set[NodeId] = set()
 
     def name_of(self, node_id: NodeId) -> str:
         member = self.known.get(node_id)
@@ -89,6 +90,7 @@ class MemberLists:
         configuration, _ = configuration_of(self._replica.store)
         self.applied = {member.id: _with_raft_role(member, configuration) for member in cluster.members()}
         self.removed = set(cluster.removed())
+        self.lenders = lenders_of(self._replica.store)
         # An earlier release could promote a removed member, which put that member back into Raft's configuration.
         for node_id in sorted(self.removed.intersection(configuration.members())):
             log.warning("a removed member still counts for the quorum; remove it again", member=f"{node_id:x}")
@@ -152,6 +154,12 @@ def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
     voters = tuple(member.id for member in members if not member.is_learner)
     learners = tuple(member.id for member in members if member.is_learner)
     return Configuration(voters, learners), b""
+
+
+def lenders_of(store: MvccStore) -> set[NodeId]:
+    """The members that have lost their votes to clean stops, and have not got them back."""
+    _, context = configuration_of(store)
+    return set(MemberChange.FromString(context).lenders)
 
 
 def _with_raft_role(member: Member, configuration: Configuration) -> Member:

@@ -51,7 +51,7 @@ class Membership:
         # The changes for --join and for the autopilot wait in the same line as those of operators.
         self.joins = LearnerJoins(replica, peers, failure_detector, self._reconfigurer)
         soundness = Soundness(replica, calls, peers)
-        self.roles = RoleChanges(replica, peers, failure_detector, soundness, self._checks, self._reconfigurer)
+        self.roles = RoleChanges(replica, calls, peers, failure_detector, soundness, self._checks, self._reconfigurer)
         self.stops = CleanStops(replica, calls, peers, soundness, self._reconfigurer)
         calls.methods[CHANGE_MEMBERS] = self._serve_rpc
 

@@ -5,7 +5,8 @@ those whose addition is still *pending* in the log, and those that a peer furthe
 For example, a member that has just joined knows itself, but has no row until it has applied its own addition.
 """
 
-from typing import NamedTuple, final
+from contextlib import suppress
+from typing import Final, NamedTuple, final
 
 import structlog
 
@@ -14,7 +15,6 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.pb.peer_pb2 import MemberRow, MemberView
 from kvstore.server.members.connections import Connections
-from kvstore.server.members.former_votes import FormerVotes
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.member_lists import MemberLists, ReportedMembers
 from kvstore.server.members.own_limits import limits_of
@@ -28,6 +28,8 @@ from raft.transport.grpc import GrpcTransport
 from raft.types import Configuration, Index, NodeId
 
 log = structlog.get_logger(__name__)
+
+VOTED_FILE: Final = "was-voter"  # marker file: this member was added after the bootstrap and has been a voter
 
 
 class PeerLink(NamedTuple):
@@ -52,7 +54,8 @@ class Peers:
         )
         self.rejections = Rejections(replica, self._lists, request_newer_lists=self.views.schedule_all)
 
-        self._former_votes = FormerVotes(replica)
+        initial_ids = [member.id for member in replica.cluster.first()]
+        self._was_voter = replica.member_id in initial_ids or (replica.config.data_dir / VOTED_FILE).exists()
         self._shared_names: dict[str, list[str]] = {}  # the ids of the members of each name that is not unique
         # The server sets these two, and `view` tells the peers.
         self.is_stopping = False
@@ -144,13 +147,13 @@ class Peers:
         A demoted voter may do so, because its clients still call it.
         """
         config = self._replica.config
-        return config.learner_forwards or (config.demoted_forwards and self._former_votes.was_voter)
+        return config.learner_forwards or (config.demoted_forwards and self._was_voter)
 
     @property
     def vote_after(self) -> float:
         """How long this member must keep up as a learner to be promoted. 0: only an operator promotes it."""
         config = self._replica.config
-        if not config.vote_after and self._former_votes.has_lent_vote:
+        if not config.vote_after and self._replica.member_id in self._lists.lenders:
             return config.lent_vote_after
         return config.vote_after
 
@@ -222,19 +225,24 @@ class Peers:
     def on_configuration(self, configurations: list[tuple[Index, Configuration, bytes]]) -> None:
         """Raft calls this when the configurations in its log have changed."""
         self._lists.set_pending(configurations)
-        self._former_votes.set_configurations(configurations)
         self.refresh()
 
     def refresh(self) -> None:
         """Rebuild the member lists and pass their URLs to the transport. Exit if this member has been removed."""
         former_members = self.table()
         self._lists.rebuild()
-        if self.own is not None:
-            self._former_votes.update(self.own)
+        self._remember_if_voter()
         self._warn_of_shared_names()
         self.rejections.on_members_changed()
         newly_removed = [member for member in former_members if member.id in self._lists.removed]
         self._connections.refresh(newly_removed)
+
+    def _remember_if_voter(self) -> None:
+        is_voter = self.own is not None and not self.own.is_learner
+        if is_voter and not self._was_voter:
+            self._was_voter = True
+            with suppress(OSError):  # this runs during apply, which must not fail
+                (self._replica.config.data_dir / VOTED_FILE).touch()
 
     def _warn_of_shared_names(self) -> None:
         """Every member warns, and so both a member that has joined under a name in use and those that it has joined."""

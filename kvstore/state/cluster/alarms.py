@@ -73,6 +73,11 @@ def of_type(alarms: list[AlarmMember], kind: int) -> list[AlarmMember]:
     return [alarm for alarm in alarms if kind in (AlarmType.NONE, alarm.alarm)]
 
 
+def corrupt_members(rows: Rows) -> set[int]:
+    """The members with a CORRUPT alarm. An alarm that names no member has the id 0."""
+    return {alarm.memberID for alarm in of_type(read_alarms(rows), AlarmType.CORRUPT)}
+
+
 def check_alarm(request: AlarmRequest) -> None:
     if request.action not in AlarmRequest.AlarmAction.values() or request.alarm not in AlarmType.values():
         raise UNKNOWN_ALARM.fresh()

@@ -5,7 +5,7 @@ A stopping member calls the leader, and keeps voting until it has the response. 
 than the quorum needs. For example, with the voters A (down), B (stopping) and C, the learner D takes the vote of A.
 
 A stop may be just a restart. So only a sound learner gets a vote (soundness.py), voters that are down lose their votes
-before stopping ones, and a member that has lost its vote here can get it back (former_votes.py).
+before stopping ones, and a member that has lost its vote here can get it back (`Peers.vote_after`).
 
 Each step is an ordinary change of Raft's configuration. So it may be interrupted at any point, as when the whole
 cluster is stopped: the next leader completes or discards it.

@@ -18,6 +18,7 @@ from kvstore.common.failpoints import fail_async
 from kvstore.errors import LEADER_CHANGED, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
+from kvstore.server.members.member_lists import lenders_of
 from kvstore.server.replica import Replica
 from raft.errors import ChangeRefused, NotLeader, Stopped
 from raft.types import ConfigurationChange
@@ -80,6 +81,7 @@ class Reconfigurer:
     async def commit(self, change: MemberChange, *, voters: Ids = (), learners: Ids = (), removed: Ids = ()) -> None:
         """Change Raft's configuration, with `change` as its context, and wait until it is applied. Raises KvError."""
         node = self._replica.node
+        change.lenders[:] = sorted({*change.lenders, *lenders_of(self._replica.store)} - {*voters, *removed})
         context = change.SerializeToString(deterministic=True)
         raft_change = ConfigurationChange(voters=voters, learners=learners, removed=removed, context=context)
         await fail_async("memberBeforePropose")
@@ -97,7 +99,9 @@ class Reconfigurer:
     async def commit_replacement(self, voter: int, learner: int, *, is_for_stop: bool = False) -> None:
         """Promote the learner and demote the voter in one change."""
         promoted = rpc_pb2.Member(ID=learner)
-        change = MemberChange(op=MemberChange.PROMOTE, member=promoted, replaces=voter, is_for_stop=is_for_stop)
+        change = MemberChange(op=MemberChange.PROMOTE, member=promoted, replaces=voter)
+        if is_for_stop:
+            change.lenders.append(voter)
         await self.commit(change, voters=(learner,), learners=(voter,))
 
     async def commit_removal(self, member: int) -> None:

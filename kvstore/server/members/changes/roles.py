@@ -15,6 +15,8 @@ from kvstore.server.members.changes.checks import ChangeChecks
 from kvstore.server.members.changes.reconfigurer import Reconfigurer
 from kvstore.server.members.changes.soundness import Soundness
 from kvstore.server.members.failure_detector import FailureDetector
+from kvstore.server.members.leader_calls import LeaderCalls
+from kvstore.server.members.member_views import query_members
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 
@@ -26,6 +28,7 @@ class RoleChanges:
     def __init__(
         self,
         replica: Replica,
+        calls: LeaderCalls,
         peers: Peers,
         failure_detector: FailureDetector,
         soundness: Soundness,
@@ -33,6 +36,7 @@ class RoleChanges:
         reconfigurer: Reconfigurer,
     ) -> None:
         self._replica = replica
+        self._calls = calls
         self._peers = peers
         self._failure_detector = failure_detector
         self._soundness = soundness
@@ -40,17 +44,29 @@ class RoleChanges:
         self._reconfigurer = reconfigurer
 
     async def promote(self, learner_id: int) -> None:
-        """Promote a learner, if it and all voters are sound. Raises KvError.
+        """Promote a sound learner, if all voters respond now and are not stopping. Raises KvError.
 
         The larger quorum is required as soon as the change is in the log. So if a voter and the learner were both dead,
         the cluster might not even be able to undo the change.
         """
         async with self._reconfigurer.exclusive():
-            await self._soundness.require([learner_id, *[voter.id for voter in self._peers.voters()]])
+            await self._soundness.require([learner_id])
+            other_voters = [voter.id for voter in self._peers.voters() if voter.id != self._replica.member_id]
+            await self._check_responding(other_voters)
             self._checks.check_promote(learner_id)
             promotion = MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner_id))
             await self._reconfigurer.commit(promotion, voters=(learner_id,))
             log.info("changed the membership", change="PROMOTE", member=f"{learner_id:x}")
+
+    async def _check_responding(self, member_ids: list[int]) -> None:
+        """Query the members, because a connection can seem open after its peer has died."""
+        views = await query_members(self._calls, self._peers, member_ids)
+        for member in member_ids:
+            view = views.get(member)
+            if view is None:
+                raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {self._peers.name_of(member)} does not respond")
+            if view.is_stopping:
+                raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {self._peers.name_of(member)} is stopping")
 
     async def replace(self, voter_id: int, learner_id: int) -> None:
         """Promote a learner and demote an unreachable voter in one change. Raises KvError."""
@@ -77,8 +93,8 @@ class RoleChanges:
         `reachability` says which voters were connected at the decision. If that has changed, the call fails.
         """
         async with self._reconfigurer.exclusive():
-            remaining = [voter for voter, is_connected in reachability.items() if is_connected and voter != voter_id]
-            await self._soundness.require(remaining)
+            if reachability[voter_id]:  # the quorum does not depend on a voter that is unreachable
+                await self._soundness.require(reachability.keys() - {voter_id})
             if reachability != {member.id: self._peers.is_connected(member.id) for member in self._peers.voters()}:
                 raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
             # The log encodes a demotion as "promote the leader, which is a voter already, in place of `voter_id`".

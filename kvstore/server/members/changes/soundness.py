@@ -11,12 +11,11 @@ from typing import Final, final
 
 from kvstore.errors import Code, KvError
 from kvstore.pb.peer_pb2 import MemberView
-from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.member_views import query_members
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
-from kvstore.state.cluster.alarms import of_type, read_alarms
+from kvstore.state.cluster.alarms import corrupt_members
 from kvstore.state.command import Op
 from raft.types import NO_NODE
 
@@ -26,8 +25,7 @@ POLL_SECONDS: Final = 0.05
 
 def is_suspect(replica: Replica, member: int, view: MemberView) -> bool:
     """Whether the member's data may be corrupt. An alarm that names no member casts suspicion on all of them."""
-    alarms = of_type(read_alarms(replica.store), AlarmType.CORRUPT)
-    return view.is_suspect or any(alarm.memberID in (member, NO_NODE) for alarm in alarms)
+    return view.is_suspect or not corrupt_members(replica.store).isdisjoint((member, NO_NODE))
 
 
 @final
