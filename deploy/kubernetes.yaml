@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ ba86844e6626c914
+# Written by `make manifests` from chart/ 3dd1855171cb87ea
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

@@ -567,7 +567,7 @@ _DEBUGGING: Final = [
         "failpoints",
         "text",
         "",
-        "Inject failures at named points: name=action;... (see docs/internals/failpoints.md).",
+        "Inject failures at named points: name=action;... (see tests/README.md#failpoints).",
     ),
     Setting("raft-trace", "path", "", "Write every change of the Raft state to this file, as JSON lines."),
 ]

@@ -13,7 +13,7 @@ from tests.docs.machines import THREE_HEALTHY, Machines, machines, page_blocks
 from tests.support.builds import build_of, commit_of
 from tests.support.quiet.plugin import Quiet
 
-PREVIOUS = "3b48994f"
+PREVIOUS = "da65bb20"
 PREVIOUS_LEVEL = 10
 ALL = "m1 m2 m3"
 # Leaves the previous release installed, and the next one in ~/kvstore. That has no scripts, so the PATH leads to the
