@@ -162,7 +162,7 @@ class Handle(Generic[R]):
 
         - `retry`: A try of a step has failed with `error`. The next one follows after `wait` seconds. With the `state`
         `cancelled`, the function has interrupted the step instead, and with `waiting`, its worker has. Neither uses up
-        a retry, except that workers before 0.7 count `waiting`.
+        a retry.
 
         - `value`: The run has called `now`, `random`, `uuid` or `set_status`. With the key `note`, the entry belongs to
         no call: `checkpoint` holds the fingerprint of a strict run that has advanced without another entry.
