@@ -68,8 +68,6 @@ class AdministrationCalls(TaskCallsBase):
                 raise InvalidOption(f"{option} must be a whole number of tasks, or 0 for no limit, not {limit!r}")
         if isinstance(rate, str):
             raise InvalidOption(f"rate must be a number of starts per second, not {rate!r}")
-        if key_concurrency:
-            await self._calls.require_level(levels.TASK_KEYS, "key_concurrency", timeout)
         request = pb.TaskSetQueueRequest(
             name=name, paused=paused, concurrency=concurrency, rate=rate, key_concurrency=key_concurrency
         )
@@ -174,7 +172,6 @@ class AdministrationCalls(TaskCallsBase):
         )
         schedule.task.id = ""  # each run gets its own id
         await require_features(self._calls, [task], request=None, timeout=timeout)
-        await self._require_owner_support(owner, timeout)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
         response = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
 

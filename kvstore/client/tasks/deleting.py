@@ -52,10 +52,6 @@ class DeletingCalls(FindingCalls):
         exact: as for `cancel`.
         """
         request = pb.TaskCancelRequest(id=id_, dismiss=True, is_exact=exact, if_state=wire_state("if_state", if_state))
-        if if_state:
-            await self._calls.require_level(levels.TASK_INDEX, "if_state", timeout)
-        else:
-            await self._calls.require_level(levels.TRANSACTIONS, "dismiss", timeout)
         await self._write(lambda e: e.tasks.Cancel, request, timeout)
 
     async def delete(

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.client import tracing
-from kvstore.client.commits import require_features, txn_result
+from kvstore.client.commits import require_features, txn_field, txn_result
 from kvstore.client.errors import PreconditionFailed, Unimplemented
 from kvstore.client.task_ids import mentions_skippable_task_id, new_id, warn_if_reused
 from kvstore.client.tasks.base import TaskCallsBase
@@ -67,7 +67,7 @@ class ReportingCalls(TaskCallsBase):
             acks=[pb.TaskAck(id=ack_id, token=ack_token) for ack_id, ack_token in acks],
             received_signals=received_signals,
             took_ms=took_ms,
-            **await self._txn_field(txn, timeout),
+            **txn_field(txn),
         )
         # If the program stores the id of a task that is skipped for its unique key, the cluster must resolve that id.
         request.stores_ids = mentions_skippable_task_id(request)
@@ -155,8 +155,6 @@ class ReportingCalls(TaskCallsBase):
 
     async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
         """Send a checkpoint of a workflow run, which leaves its attempt open. tasks/workflows/store.py calls this."""
-        if request.checkpoint.is_status:
-            await self._calls.require_level(levels.RUN_STATUS, "set_status", timeout=None)
         if request.checkpoint.drop:  # this checkpoint only deletes journal entries
             return await self._write(lambda e: e.tasks.Complete, request, timeout=None)
         if request.tasks or request.HasField("keys_txn"):

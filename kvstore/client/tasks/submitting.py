@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from kvstore.client import tracing
-from kvstore.client.commits import require_features, txn_result
+from kvstore.client.commits import require_features, txn_field, txn_result
 from kvstore.client.durations import InvalidOption
 from kvstore.client.task_ids import new_id
 from kvstore.client.tasks.base import TaskCallsBase
@@ -38,8 +38,7 @@ class SubmittingCalls(TaskCallsBase):
             if not task.id:
                 task.id = new_id()
 
-        txn_field = await self._txn_field(txn, timeout)  # raises if the cluster does not support the transaction
-        request = pb.TaskSubmitRequest(tasks=tasks, is_under_way=is_under_way, **txn_field)
+        request = pb.TaskSubmitRequest(tasks=tasks, is_under_way=is_under_way, **txn_field(txn))
         with tracing.sending(request, self._calls):
             response = await self._write(lambda e: e.tasks.Submit, request, timeout)
 

@@ -14,7 +14,7 @@ from kvstore.client.calls.needed_levels import needed_level
 from kvstore.client.errors import UpgradeRequired
 from kvstore.common import levels
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.pb.keys_pb2 import KeysPutRequest
+from kvstore.pb.keys_pb2 import KeysPutRequest, KeysTxnRequest
 from kvstore.pb.quota_pb2 import SetQuotaRequest
 from tests.kvstore.client.fake import Script, answer, die
 from tests.kvstore.client.keyed_member import LEADER_CHANGED, Member, connect
@@ -110,6 +110,29 @@ async def test_level_is_queried_again_after_an_outage_behind_a_proxy() -> None:
         with pytest.raises(UpgradeRequired):
             await complete_batch(client)
         assert len(member.arrived) == 1
+
+
+WITH_TTL = KeysTxnRequest()
+
+
+@pytest.mark.parametrize(
+    ("feature", "call"),
+    [
+        ("dismiss", lambda tasks: tasks.dismiss("a")),
+        ("if_state", lambda tasks: tasks.dismiss("a", if_state="done")),
+        ("key_concurrency", lambda tasks: tasks.set_queue("q", key_concurrency=1)),
+        ("declared schedules", lambda tasks: tasks.set_schedule("s", pb.Task(), every=1, owner="app")),
+        ("TTLs and increments", lambda tasks: tasks.submit([pb.Task()], txn=WITH_TTL)),
+        ("TTLs and increments", lambda tasks: tasks.complete("a", 1, txn=WITH_TTL)),
+        ("set_status", lambda tasks: tasks._append_entry(pb.TaskCompleteRequest(checkpoint={"is_status": True}))),
+    ],
+)
+async def test_write_that_an_old_cluster_would_misread_is_not_sent(feature: str, call: Any) -> None:
+    async with member_at(levels.WRITES) as member, connect(member) as client:
+        with pytest.raises(UpgradeRequired, match=f"cannot use {feature}") as refusal:
+            await call(client.tasks)
+        assert not refusal.value.outcome_unknown
+        assert not member.arrived
 
 
 APPEND = txn.txn([], [txn.append("stream", "event")], [])
