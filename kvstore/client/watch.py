@@ -1,7 +1,8 @@
 """One watch: its request, its position, and the buffer of its events. `WatchHub` connects it to the cluster.
 
 If the stream breaks after the events of revision 7, the hub recreates the watch on another member at its
-`next_revision`, which is 8. So no event is lost or repeated.
+`next_revision`, which is 8. So no event is lost or repeated. Revisions of different clusters are comparable only after
+a restore, so a watch is cancelled if it reaches a cluster that is behind it, or one that the client used earlier.
 
 A slow consumer must neither use unbounded memory nor block the other watches. When its buffer is full, its watch is
 cancelled on the server, and it is recreated once half of the buffer has been read. If one of its events has been
@@ -99,6 +100,7 @@ class Watch:
         self._is_paused = False
 
         self.was_permitted = False  # a member has created it, and none has refused it since
+        self.cluster_id = 0  # the cluster that has last created it, whose revisions it counts
         self.next_revision = request.start_revision  # the first undelivered revision, or 0 until the server reports it
 
     async def __aenter__(self) -> Self:
@@ -182,6 +184,7 @@ class Watch:
     def created(self, header: rpc_pb2.ResponseHeader) -> None:
         if self.next_revision == 0:  # the program asked to watch from now on
             self.next_revision = header.revision + 1
+        self.cluster_id = header.cluster_id
         self._created.set()
 
     def failed(self, error: ClientError) -> None:

@@ -25,6 +25,8 @@ class Watcher(Protocol):
     """What the hub needs of a `Watch`."""
 
     was_permitted: bool  # a member has created the watch, and none has refused it since
+    cluster_id: int
+    next_revision: int
 
     @property
     def paused(self) -> bool:
@@ -158,12 +160,23 @@ class WatchHub:
         if message.canceled:
             self._raise_if_token_refused(watch, _parse_refusal(message.cancel_reason))
             self._fail(watch, _cancellation_error(message))
-        elif watch in self._watches:
+        elif watch not in self._watches:  # the program has closed the watch meanwhile
+            stream.cancel(message.watch_id)
+        elif self._could_skip_events(watch, message.header):
+            stream.cancel(message.watch_id)
+            self._fail(watch, WatchCanceled("the watch has reached another cluster, where it could miss events"))
+        else:
             stream.by_id[message.watch_id] = watch
             watch.was_permitted = True
             watch.created(message.header)
-        else:  # the program has closed the watch meanwhile
-            stream.cancel(message.watch_id)
+
+    def _could_skip_events(self, watch: Watcher, header: rpc_pb2.ResponseHeader) -> bool:
+        """Whether the watch has moved to a cluster that cannot be the continuation of its previous one."""
+        order = self._pool.order_of_cluster(header.cluster_id)
+        if not header.cluster_id or watch.cluster_id in (0, header.cluster_id):
+            return False
+        has_returned = order < self._pool.order_of_cluster(watch.cluster_id)
+        return has_returned or header.revision + 1 < watch.next_revision
 
     def _raise_if_token_refused(self, watch: Watcher, error: KvError) -> None:
         """Raise if the watch was refused for its token. The hub then logs in, and resumes on a new stream."""

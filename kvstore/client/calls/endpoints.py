@@ -62,6 +62,7 @@ class EndpointPool:
         self.endpoints = [self.connections.get(url) for url in self.configured_urls]  # `learn` changes this list
         self._preferred = 0  # the index of the endpoint that is tried first
         self._accepts_unhealthy_until: float | None = None  # in the loop's time; see `stay_with`
+        self._cluster_order: dict[int, int] = {}
         self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
 
     @cached_property
@@ -99,6 +100,10 @@ class EndpointPool:
     def pinned_to(self, url: str) -> "EndpointPool":
         """Return a pool for calls that must go to this URL."""
         return EndpointPool([self.endpoint_at(url).url], self._make_channel, self.credentials, self.connections)
+
+    def order_of_cluster(self, cluster_id: int) -> int:
+        """Note that the client uses this cluster, and return how many others it had used when it first did."""
+        return self._cluster_order.setdefault(cluster_id, len(self._cluster_order))
 
     # Choosing an endpoint
 

@@ -8,15 +8,18 @@ read replicas, uses the voters only while none of those responds.
 A configured endpoint that no member advertises at the first poll may be a proxy, and stays in use. If all are such, the
 members may not be reachable directly, and the client stops polling.
 
-While no member responds, the client also uses all configured endpoints, since the cluster may be restored at any.
+A restored cluster has a new id, but so has a foreign cluster that takes over a dead member's address. So the client
+follows a cluster with a new id only if that serves its calls while its own has no quorum, and returns to a former
+cluster that has a quorum again. A poll sends no credentials to any other server.
 
-A restored cluster has a new id, but so has a foreign cluster that takes over a dead member's address, and the client
-cannot tell them apart. So it follows a cluster with a new id only if that serves its calls while its own has no quorum,
-and returns to a former cluster that has a quorum again. A poll sends no credentials to any other server.
+The configured endpoint of a removed member is used again only after no member has responded for 30 seconds, and never
+for a cluster that was seen running beside the client's own. An address that the cluster still lists has no such limits,
+because a restore may be prepared there while the old cluster runs.
 """
 
 import asyncio
 import logging
+import time
 import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable
@@ -35,6 +38,7 @@ POLL_SECONDS: Final = 10.0
 URGENT_SECONDS: Final = 0.5  # replaces POLL_SECONDS while no endpoint is connected
 JITTER_FACTOR_MAX: Final = 2  # jitter never stretches a delay beyond this factor
 TIMEOUT_SECONDS: Final = 2.0  # for each member that is asked
+OUTAGE_SECONDS: Final = 30.0  # longer than a restart takes
 FORMER_CLUSTERS_MAX: Final = 8
 
 
@@ -58,6 +62,8 @@ class Membership:
         self._left_urls: set[str] = set()  # the URLs of the members that have left
         self._lost_learners: set[str] = set()  # the configured learners that did not respond at the last poll
         self._foreign_urls: set[str] = set()  # where another cluster responded at the last poll, while this one worked
+        self._foreign_ids: dict[str, int] = {}  # for each configured URL, the last such cluster that was seen there
+        self._silent_since: float | None = None  # when the polls began to get no response from any member
         self._former_clusters: deque[_Cluster] = deque(maxlen=FORMER_CLUSTERS_MAX)  # the oldest first
         self._follows_voters = False
         self._was_given_voter = False
@@ -75,6 +81,8 @@ class Membership:
         self._left_urls = other._left_urls
         self._lost_learners = other._lost_learners
         self._foreign_urls = other._foreign_urls
+        self._foreign_ids = other._foreign_ids.copy()
+        self._silent_since = other._silent_since
         self._former_clusters = other._former_clusters.copy()
         self._follows_voters = other._follows_voters
         self._was_given_voter = other._was_given_voter
@@ -116,10 +124,12 @@ class Membership:
     async def _poll(self, pool: EndpointPool) -> None:
         """Refresh the list of members, and schedule the next poll."""
         try:
-            if self._public_id:
-                await self._return_to_former_cluster(pool)
-                await self._handle_other_clusters(pool)
-            await self._query_first_responder(pool)
+            await self._return_to_former_cluster(pool)
+            if await self._query_first_responder(pool):
+                self._silent_since = None
+            elif self._silent_since is None:
+                self._silent_since = time.monotonic()
+            await self._handle_other_clusters(pool)
             await self._stop_redialling_former_members(pool)
         except (Unimplemented, ValueError):  # the server lacks the call, or an address is malformed
             self._is_stopped = True
@@ -151,30 +161,51 @@ class Membership:
                 return
 
     async def _handle_other_clusters(self, pool: EndpointPool) -> None:
-        """Leave the other clusters that the client is connected to, or follow one if its own has no quorum."""
-        urls = [endpoint.url for endpoint in pool.endpoints] + sorted(self._left_urls | self._foreign_urls)
-        connected = [endpoint for endpoint in map(pool.endpoint_at, dict.fromkeys(urls)) if endpoint.has_live_channel]
-        ids = await asyncio.gather(*[endpoint.query_cluster_id(TIMEOUT_SECONDS) for endpoint in connected])
-        id_at = dict(zip(connected, ids, strict=True))
-        others = [endpoint for endpoint in connected if id_at[endpoint] not in (0, self._public_id)]
-
+        """Avoid other clusters while the client's own has a quorum. Otherwise look for its restored successor."""
+        id_at = await self._query_cluster_ids(pool)
+        others = [url for url, cluster_id in id_at.items() if cluster_id != self._public_id]
         own = _Cluster(self._public_id, self._voters + self._learners)
         if others and await _has_quorum(pool, own):
+            self._foreign_ids |= {url: id_at[url] for url in others if url in self._member_urls}
             self._mark_as_foreign(pool, others)
             return
+
         self._mark_as_foreign(pool, [])
-        for endpoint in others:
-            if endpoint.has_served and await self._follow_cluster_at(pool, endpoint):
+        for endpoint in map(pool.endpoint_at, others):
+            if endpoint in pool.endpoints and endpoint.has_served and await self._follow_cluster_at(pool, endpoint):
                 self._former_clusters.append(own)
                 return
 
-    def _mark_as_foreign(self, pool: EndpointPool, endpoints: list[Endpoint]) -> None:
+        if self._follows_voters and self._silent_since is not None:
+            unusable = self._removed_urls
+            if time.monotonic() - self._silent_since >= OUTAGE_SECONDS:
+                foreign_ids = set(self._foreign_ids.values()) - {self._public_id}
+                unusable -= {url for url, cluster_id in id_at.items() if cluster_id not in foreign_ids}
+            pool.learn(self._voters, unusable)
+
+    async def _query_cluster_ids(self, pool: EndpointPool) -> dict[str, int]:
+        """Return the cluster that responds on each connection, and at each configured endpoint that was removed."""
+        if not self._public_id:
+            return {}
+        known = {endpoint.url for endpoint in pool.endpoints} | self._left_urls | self._foreign_urls
+        urls = sorted(self._removed_urls.union(url for url in known if pool.endpoint_at(url).has_live_channel))
+        ids = await asyncio.gather(*[_cluster_id_at(pool.endpoint_at(url)) for url in urls])
+        return {url: cluster_id for url, cluster_id in zip(urls, ids, strict=True) if cluster_id}
+
+    @property
+    def _removed_urls(self) -> set[str]:
+        """The configured URLs that the cluster no longer lists."""
+        return self._left_urls.intersection(self._member_urls).difference(self._voters, self._learners)
+
+    def _mark_as_foreign(self, pool: EndpointPool, urls: list[str]) -> None:
         for url in self._foreign_urls:
             pool.endpoint_at(url).is_foreign = False
-        self._foreign_urls = {endpoint.url for endpoint in endpoints}
-        for endpoint in endpoints:
+        self._foreign_urls = set(urls)
+        for endpoint in map(pool.endpoint_at, urls):
             endpoint.is_foreign = True
             endpoint.has_served = False
+        if self._silent_since is None or urls:
+            self._switch_to_voters(pool)
 
     async def _follow_cluster_at(self, pool: EndpointPool, endpoint: Endpoint) -> bool:
         """Follow the endpoint's cluster, unless that does not advertise it: its members may then be out of reach."""
@@ -196,18 +227,19 @@ class Membership:
         self._cluster_id = cluster.id
         self._public_id = cluster.id
         self._left_urls = self._left_urls.union(self._voters, self._learners)  # until `_apply` finds them listed
+        self._silent_since = None
         self._voters = cluster.urls
         self._learners = []
         self._lost_learners = set()
 
     # Which of its members to use
 
-    async def _query_first_responder(self, pool: EndpointPool) -> None:
-        """Apply the list of the first member that responds."""
+    async def _query_first_responder(self, pool: EndpointPool) -> bool:
+        """Apply the list of the first member that responds, and return whether any has."""
         connected = _connected(pool)
         for endpoint in connected:
             if await _reach(endpoint, self._public_id) and await self._query(pool, endpoint):
-                return
+                return True
 
         # Dial all others at once, because each deleted machine would take the whole timeout. A learner may have been
         # promoted since the last poll, or be the only member that this client can reach.
@@ -216,10 +248,8 @@ class Membership:
         async with aclosing(_responders(others, self._public_id)) as responders:
             async for endpoint in responders:
                 if await self._query(pool, endpoint):
-                    return
-
-        if self._follows_voters:  # no member responds, so the configured endpoints that have left are used again
-            pool.learn(self._voters)
+                    return True
+        return False
 
     async def _query(self, pool: EndpointPool, endpoint: Endpoint) -> bool:
         """Apply one member's list, and return whether it has sent one."""
@@ -233,6 +263,7 @@ class Membership:
             return False
         if not self._public_id:
             self._public_id = await endpoint.query_cluster_id(TIMEOUT_SECONDS)
+        pool.order_of_cluster(response.header.cluster_id)
         self._apply(pool, response)  # at once, because a deleted machine delays the next step
         self._lost_learners = await self._find_lost_learners(pool)
         self._apply(pool, response)
@@ -309,6 +340,10 @@ def _uses_tls(url: str, has_tls: bool) -> bool:
 
 def _connected(pool: EndpointPool) -> list[Endpoint]:
     return [endpoint for endpoint in pool.endpoints if endpoint.has_live_channel]
+
+
+async def _cluster_id_at(endpoint: Endpoint) -> int:
+    return await endpoint.query_cluster_id(TIMEOUT_SECONDS) if await _reach(endpoint, cluster_id=0) else 0
 
 
 async def _reach(endpoint: Endpoint, cluster_id: int, *, needs_quorum: bool = False) -> Endpoint | None:

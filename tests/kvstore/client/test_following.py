@@ -10,11 +10,13 @@ from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata
 
 from kvstore.client import Client
+from kvstore.client.calls import membership
 from kvstore.client.calls.resumption import Resumption
-from kvstore.client.errors import Unavailable
+from kvstore.client.errors import Unavailable, WatchCanceled
+from kvstore.client.watch_hub import _Stream
 from kvstore.errors import INVALID_AUTH_TOKEN
 from kvstore.pb.peer_pb2 import FeaturesResponse
-from kvstore.pb.rpc_pb2 import AuthenticateResponse, MemberListResponse, RangeResponse
+from kvstore.pb.rpc_pb2 import AuthenticateResponse, MemberListResponse, RangeResponse, WatchResponse
 
 LOGIN = {"user": "ann", "password": "secret"}
 
@@ -42,12 +44,18 @@ class Hosts:
         self.foreign: dict[str, Callable[[str], object]] = {}
         self.has_features = True
         self.has_quorum = True
-        self.others = ""  # the voters of a cluster with the id 2
+        self.others = ""  # the voters of another cluster
+        self.other_id = 2
+        self.now = 0.0
         self.got_credentials: set[str] = set()
 
     async def poll(self, client: Client, states: str) -> None:
-        """Poll once in each state. In "aBC-a", B and C are voters, and a is a learner that is down."""
+        """Poll once in each state. In "aBC-a", B and C are voters, and a is a learner that is down.
+
+        Polls are 20 seconds apart, so the third that gets no response ends the client's wait for its cluster.
+        """
         for state in states.split():
+            self.now += 20
             self.members, _, self.down = state.partition("-")
             await client._membership._poll(client._pool)
 
@@ -57,7 +65,7 @@ class Hosts:
         if metadata or method == "Authenticate":
             self.got_credentials.add(host)
         if host in self.others.lower():
-            return self._respond(method, self.others, cluster_id=2)
+            return self._respond(method, self.others, self.other_id)
         if method == "Features" and request.linearizable and not self.has_quorum:
             raise failure(StatusCode.UNAVAILABLE)
         return self.foreign.get(host, self._respond)(method)
@@ -97,6 +105,7 @@ class Channel:
 def hosts(monkeypatch: pytest.MonkeyPatch) -> Hosts:
     hosts = Hosts()
     monkeypatch.setattr("kvstore.client.client._default_channel_factory", lambda tls: partial(Channel, hosts))
+    monkeypatch.setattr(membership, "time", SimpleNamespace(monotonic=lambda: hosts.now), raising=False)
     return hosts
 
 
@@ -172,12 +181,45 @@ async def serving_cluster(client: Client) -> int:
     return (await client.get("k")).header.cluster_id
 
 
-async def test_given_endpoints_are_tried_again_while_no_member_responds(hosts: Hosts) -> None:
+async def test_removed_endpoint_is_tried_again_only_after_a_long_outage(hosts: Hosts) -> None:
     async with Client("a:1", **LOGIN) as client:
-        await hosts.poll(client, "ABC BCD-a -abcd")
-        assert used_by(client) == "abcd"
-        await hosts.poll(client, "BCD-a")
+        await hosts.poll(client, "ABC BCD-a -abcd -abcd BCD-a")
+        hosts.others = "A"
+        await hosts.poll(client, "-bcd -bcd")
         assert used_by(client) == "bcd"
+        await hosts.poll(client, "-bcd")
+        assert used_by(client) == "abcd"
+        await hosts.poll(client, "BCD")
+        assert used_by(client) == "bcd"
+
+
+@pytest.mark.parametrize("outage", ["-bcd -bcd -bcd -bcd", "-abcd -abcd -abcd -bcd"], ids=["own", "of both"])
+async def test_cluster_seen_beside_the_own_is_never_used_at_a_removed_endpoint(hosts: Hosts, outage: str) -> None:
+    async with Client("a:1", **LOGIN) as client:
+        await hosts.poll(client, "ABC BCD-a")
+        hosts.others = "A"
+        hosts.got_credentials.clear()
+        await hosts.poll(client, "BCD")
+        for state in outage.split():
+            await hosts.poll(client, state)
+            assert used_by(client) == "bcd"
+        assert "a" not in hosts.got_credentials
+
+        hosts.other_id = 3  # the operator restores the client's cluster there
+        await hosts.poll(client, "-bcd")
+        assert await serving_cluster(client) == 3
+
+
+async def test_restore_that_was_prepared_at_a_members_address_is_used_at_once(hosts: Hosts) -> None:
+    async with Client(["a:1", "b:1", "c:1"], **LOGIN) as client:
+        await hosts.poll(client, "ABC")
+        hosts.others = "AX"
+        await hosts.poll(client, "ABC")
+        assert used_by(client) == "bc"
+        await hosts.poll(client, "-bc")
+        assert await serving_cluster(client) == 2
+        await hosts.poll(client, "-bc")
+        assert used_by(client) == "ax"
 
 
 @pytest.mark.parametrize("host", "ab", ids=["given", "learned"])
@@ -192,7 +234,8 @@ async def test_restored_cluster_is_followed_once_it_serves_calls(
         hosts.others = host.upper() + "E"
         hosts.got_credentials.clear()
         await hosts.poll(client, f"{down} {down}")
-        assert (used_by(client), hosts.got_credentials, caplog.messages) == ("abcd", set(), [])
+        assert host in used_by(client)
+        assert (hosts.got_credentials, caplog.messages) == (set(), [])
 
         assert await serving_cluster(client) == 2
         await hosts.poll(client, down)
@@ -207,7 +250,7 @@ async def follow_other_cluster(hosts: Hosts, client: Client) -> None:
     """The cluster moves from a to b and c. While it is down, another cluster at a, x and y serves a call."""
     await hosts.poll(client, "ABC BC-a")
     hosts.others = "AXY"
-    await hosts.poll(client, "-bc")
+    await hosts.poll(client, "-bc -bc -bc")
     assert await serving_cluster(client) == 2
     await hosts.poll(client, "-bc")
     assert used_by(client) == "axy"
@@ -250,6 +293,32 @@ async def test_other_cluster_at_a_voters_address_is_left_while_the_own_one_works
         hosts.others = ""
         await hosts.poll(client, "ABC")
         assert used_by(client) == "abc"
+
+
+@pytest.mark.parametrize(
+    ("creations", "is_cancelled"),
+    [
+        pytest.param([(1, 50), (1, 40)], False, id="a member that lags"),
+        pytest.param([(1, 50), (2, 50), (3, 1000)], False, id="restores that keep or bump the revision"),
+        pytest.param([(1, 50), (2, 49)], True, id="a cluster at an earlier revision"),
+        pytest.param([(1, 50), (2, 60), (1, 70)], True, id="a return"),
+        pytest.param([(2, 60), (1, 70)], True, id="a return of a watch that began elsewhere"),
+    ],
+)
+async def test_watch_ends_if_a_change_of_cluster_could_skip_events(
+    hosts: Hosts, creations: list[tuple[int, int]], is_cancelled: bool
+) -> None:
+    async with Client("a:1", **LOGIN) as client:
+        await hosts.poll(client, "ABC")
+        watch = client.watch("k")
+        hub = watch._hub
+        hub._watches.append(watch)
+        for cluster_id, revision in creations:
+            assert watch._error is None
+            stream = _Stream()
+            stream.create(watch)
+            hub._dispatch(stream, WatchResponse(created=True, header={"cluster_id": cluster_id, "revision": revision}))
+        assert (isinstance(watch._error, WatchCanceled), not stream.by_id) == (is_cancelled, is_cancelled)
 
 
 @pytest.mark.parametrize("state", ["ABC-a", "ABC-abc", "ABC"], ids=["not connected", "no response", "an error"])
