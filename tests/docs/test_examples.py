@@ -1,7 +1,6 @@
 """The projects in examples/ pass their own tests, without a warning."""
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -67,10 +66,8 @@ def test_project_passes_its_tests_as_the_user_of_a_team(project: str, quiet: Qui
     run_tests(quiet, "-p", "tests.docs.teams", "-k", with_login, project, TEAM=team)
 
 
-def test_program_of_the_readme_runs_with_the_names_of_a_team(shop: str) -> None:
-    program = (EXAMPLES / "shop.py").read_text()
-    program = re.sub(r'"(shipping|new-orders)"', r'"shop.\1"', program.replace('"orders/', '"shop/orders/'))
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+def test_program_of_the_readme_runs_as_the_user_of_a_team(shop: str) -> None:
+    done = subprocess.run([sys.executable, EXAMPLES / "shop.py"], capture_output=True, text=True, check=False)
     assert done.stdout == "b'shipped'\n", done.stderr
 
 

@@ -23,6 +23,8 @@ class AdministrationCalls(TaskCallsBase):
     async def queues(self, *names: str, with_finished: bool = False, timeout: float | None = None) -> list[QueueInfo]:
         """Return the queues that the user may read, or those of `names` that exist, with their limits and task counts.
 
+        A queue exists while it has a waiting, delayed, running or dead-lettered task, a worker or a limit.
+
         with_finished: also return the queues that have only completed or cancelled tasks.
         """
         request = pb.TaskQueuesRequest(names=names, with_finished=with_finished)
@@ -57,15 +59,15 @@ class AdministrationCalls(TaskCallsBase):
     ) -> None:
         """Pause a queue or change its limits. A limit of 0 means no limit, and omitted settings are unchanged.
 
-        key_concurrency: the limit on the tasks of one key that have started and not finished.
+        key_concurrency: the limit on the tasks of one key that have started and not finished. A lower limit stops no
+            task that has started, and a higher one reaches the waiting keys in steps.
+        rate: the limit on assignments per second. A consumer group's prefetched messages count when they are assigned.
         """
         for option, limit in (("concurrency", concurrency), ("key_concurrency", key_concurrency)):
             if limit is not None and not (isinstance(limit, int) and 0 <= limit < 2**32):
                 raise InvalidOption(f"{option} must be a whole number of tasks, or 0 for no limit, not {limit!r}")
         if isinstance(rate, str):
             raise InvalidOption(f"rate must be a number of starts per second, not {rate!r}")
-        if key_concurrency:
-            await self._calls.require_level(levels.TASK_KEYS, "key_concurrency", timeout)
         request = pb.TaskSetQueueRequest(
             name=name, paused=paused, concurrency=concurrency, rate=rate, key_concurrency=key_concurrency
         )
@@ -170,7 +172,6 @@ class AdministrationCalls(TaskCallsBase):
         )
         schedule.task.id = ""  # each run gets its own id
         await require_features(self._calls, [task], request=None, timeout=timeout)
-        await self._require_owner_support(owner, timeout)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
         response = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
 
@@ -199,7 +200,11 @@ class AdministrationCalls(TaskCallsBase):
         await self._write(lambda e: e.tasks.DeleteSchedule, request, timeout)
 
     async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
-        """Return the consumer groups and ordered subscriptions that the user may read."""
+        """Return the consumer groups and ordered subscriptions that the user may read.
+
+        The list shows a subscription's topic or keys, and counts its unread changes, only for users who may read those
+        keys. Other users who may list it still see its offset and the numbers of messages in its queue.
+        """
         subscriptions: list[SubscriptionInfo] = []
         more = True
         while more:

@@ -44,17 +44,14 @@ class DeletingCalls(FindingCalls):
     ) -> None:
         """Delete one dead-lettered or cancelled task, but not its descendants. Raises `PreconditionFailed` for others.
 
-        While the task's group is unfinished, a dead letter is marked as "cancelled" instead of being deleted.
+        While the task's group is unfinished, a dead letter is marked as "cancelled" instead of being deleted, so
+        dismiss the final task first. A completed task is refused by default, since its id keeps it from running twice.
 
         if_state: delete the task only if it is in this state. With "done", a completed task is deleted, unless its
             group is unfinished.
         exact: as for `cancel`.
         """
         request = pb.TaskCancelRequest(id=id_, dismiss=True, is_exact=exact, if_state=wire_state("if_state", if_state))
-        if if_state:
-            await self._calls.require_level(levels.TASK_INDEX, "if_state", timeout)
-        else:
-            await self._calls.require_level(levels.TRANSACTIONS, "dismiss", timeout)
         await self._write(lambda e: e.tasks.Cancel, request, timeout)
 
     async def delete(

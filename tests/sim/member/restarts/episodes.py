@@ -37,7 +37,7 @@ async def rolling_restart(cluster: Cluster) -> None:
         absent.append(cluster.rng.choice(votes.learners))
         cluster.crash(absent[-1])
     first_voters = votes.voters
-    for _ in range(cluster.rng.between(1, 3)):
+    for _ in range(cluster.rng.between(2, 3)):
         await cluster.restart(_next_to_restart(cluster))
     if absent and votes.voters != first_voters:
         await _ask_for_roles_without_leader(cluster, absent[0])
@@ -235,11 +235,11 @@ async def _correct_by_hand(cluster: Cluster) -> None:
     for member in world.members:
         member.rewrite(_WRONG, _RIGHT)
     cluster.start(*world.members)
+    cluster.votes.ailments.clear()
     await asyncio.sleep(1)  # a comparison may be under way
     for alarm in _alarms(cluster):
         request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
         await cluster.call("/etcdserverpb.Maintenance/Alarm", request)
-    cluster.votes.ailments.clear()
     await cluster.settle()
     cluster.may_refuse_start = False
 
@@ -330,6 +330,7 @@ async def handover_amid_dispatch(cluster: Cluster) -> None:
         leader.before_apply = hand_over_first
         await client.publish(topic, b"last order")
         await cluster.within(5, lambda: len(acknowledged) == 2)
+        await asyncio.sleep(62)  # the members forget an acknowledged message after a minute
         for hold in holds:
             world.network.release(hold)
         await cluster.expect(SERVE_SECONDS, lambda: len(acknowledged) == 2, "a consumer group has not got a message")

@@ -19,6 +19,7 @@ class Episode(NamedTuple):
     weight: int
     voters_min: int = 1
     learners_min: int = 0
+    can_accompany: bool = True  # False if it takes long, or needs settings that another such episode cannot have
 
 
 EPISODES: Final = (
@@ -26,10 +27,10 @@ EPISODES: Final = (
     Episode(episodes.restart_beside_unwell_learners, 3, learners_min=1),
     Episode(episodes.divergence, 6),
     Episode(episodes.fewer_voters, 2, voters_min=2),
-    Episode(episodes.handover_amid_dispatch, 2, voters_min=2),
+    Episode(episodes.handover_amid_dispatch, 2, voters_min=2, can_accompany=False),
     Episode(episodes.outages, 2, voters_min=3, learners_min=1),
-    Episode(episodes.slow_copy, 2, learners_min=1),
-    Episode(episodes.full_store, 2),
+    Episode(episodes.slow_copy, 2, learners_min=1, can_accompany=False),
+    Episode(episodes.full_store, 2, can_accompany=False),
 )
 
 
@@ -46,8 +47,7 @@ class Script(NamedTuple):
         first = rng.choice(weighted)
         voters = max(first.voters_min, rng.choice([1] * 10 + [2] * 3 + [3] * 5 + [4, 5]))
         learners = max(first.learners_min, rng.choice([0, 1, 1, 1, 1, 2, 2, 2]))
-        # A slow copy needs more data than the quota of a full store allows.
-        others = [one for one in weighted if one.play not in (episodes.slow_copy, episodes.full_store)]
+        others = [one for one in weighted if one.can_accompany]
         others = [one for one in others if one.voters_min <= voters and one.learners_min <= learners]
         return cls(voters, learners, rng.sample([first, rng.choice(others)], 2))
 
@@ -80,7 +80,7 @@ class Restarts(RawWorkload):
         super().__init__(testbed)
         self._cluster = Cluster(self.world)
         for member in self.world.members:
-            self._cluster.configure(member, self.rng.choice([None, None, None, "1s", "0"]))
+            self._cluster.configure(member, self.rng.choice([None, None, None, "1s", "0", "0"]))
 
     async def run(self) -> None:
         cluster = self._cluster
@@ -92,7 +92,7 @@ class Restarts(RawWorkload):
         await cluster.want_voters(script.voters)
         for _ in range(script.learners):
             await self._add_learner()
-        if self.rng.chance(0.2):  # with a long log, a learner that needs a snapshot still has most of the entries
+        if self.rng.chance(0.1):  # with a long log, a learner that needs a snapshot still has most of the entries
             for _ in range(120):
                 await cluster.put(b"old")
 
