@@ -16,7 +16,8 @@ def limit_arenas() -> None:
     """Limit the number of glibc's malloc arenas, so that threads share them. Call this before the first thread starts.
 
     An arena never shrinks below its peak size. By default each thread gets its own arena, up to eight per core, so the
-    process would grow by tens of MB whenever another thread first handles large buffers.
+    process would grow by tens of MB whenever another thread first handles large buffers. The variable MALLOC_ARENA_MAX
+    sets another number.
     """
     if "MALLOC_ARENA_MAX" not in os.environ:
         with contextlib.suppress(AttributeError):  # only glibc has this call
