@@ -11,6 +11,7 @@ from kvstore.server.recovery.base_writer import RENEW_PARTS
 from kvstore.server.recovery.coverage import FULL_LISTING_SECONDS, Coverage
 from kvstore.server.recovery.progress import STALE_SECONDS
 from tests.sim.backups.cluster import Cluster
+from tests.sim.backups.store import Store
 from tests.sim.backups.world import World
 from tests.sim.scripted_cluster import start, until
 
@@ -63,6 +64,44 @@ def test_restart_neither_hides_an_unreachable_destination_nor_invents_one(tmp_pa
 
     world = World(SEED, 0, tmp_path, None)
     store = world.checker.store
+    run(world, script)
+
+
+def test_restart_neither_hides_a_gap_nor_forgets_the_base_backup(tmp_path):
+    async def script():
+        cluster = Cluster(world, store, "cluster")
+        checker.clusters.append(cluster)
+        [member] = await start(cluster.members)
+        cluster.origin = member.origin
+        await until(lambda: member.server.shipper.restorable_time)
+
+        with patch.object(store, "put", put_all_but_bases):
+            writing = cluster.client.spawn(cluster.write())
+            await until(lambda: len(parts()) >= 3)
+            writing.cancel()
+            store.write(parts()[-2], None)
+            await asyncio.sleep(STALE_SECONDS)
+            member.crash()
+            parts_before = parts()
+            await start([member])
+            await until(lambda: parts() != parts_before)
+            assert member.server.shipper.status().is_stale
+            assert "are missing" in checker._try(store.url)
+
+        await until(lambda: not member.server.shipper.lag_seconds, NOTICE_SECONDS)
+        assert checker._try(store.url).keys.keys() >= {write.key for write in cluster.writes}
+
+    def put_all_but_bases(path, *arguments):
+        if "/base/" in path:
+            raise Transient("unreachable")
+        Store.put(store, path, *arguments)
+
+    def parts():
+        return sorted(path for path in store.objects if "/parts/" in path)
+
+    world = World(SEED, 0, tmp_path, None)
+    checker = world.checker
+    store = checker.store
     run(world, script)
 
 

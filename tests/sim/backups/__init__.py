@@ -28,7 +28,8 @@ The checker keeps its own record of the acknowledged writes, and compares it wit
 - A restore gives a prefix of one cluster's writes that ends at its target, or fails with a reason.
 - A restore succeeds and lacks at most ten seconds of writes, once the cluster has had a quorum and a working store
   for ten seconds. It always has the writes that any member has reported as restorable. After files vanish, the
-  members get one audit interval to notice.
+  members get one audit interval to notice. Until the store has worked for ten seconds after that, a restore may refuse
+  the gap, but the command that it advises must bring back those writes.
 - A restore without `--timeline` leaves no shipped write from before its target behind, unless an earlier restore was
   told to. It never prefers a cluster to one that ran beside it.
 - A restore to a time has every write before it, or warns and lacks at most ten seconds, or fails.

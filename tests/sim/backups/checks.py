@@ -284,6 +284,9 @@ class Checker:
     def probe(self, cluster: Cluster, target: Target = LATEST, moment: float = 0.0) -> None:
         """Restore a cluster's timeline by name, and check the result."""
         result = self._try(self.store.url, target, cluster.timeline) if cluster.timeline else "nothing has been shipped"
+        if target == LATEST and (before_gap := _advised_target(cluster, result)):
+            self._env.marks["restored_before_gap"] += 1
+            result = self._try(self.store.url, before_gap, cluster.timeline)
         self._env.note("probe", f"{target} {isinstance(result, State) and result.revision}", member=cluster.name)
         if isinstance(result, State):
             self._env.marks["latest" if target == LATEST else "past_time" if target.time else "revision"] += 1
@@ -326,7 +329,10 @@ class Checker:
             others = [file for file in self._files.values() if file.cluster is not cluster or file.last > end]
             others += [file for file in self._corrupt.values() if file.cluster is not cluster]
             if cluster.owed and all(cluster.is_restored and file.stored < cluster.created for file in others):
-                self._env.complain(f"a restore has failed, although only {cluster.name} has new writes\n{result}")
+                if _advised_target(cluster, result):
+                    self.probe(cluster)
+                else:
+                    self._env.complain(f"a restore has failed, although only {cluster.name} has new writes\n{result}")
 
     def source_of(self, state: State) -> Cluster | None:
         return next((one for one in self.clusters if state.timeline and one.timeline == state.timeline), None)
@@ -414,6 +420,16 @@ class Checker:
             return self._threads.frozen(verify)
         finally:
             self._is_verifying = False
+
+
+def _advised_target(cluster: Cluster, result: State | str) -> Target | None:
+    """Return the target that a refused restore advises, if a file was lost and faults may still delay the next base.
+
+    A restore never skips a gap, so until then the operator must ask for the state before it.
+    """
+    may_have_gap = cluster.vanished > -math.inf and cluster.whole[0] == math.inf
+    advice = re.search(r"--before-index (\d+)` restores everything", result) if isinstance(result, str) else None
+    return Target(before_index=int(advice[1])) if advice and may_have_gap else None
 
 
 def _owe(cluster: Cluster, before: float, revision: float, reason: str) -> None:

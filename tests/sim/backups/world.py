@@ -54,6 +54,7 @@ MARKS: Final = (
     *("pruned_base", "pruned_parts", "pruned_job", "job_retried", "snapshot_installed", "restore_failed"),
     *("restored_by_operator", "restored_unattended", "bootstrap_refused", "bootstrapped_again", "clone"),
     *("share", "member_replaced", "corrupt_reported", "corrupt_deleted", "time_beyond_log", "clone_of_idle_cluster"),
+    "restored_before_gap",
     "lag_outlived_restart",
 )
 _JOB_STEPS: Final = 11  # the calls of `in_daemon_thread` in one backup job
