@@ -126,10 +126,16 @@ async def fewer_voters(cluster: Cluster) -> None:
     votes = cluster.votes
     before = len(votes.voters)
     wanted = cluster.rng.between(1, min(2, before - 1))
+    absent = votes.learners[:1] if cluster.rng.chance(0.8) else []
+    cluster.crash(*absent)
     votes.is_shrinking = True
     await cluster.want_voters(wanted)
     await cluster.expect(40, lambda: len(votes.voters) == wanted, f"the voters have not become {wanted}")
     votes.is_shrinking = False
+    if absent:
+        await _ask_for_roles_without_leader(cluster, absent[0])
+        cluster.start(*cluster.world.members)
+        await cluster.put(b"probe")
     await cluster.restart(_next_to_restart(cluster))
 
     await cluster.want_voters(before)

@@ -26,11 +26,11 @@ EPISODES: Final = (
     Episode(episodes.rolling_restart, 5),
     Episode(episodes.restart_beside_unwell_learners, 3, learners_min=1),
     Episode(episodes.divergence, 6),
-    Episode(episodes.fewer_voters, 2, voters_min=2),
+    Episode(episodes.fewer_voters, 3, voters_min=2),
     Episode(episodes.handover_amid_dispatch, 2, voters_min=2, can_accompany=False),
     Episode(episodes.outages, 2, voters_min=3, learners_min=1),
     Episode(episodes.slow_copy, 2, learners_min=1, can_accompany=False),
-    Episode(episodes.full_store, 2, can_accompany=False),
+    Episode(episodes.full_store, 3, can_accompany=False),
 )
 
 
