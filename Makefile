@@ -135,7 +135,7 @@ docs: $(DEV_READY) ## build the manual into build/site; a broken link fails
 
 ##@ Verify and measure
 
-sim: $(call chosen,sim,$(or $(WHAT),$(if $(SEED)$(call given,LEVEL),seeds,all))) ## simulate all levels for MINUTES=10 or N seeds; one with LEVEL or WHAT
+sim: $(call chosen,sim,$(or $(WHAT),$(if $(SEED)$(call given,LEVEL),seeds,all))) ## simulate all levels (MINUTES, N), or one with LEVEL or WHAT
 
 trace: $(DEV_READY) ## print every event of the simulation of SEED=n (LEVEL=member)
 	@$(BIN)/python -m tests.sim$(SIM_LEVEL) $(or $(SEED),1) --trace $(ARGS)
