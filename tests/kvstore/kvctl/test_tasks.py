@@ -5,12 +5,13 @@ import json
 import os
 import subprocess
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
 import pytest
 
 from kvstore.kvctl.commands.task.watch import share
+from kvstore.pb.tasks_pb2 import TaskLimits
 from kvstore.tasks import App, Worker, current
 from tests.kvstore.kvctl.processes import Outcome, environment, program, run
 from tests.kvstore.services.member import RunningMember
@@ -101,6 +102,17 @@ async def test_submit_options_are_applied_to_the_task() -> None:
     assert (await task("queue")).ok() == b"q: 0 waiting, 1 delayed, 0 running, 0 dead, 0 workers\n"
 
 
+async def test_timeout_of_zero_overrides_the_declared_one(member: RunningMember) -> None:
+    (await task("submit", "report", "--id=unset")).ok()
+    (await task("submit", "report", "--id=zero", "--run-timeout=0s", "--heartbeat-timeout=0")).ok()
+    declaring = App(member.url, defaults="0.7")
+    report = declaring.task(name="report", run_timeout=1, heartbeat_timeout=2)(lambda: None)
+    lease = await app.client.lease_grant(60)
+    async with aclosing(aiter(app.client.tasks.work(lease.id, ["default"], capacity=2))) as responses:
+        supplied = {attempt.task.id: report._fill_limits(attempt.task) for attempt in (await anext(responses)).attempts}
+    assert supplied == {"unset": TaskLimits(run_timeout_ms=1000, heartbeat_timeout_ms=2000), "zero": None}
+
+
 async def test_tasks_can_be_listed_shown_cancelled_and_retried() -> None:
     for name in ("a", "b"):
         (await task("submit", "bad", f'["{name}"]', f"--id={name}", "--queue=images", "--retries=0")).ok()
@@ -181,6 +193,7 @@ def test_progress_text_is_parsed_into_completed_and_total(text: str, wanted: tup
     ("arguments", "text"),
     [
         (["submit", "x", "3"], "use for example '[3]'"),
+        (["submit", "x", "NaN"], "'NaN' is not JSON"),
         (["submit", "x", "{a"], "not JSON"),
         (["submit", "x", "--delay=soon"], "--delay: 'soon' is not a duration"),
         (["submit", "x", "--priority=256"], "--priority"),

@@ -1,5 +1,6 @@
 """The arguments that several subcommands of `kvctl task` take."""
 
+import json
 from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final, cast
@@ -10,7 +11,7 @@ from kvstore.client.errors import Unimplemented
 from kvstore.client.task_states import WORDS, api_state
 from kvstore.common import levels, times
 from kvstore.kvctl.arguments import json_value
-from kvstore.kvctl.failures import usage
+from kvstore.kvctl.failures import as_usage, usage
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -112,5 +113,7 @@ def parse_arguments(subcommand: str, arguments: list[str]) -> tuple[list[Any], d
         elif isinstance(value, dict):
             named |= value
         else:
+            with as_usage(f"{subcommand}: {text!r} is not JSON: "):
+                json.dumps(value, allow_nan=False)  # Python's parser accepts more than should be suggested
             raise usage(f"{subcommand}: {text!r} is neither a list nor an object; use for example '[{text}]'")
     return positional, named

@@ -8,6 +8,7 @@ import typer
 
 from kvstore.client.errors import Unavailable
 from kvstore.client.task_states import FINISHED
+from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.kvctl.arguments import Headers, parse_headers
 from kvstore.kvctl.commands.task.arguments import POLL_SECONDS, TaskKey, Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import note, record_json, state
@@ -47,13 +48,13 @@ async def task_submit(
         typer.Option(help="Delay before the first retry. Later delays grow.", show_default="1s"),
     ] = "",
     backoff_max: Annotated[str, typer.Option(help="Maximum delay before a retry.", show_default="10m")] = "",
-    run_timeout: Annotated[str, typer.Option(help="Time limit for each attempt; 0 means no limit.")] = "0",
+    run_timeout: Annotated[str | None, typer.Option(help="Time limit for each attempt; 0 means no limit.")] = None,
     heartbeat_timeout: Annotated[
-        str,
+        str | None,
         typer.Option(
             help="Fail an attempt that sends no heartbeat for this long; 0 waits for as long as its worker is alive."
         ),
-    ] = "0",
+    ] = None,
     start_timeout: Annotated[
         str, typer.Option(help="Dead-letter the task if no worker starts it within this time; 0 means no limit.")
     ] = "0",
@@ -105,8 +106,8 @@ async def task_submit(
         debounce=debounce,
         debounce_max=seconds(debounce_max, "--debounce-max"),
         delay=seconds(delay, "--delay"),
-        run_timeout=seconds(run_timeout, "--run-timeout"),
-        heartbeat_timeout=seconds(heartbeat_timeout, "--heartbeat-timeout"),
+        run_timeout=_timeout(run_timeout, "--run-timeout"),
+        heartbeat_timeout=_timeout(heartbeat_timeout, "--heartbeat-timeout"),
         start_timeout=seconds(start_timeout, "--start-timeout"),
         deadline=seconds(deadline, "--deadline"),
         on_failure=make_task(on_failure, args=(), kwargs={}, options={"queue": queue}) if on_failure else None,
@@ -139,6 +140,11 @@ async def task_submit(
         await _wait_and_print_result(session, stored_id)
     else:
         session.show(present(id=stored_id, duplicate=duplicate), stored_id)
+
+
+def _timeout(text: str | None, flag: str) -> float:
+    """In a task, 0 means unset, and a worker may supply its function's timeout. So "no limit" is the longest one."""
+    return 0 if text is None else seconds(text, flag) or DURATION_MS_MAX / 1000
 
 
 async def _wait_and_print_result(session: Session, id_: str) -> None:
