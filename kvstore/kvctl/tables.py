@@ -64,8 +64,11 @@ def open_table(
     else:
         try:
             yield add_to_block
-        finally:  # the rows that were read before an error or Ctrl-C are still of use
-            _write_fitted(titles, rows)
+        except BaseException:
+            if rows:  # those that were read before an error or Ctrl-C are still of use
+                _write_fitted(titles, rows)
+            raise
+        _write_fitted(titles, rows)
 
 
 def _columns(titles: Sequence[str], rows: Sequence[Row], optional: Collection[str]) -> list[_Column]:

@@ -126,6 +126,15 @@ def test_long_list_is_printed_in_blocks_and_up_to_an_error(session, terminal, ca
 
 
 @pytest.mark.slow
+def test_heading_without_rows_is_printed_only_after_a_success(session, terminal, capfd):
+    terminal()
+    with pytest.raises(ConnectionError), tables.open_table(session, ["N"]):
+        raise ConnectionError
+    assert capfd.readouterr().out == ""
+    tables.show_table(session, ["N"], [])
+    assert capfd.readouterr().out == "N\n"
+
+
 def test_table_has_the_width_of_a_real_terminal(tmp_path: Path) -> None:
     name = "n" * 50
     (tmp_path / f"{name}.db").write_bytes(b"not a backup")
