@@ -35,8 +35,7 @@ differs in these ways:
   has completed. The first worker whose code does not fit a task fails it, and a run that cannot be replayed backs off
   while the other workers are busy. A follow-up task may take its predecessor's slot, so a chain of them can starve the
   worker's other queues.
-- Below 11, a task with wrong arguments waits for a slot of every worker, and holds its key meanwhile. A task that sets
-  no limits has three retries, and only its worker enforces the declared `run_timeout`.
+- Below 11, a task with wrong arguments waits for a slot of every worker, and holds its key meanwhile.
 
 In history that an older release has pruned, a subscription learns of no gap that had only keys which are now deleted.
 """

@@ -876,6 +876,7 @@ class TaskWorkRequest(_message.Message):
     PREFETCH_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
+    SUPPLIES_LIMITS_FIELD_NUMBER: _builtins.int
     worker: _builtins.int
     """Id of the lease that identifies the worker. Required in a registration, and the same throughout the stream. When
     the lease expires, the worker's tasks are assigned to other workers.
@@ -901,6 +902,8 @@ class TaskWorkRequest(_message.Message):
     """How much of `capacity` is a buffer for attempts that the worker will run later. Nothing is prefetched while one of
     the worker's queues has a rate or concurrency limit.
     """
+    supplies_limits: _builtins.bool
+    """The worker will send `limits`. Its registration raises the feature level to 11, or is refused if it cannot."""
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 64 queues to take tasks from. Empty: "default" in the first registration, and no change in later ones."""
@@ -946,10 +949,11 @@ class TaskWorkRequest(_message.Message):
         prefetch: _builtins.int = ...,
         limits: _abc.Iterable[Global___TaskLimits] | None = ...,
         unfit: _abc.Iterable[Global___TaskRefusal] | None = ...,
+        supplies_limits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "limits", b"limits", "prefetch", b"prefetch", "queues", b"queues", "reports_starts", b"reports_starts", "stalled", b"stalled", "starting", b"starting", "stream", b"stream", "unfit", b"unfit", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["beats", b"beats", "capacity", b"capacity", "is_beat", b"is_beat", "is_closed", b"is_closed", "is_gone", b"is_gone", "limits", b"limits", "prefetch", b"prefetch", "queues", b"queues", "reports_starts", b"reports_starts", "stalled", b"stalled", "starting", b"starting", "stream", b"stream", "supplies_limits", b"supplies_limits", "unfit", b"unfit", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

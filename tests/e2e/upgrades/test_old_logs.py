@@ -14,7 +14,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.tasks import App, TaskFailed
+from kvstore.tasks import App, Worker
 from kvstore.tasks import workflows as wf
 from tests.e2e.upgrades.clusters import (
     FORMATS,
@@ -232,30 +232,31 @@ def test_a_stream_of_format_15_is_continued_by_a_transaction(make_cluster):
         assert check_all_alike(cluster) == schema.FORMATS[-1]
 
 
-async def run_with_worker_code(endpoints, id_: str) -> int:
+async def run_with_worker_code(endpoints, id_: str, defaults: str | None) -> int:
     """Return how often a function with `retries=0` runs for a task that was submitted without that option."""
     runs = []
-    async with App(endpoints, timeout=60, defaults="0.7") as app:
+    async with App(endpoints, timeout=60, defaults=defaults) as app:
 
         @app.task(name="charge", queue=id_, retries=0)
         def charge() -> None:
             runs.append(id_)
             raise TimeoutError
 
-        async with working(app):
-            with pytest.raises(TaskFailed):
-                await app.handle(id_).result(timeout=60)
+        await Worker(app, until_empty=True).run()
     return len(runs)
 
 
-def test_tasks_of_format_16_get_their_declared_limits_once_the_level_is_raised(make_cluster):
+def test_worker_with_declared_limits_raises_the_level_of_format_16_or_is_refused(make_cluster):
     with old_cluster(make_cluster, FORMATS[16]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
-        client.tasks.submit([Task(id=id_, queue=id_, name="charge", backoff_ms=1) for id_ in ("old", "mixed", "new")])
+        client.tasks.submit([Task(id=id_, queue=id_, name="charge", backoff_ms=1) for id_ in ("none", "0.6", "0.7")])
         upgrade(cluster.members[0])
-        assert asyncio.run(run_with_worker_code(cluster.members[1].client_url, "old")) == 4
-        assert asyncio.run(run_with_worker_code(cluster.members[0].client_url, "mixed")) == 4
+        for member in cluster.members[:2]:
+            with pytest.raises(UpgradeRequired, match=r"declared_limits: .* feature level 11"):
+                asyncio.run(run_with_worker_code(member.client_url, "0.7", defaults="0.7"))
         for member in cluster.members[1:]:
             upgrade(member)
-        assert (client.feature_level(), client.raise_feature_level()) == (10, schema.LEVEL_NEWEST)
-        assert asyncio.run(run_with_worker_code(cluster.endpoints, "new")) == 1
+        assert asyncio.run(run_with_worker_code(cluster.endpoints, "none", defaults=None)) == 4
+        assert asyncio.run(run_with_worker_code(cluster.endpoints, "0.6", defaults="0.6")) == 4
+        assert client.feature_level() == 10
+        assert asyncio.run(run_with_worker_code(cluster.endpoints, "0.7", defaults="0.7")) == 1
         assert check_all_alike(cluster) == schema.FORMATS[-1]

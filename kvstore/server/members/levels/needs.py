@@ -99,6 +99,8 @@ def _needs_of_task_command(command: TaskCommand) -> Iterator[Need]:
         yield Need(levels.TASK_INDEX, "the deletion of tasks")
     if command.set_queue.key_concurrency:
         yield Need(levels.TASK_KEYS, "key_concurrency")
+    if command.work.supplies_limits:
+        yield Need(levels.WORKER_CODE, f"declared limits (feature level {levels.WORKER_CODE})")
 
 
 def _txn_of(request: Request) -> AnyTxn | None:
