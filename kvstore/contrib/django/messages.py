@@ -63,9 +63,11 @@ def build_message(
         run_after=run_after,
         retries=task_options.get("retries"),
     )
-    payload_kwargs = {**normalize_json(kwargs), records.ENQUEUED: asdict(enqueued)}
+    args, kwargs = normalize_json(args), normalize_json(kwargs)
+    payload_kwargs = {**kwargs, records.ENQUEUED: asdict(enqueued)}
     try:
-        return make_task(task.module_path, normalize_json(args), payload_kwargs, task_options)
+        backend.settings.check_json([args, kwargs])
+        return make_task(task.module_path, args, payload_kwargs, task_options)
     except InvalidRequest as error:
         raise also_as(InvalidTask, error) from None
 

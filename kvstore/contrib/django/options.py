@@ -1,5 +1,6 @@
 """The OPTIONS of a backend, and the connection that they describe."""
 
+import json
 import os
 from collections.abc import Mapping
 from typing import Any, Final, cast, final
@@ -7,7 +8,7 @@ from typing import Any, Final, cast, final
 from django.core.exceptions import ImproperlyConfigured
 
 from kvstore.client import Client
-from kvstore.client.durations import duration_ms
+from kvstore.client.durations import InvalidOption, duration_ms
 from kvstore.common.client_urls import default_endpoints
 from kvstore.common.reserved import DJANGO_KEYS
 from kvstore.contrib.endpoints import check_endpoints, check_tls
@@ -79,6 +80,14 @@ class Options:
     def conflicts_with(self, other: "Options") -> bool:
         """Return whether a worker would record attempts where the other backend does not look for them."""
         return self._endpoints == other._endpoints and self.prefix != other.prefix
+
+    def check_json(self, data: object) -> None:
+        """Raise `InvalidOption` if `strict_json` refuses these arguments or this result."""
+        if self._app._behaviour.strict_json:
+            try:
+                json.dumps(data, allow_nan=False)
+            except (TypeError, ValueError) as error:
+                raise InvalidOption(f"the arguments and the result of a task must be JSON data: {error}") from None
 
     def new_app(self) -> App:
         return App(self._endpoints, name=self.name, **self._app_options)

@@ -54,7 +54,7 @@ class TaskRunner:
             enqueued=enqueued,
             attempt=attempt,
             history=AttemptHistory(self._backend.settings, attempt),
-            sender=type(self._backend),
+            backend=self._backend,
         )
         return execution.run()
 
@@ -87,13 +87,13 @@ class _Execution:
     enqueued: Enqueued
     attempt: Attempt
     history: AttemptHistory
-    sender: type[KvstoreBackend]  # of the signals
+    backend: KvstoreBackend
 
     def run(self) -> dict[str, Any]:
         """Return the function's value, together with the records of all attempts."""
         self.history.record_start()
         started = self._result("RUNNING")
-        signals.task_started.send_robust(self.sender, task_result=started)
+        signals.task_started.send_robust(type(self.backend), task_result=started)
         context = [base.TaskContext(task_result=started)] if self.task.takes_context else []
 
         try:
@@ -103,6 +103,7 @@ class _Execution:
             raise
         try:
             value = normalize_json(returned)
+            self.backend.settings.check_json(value)  # the worker would refuse it only after the signal
         except BaseException as error:
             self._handle_failure(error, is_result_invalid=isinstance(error, TypeError | ValueError))
             raise
@@ -126,7 +127,7 @@ class _Execution:
 
     def _send_finished(self, status: str, value: object = None) -> None:
         result = self._result(status, finished=time.time(), value=value)
-        signals.task_finished.send_robust(self.sender, task_result=result)
+        signals.task_finished.send_robust(type(self.backend), task_result=result)
 
     def _result(self, status: str, finished: float | None = None, value: object = None) -> "base.TaskResult[Any]":
         return records.task_result(

@@ -111,6 +111,11 @@ def return_object():
 
 
 @base.task
+def return_nan():
+    return [float("nan")]
+
+
+@base.task
 def slow():
     try:
         wait_for(lambda: False)
@@ -460,6 +465,26 @@ def test_result_that_is_not_json_is_not_retried(configure):
     configure(retries=2, backoff=0)
     work(result := return_object.enqueue())
     assert [error.exception_class for error in result.errors] == [TypeError]
+
+
+@pytest.mark.parametrize(("defaults", "status"), [("0.6", "SUCCESSFUL"), ("0.7", "FAILED")])
+def test_signal_and_store_agree_on_a_result_with_nan(configure, request, defaults, status):
+    def receive(task_result, **_):
+        seen.append(task_result.status)
+
+    configure(defaults=defaults, retries=2, backoff=0)
+    signals.task_finished.connect(receive)
+    request.addfinalizer(partial(signals.task_finished.disconnect, receive))
+    work(result := return_nan.enqueue())
+    assert (seen, result.status, result.attempts) == ([status], status, 1)
+
+
+def test_strict_json_refuses_nan_in_arguments(configure):
+    note.enqueue(float("nan"))
+    configure(defaults="0.7")
+    for enqueue in (partial(note.enqueue, float("nan")), partial(note.enqueue, value=[float("inf")])):
+        with pytest.raises(InvalidTask, match="JSON"):
+            enqueue()
 
 
 @pytest.mark.parametrize(("task", "error"), [(slow, TimeLimitExceeded), (slow_async, asyncio.CancelledError)])
