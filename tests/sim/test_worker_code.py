@@ -1,10 +1,11 @@
 """What a worker tells the cluster about its code: the limits of its functions, and the tasks that do not fit them."""
 
 import asyncio
+from contextlib import aclosing
 
 import pytest
 
-from kvstore.client.errors import InvalidRequest
+from kvstore.client.errors import InvalidRequest, Unavailable
 from kvstore.pb.tasks_pb2 import Task, TaskLimits, TaskWorkRequest
 from kvstore.services.tasks.worker.refused import TASKS_MAX
 from kvstore.tasks import App, TaskFailed, Worker
@@ -157,3 +158,21 @@ def test_cluster_enforces_supplied_limits_only_for_their_attempt(field, error):
             await asyncio.wait_for(reading, 10)
 
     simulate(script, members=1)
+
+
+@pytest.mark.parametrize("second_member", [0, 1])
+def test_replaced_stream_ends_with_an_error_after_which_workers_reconnect(second_member):
+    async def script(world):
+        members = await start(world.members)
+        first, second = [App(members[index].address).client for index in (0, second_member)]
+        lease = await first.lease_grant(HOURS)
+        stream = first.tasks.work(lease.id, ["default"], capacity=1)
+        responses = aiter(stream)
+        await anext(responses)
+        async with aclosing(aiter(second.tasks.work(lease.id, ["default"], capacity=1))) as newer, aclosing(responses):
+            await anext(newer)
+            await anext(responses)
+        assert type(stream.resumption.last_failure) is Unavailable
+        assert "a newer stream" in str(stream.resumption.last_failure)
+
+    simulate(script)

@@ -14,13 +14,13 @@ The stream records its progress in its `connection`:
 """
 
 from functools import partial
-from typing import final
+from typing import Final, final
 
 from google.protobuf.message import DecodeError
 
 from kvstore.common import levels
 from kvstore.common.task_rules import CAPACITY_MAX
-from kvstore.errors import AUTH_OLD_REVISION, KvError
+from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.rpc.server.local import GATEWAY_ACCEPT
 from kvstore.server.auth import REPEATS_MAX
@@ -38,6 +38,9 @@ from kvstore.services.tasks.worker.subscription_notices import SubscriptionNotic
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
+
+# After UNAVAILABLE a worker reconnects, and so learns whether its lease still exists.
+SUPERSEDED: Final = KvError(Code.UNAVAILABLE, "kvstore: a newer stream uses the worker's lease, or the lease has ended")
 
 
 @final
@@ -212,7 +215,7 @@ class WorkerStream:
         previous = self._streams.get(self.connection.worker_id)
         self._streams[self.connection.worker_id] = self
         if previous is not None:
-            previous.connection.stream.close()
+            previous.connection.stream.close(SUPERSEDED)
 
     def _on_close(self) -> None:
         self.outbox.clear()
@@ -224,7 +227,7 @@ class WorkerStream:
     def tick(self, now: float) -> None:
         self.connection.close_if_unauthorized()  # a subscription's keys may have changed, and so the permissions needed
         if self.connection.worker is None:  # its lease has expired, or it has connected to another member
-            self.connection.close(error=None)
+            self.connection.close(SUPERSEDED)
         if self.connection.is_closed:
             return
 
