@@ -176,7 +176,7 @@ _SERVICES: Final = {
         "StateAt": Rpc("range", "read", _I.READ, ["/v3/history/state"], _T.NONE),
         "Diff": Rpc("range", "read", _I.READ, ["/v3/history/diff"], _T.NONE),
         "Follow": Rpc("range", "read", _I.READ, ["/v3/history/follow"], _T.ENDLESS),
-        "Budget": Rpc("retention_policy", "admin", _I.KEYED_FROM_9, ["/v3/history/budget"], _T.NONE),
+        "Budget": Rpc("retention_policy", "admin", _I.KEYED_FROM_9, ["/v3/history/budget"], _T.STEPWISE),
         "Digest": Rpc("every_key", "read", _I.READ, ["/v3/history/digest"], _T.NONE),
         "Erase": Rpc("root", "admin", _I.KEYED, ["/v3/history/erase"], _T.WAITS),
         "Erasures": Rpc("root", "read", _I.READ, ["/v3/history/erasures"], _T.NONE),
@@ -250,7 +250,10 @@ def with_trait(traits: Trait) -> frozenset[str]:
 # The methods whose calls take turns while a member is busy (rpc/server/waiting).
 TAKE_TURNS: Final = RPCS.keys() - with_trait(Trait.VITAL | Trait.WAITS | Trait.ENDLESS)
 # The methods whose calls a member repeats if a change of users or roles overtakes them (server/auth/guard.py).
-REPEATED: Final = frozenset(path for path in RPCS if path.startswith("/kvstore.v1.")) - with_trait(Trait.STEPWISE)
+# It cannot repeat a stream, or a call to a generated servicer, which the other services of kvstore.v1 have.
+REPEATED: Final = frozenset(
+    path for path in RPCS if path.startswith(("/kvstore.v1.Keys/", "/kvstore.v1.Tasks/"))
+) - with_trait(Trait.STEPWISE | Trait.ENDLESS)
 # The writes of keys, messages and tasks, for which a connection has one line. Revoking a lease deletes its keys.
 SHARE_A_LINE: Final = frozenset(
     [path for path, rpc in RPCS.items() if (rpc.access, rpc.audit) == ("keys", "write")]

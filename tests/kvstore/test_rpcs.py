@@ -2,13 +2,16 @@
 
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from kvstore.common.rpcs import RPCS, Idempotency, Rpc
+from kvstore.common.rpcs import REPEATED, RPCS, Idempotency, Rpc, Trait, with_trait
 from kvstore.pb.tasks_pb2 import TaskCommand
+from kvstore.services import register
 from kvstore.state.command import UnknownRequest
 from kvstore.state.tasks.admission.commands import COMMANDS, Declaration, declaration_of
+from tests.kvstore.services.member import RunningMember
 
 PROTO = Path(__file__).parents[2] / "proto"
 # Only members call these, on the peer port, which has no users, audit log or JSON gateway.
@@ -45,6 +48,15 @@ def test_audit_kind_and_idempotency_agree_on_what_is_a_read() -> None:
     for path, rpc in RPCS.items():
         if rpc.audit != "admin":
             assert (rpc.audit in ("read", "status")) == (rpc.idempotency is Idempotency.READ), path
+
+
+async def test_only_the_calls_that_the_guard_admits_are_listed_as_repeated(tmp_path: Path) -> None:
+    """The guard only checks the calls of a generated servicer, and streams."""
+    rpc = Mock()
+    async with RunningMember(tmp_path) as member:
+        register(rpc, member.server)
+    admitted = {call.args[0] for call in rpc.add_calls.call_args_list if call.args[0].startswith("/kvstore.v1.")}
+    assert admitted - with_trait(Trait.STEPWISE) == REPEATED
 
 
 def test_every_task_command_is_declared() -> None:
