@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -46,6 +47,7 @@ class LocalMember:
         self.data_dir = path / name
         self.process: subprocess.Popen[bytes] | None = None
         self.status: rpc_pb2.StatusResponse | None = None  # None unless the last poll got a response
+        self._role = ""  # "leader", "follower" or "no leader"; empty unless the last poll got a response
         self.printed_state = ""  # the state that was last printed
         self.program = ["-m", "kvstore"]  # the arguments of `python` that come before "serve"
         self._stub: MaintenanceAsyncStub | None = None
@@ -82,7 +84,11 @@ class LocalMember:
 
     @property
     def leads(self) -> bool:
-        return self.status is not None and self.status.leader == self.status.header.member_id
+        return self._role == "leader"
+
+    @property
+    def has_leader(self) -> bool:
+        return self._role in ("leader", "follower")
 
     def last_lines(self) -> list[str]:
         """Return the last lines of the member's log in readable form."""
@@ -92,22 +98,37 @@ class LocalMember:
     async def poll(self) -> None:
         if self.exit_code is not None:
             self.status = None
+            self._role = ""
             return
         if self._stub is None:  # the stub must be created on the event loop
             self._stub = rpc_pb2_grpc.MaintenanceStub(make_channel(self.client_url))
         try:
             self.status = await self._stub.Status(rpc_pb2.StatusRequest(), timeout=2 * POLL_SECONDS)
-        except grpc.RpcError:
+            self._role = _role(self.status.leader == self.status.header.member_id, bool(self.status.leader))
+        except grpc.RpcError as error:
             self.status = None
+            needs_login = error.code() is grpc.StatusCode.INVALID_ARGUMENT
+            self._role = await asyncio.to_thread(self._role_by_metrics) if needs_login else ""
+
+    def _role_by_metrics(self) -> str:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            with opener.open(f"{self.client_url}/metrics", timeout=2 * POLL_SECONDS) as response:
+                metrics = response.read()
+        except OSError:
+            return ""
+        return _role(b"\netcd_server_is_leader 1" in metrics, b"\netcd_server_has_leader 1" in metrics)
 
     def state(self) -> str:
         if self.exit_code is not None:
             return f"exited with code {self.exit_code}"
-        if self.status is None:
-            return "starting"
-        if not self.status.leader:
-            return "no leader"
-        return "leader" if self.leads else "follower"
+        return self._role or "starting"
+
+
+def _role(leads: bool, has_leader: bool) -> str:
+    if leads:
+        return "leader"
+    return "follower" if has_leader else "no leader"
 
 
 def _readable(line: str) -> str:
@@ -151,7 +172,7 @@ class LocalCluster:
 
     def leader(self) -> LocalMember | None:
         """Return the leader with the highest term, if there is one."""
-        terms = {member: member.status.raftTerm for member in self.members if member.status and member.leads}
+        terms = {member: member.status.raftTerm if member.status else 0 for member in self.members if member.leads}
         return max(terms, key=lambda member: terms[member], default=None)
 
     async def wait_leader(self, other_than: LocalMember | None = None) -> LocalMember:
@@ -178,7 +199,7 @@ class LocalCluster:
     async def wait_all(self) -> None:
         """Wait until every member knows a leader."""
         await self.wait_leader()
-        while not all(member.status is not None and member.status.leader for member in self.members):
+        while not all(member.has_leader for member in self.members):
             await asyncio.sleep(START_POLL_SECONDS)
             await self.wait_leader()  # polls the members again, and raises if one has exited
 

@@ -257,7 +257,8 @@ def main() -> NoReturn:
         context = getattr(error, "ctx", None)
         path = context.command_path if context else "kvctl"
         text = error.format_message().rstrip(".")
-        code = report(usage(f"{text}; see `{path} --help`"))
+        separator = " See" if text.endswith("?") else "; see"
+        code = report(usage(f"{text}{separator} `{path} --help`"))
     except typer.Abort:
         code = report(Failure("aborted"))
     end(code or 0)  # the code is None if the command simply returned

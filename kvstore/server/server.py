@@ -537,7 +537,9 @@ class KvServer:
                 if error == OTHER_INSTANCE:
                     self.fail(PeerRefused(LOST_DATA))
                     return
-                logger.info("waiting for a quorum, or to catch up with it", reason=error.message)
+                # A stop may have moved votes, and without a quorum a password cannot be checked for `kvctl peers`.
+                voters = [self.peers.name_of(member.id) for member in self.peers.known() if not member.is_learner]
+                logger.info("waiting for a quorum, or to catch up with it", reason=error.message, voters=voters)
                 await asyncio.sleep(PUBLISH_RETRY_SECONDS)
         self.clocks.saw_fresh_entry()
         self._batcher.poll_level_request = None  # the cluster's first entry, which sets its feature level, exists now

@@ -9,7 +9,7 @@ import typer
 from kvstore.client.errors import NotFound, Unavailable
 from kvstore.client.types import Header, Member, MemberList, PeerList, Status
 from kvstore.errors import LEADER_CHANGED
-from kvstore.kvctl.endpoints import Cluster, query_each, targets
+from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, present, quote, write, write_fields, write_json
 from kvstore.kvctl.printers import response_json, write_header_fields
@@ -267,6 +267,8 @@ async def move_leader(
     responses = await query_each(session, urls, lambda client, url: client.status(url))
     leaders = [(url, status) for url, status in responses if isinstance(status, Status) and status.is_leader]
     if not leaders:
+        if not any(isinstance(status, Status) for _, status in responses):
+            await raise_failures(session, "status", responses)
         raise Failure(f"the leader is not among {', '.join(urls)}; add its endpoint, or use --cluster")
 
     url, status = leaders[0]

@@ -6,7 +6,7 @@ This member may lag behind the one that issued a token or changed a permission. 
 - for the newest permissions, before it is refused, or admitted without any later check.
 
 Any change of users or roles can overtake an admitted call, which then fails with AUTH_OLD_REVISION and has no effect.
-etcd's clients know that error. A call to one of our own services is instead checked and handled again.
+etcd's clients know that error. A call of Keys or Tasks is instead checked and handled again.
 """
 
 from collections.abc import Callable

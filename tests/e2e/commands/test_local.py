@@ -1,5 +1,6 @@
 """Tests `kvstore local`: the tour without a terminal, and a member that exits unexpectedly."""
 
+import asyncio
 import fcntl
 import os
 import re
@@ -12,9 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.cli.local_cluster import LocalCluster
+from kvstore.client import Client
 from tests.support.cluster import clean_environment
 from tests.support.ports import ports_in_a_row
 from tests.support.quiet.plugin import Quiet
+from tests.support.steady_load import add_users
 from tests.support.waiting import wait_for
 
 READY = "ready to serve client requests"
@@ -164,3 +168,22 @@ def test_start_fails_if_a_port_is_in_use(tmp_path: Path) -> None:
         result = subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 1
     assert f"port {port} is in use" in result.stderr
+
+
+def test_cluster_with_authentication_starts_again(tmp_path: Path) -> None:
+    port = ports_in_a_row(2)
+
+    async def start_twice() -> None:
+        for is_first in (True, False):
+            cluster = LocalCluster(1, tmp_path, port)
+            cluster.start()
+            try:
+                await cluster.wait_all()
+                assert cluster.members[0].state() == "leader"
+                if is_first:
+                    async with Client(cluster.endpoints, timeout=60) as client:
+                        await add_users(client)
+            finally:
+                await cluster.stop()
+
+    asyncio.run(start_twice())
