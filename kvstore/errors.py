@@ -172,6 +172,11 @@ UPLOAD_DROPPED: Final = KvError(
 # Prefixes of error messages, each of which has a `Reason`. Older clients match on the prefixes themselves.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
 DIVERTED: Final = NOT_APPLIED + "member "  # an unfit member asks the client to try another
+LOGINS_OFF: Final = KvError(
+    Code.UNAVAILABLE,
+    NOT_APPLIED + "authentication is off, but this member's --cluster-key requires it; "
+    "run `kvctl auth enable` at the member that turned it off, or restart this one",
+)
 RESULT_PRUNED: Final = "kvstore: the task has completed"
 APPLIED: Final = "kvstore: the request was applied at revision "
 JOURNAL_FULL: Final = "kvstore: the run's journal is full: "

@@ -44,6 +44,7 @@ class AuthSettings:
     token_ttl: int = 300  # a simple token expires after this many seconds without use
     bcrypt_cost: int = 10
     by_certificate: bool = False  # whether the common name of a client's certificate is taken as its user name
+    is_required: bool = False  # the member turns authentication on at its start, and serves nobody while it is off
 
     @property
     def issuers(self) -> list[OidcOptions]:

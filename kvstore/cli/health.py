@@ -75,7 +75,7 @@ def _tls_context(files: TlsFiles | None, environment: Mapping[str, str]) -> ssl.
     if files and files.client_auth:  # present kvctl's certificate if there is one, and otherwise the member's own
         cert = _kvctl_variable("CERT", environment) or files.cert_file
         key = _kvctl_variable("KEY", environment) or files.key_file
-        load_key_pair(context, Path(cert), Path(key), may_prompt=False)
+        load_key_pair(context, Path(cert), Path(key))
     return context
 
 

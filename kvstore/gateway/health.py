@@ -21,7 +21,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from kvstore.common import timeouts
-from kvstore.errors import KvError
+from kvstore.errors import LOGINS_OFF, KvError
 from kvstore.server.audit.record import STREAM
 from kvstore.server.fitness import Condition
 from kvstore.server.maintenance.alarms import name_of
@@ -139,6 +139,8 @@ class Health:
         server = self._server
         if server.node.fitness.condition is Condition.STALLED:
             return await self._fitness()  # report the cause at once, without waiting for the read to time out
+        if server.auth.is_missing:
+            return LOGINS_OFF.message
         try:
             async with timeouts.timeout(server.config.request_timeout):
                 await server.linearizable()

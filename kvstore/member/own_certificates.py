@@ -64,11 +64,11 @@ class OwnCertificates:
         self._issued_at = time.time()
         try:
             self._key = ClusterKey(settings.file)
-            self._client_file = _MemoryFile(self._for_clients(self._issued_at))
-        except (KeyFileError, ValueError) as error:
+        except KeyFileError as error:
             raise BootstrapError(f"--cluster-key: {error}") from None
         log.info("using the cluster key", signs=self._key.names[0], trusts=self._key.names, hosts=self._hosts)
 
+        self._client_file = _MemoryFile(self._for_clients(self._issued_at))
         self._ca_file = _MemoryFile(self._key.trusted)
         self._peer_file = _MemoryFile(b"".join(self._key.issue(PEER_NAME, FOREVER, [SERVER, CLIENT], [PEER_NAME])))
         client_tls = TlsFiles(

@@ -98,7 +98,7 @@ class ServingMember:
         if not self._was_ever_published():
             # A new member's store may be far behind. Give it time to catch up before clients connect.
             await is_set_within(self._server.published, NEW_MEMBER_SECONDS)
-        if self._config.requires_logins:
+        if self._config.auth.is_required:
             await require_logins(self._server)
 
         urls = await self._rpc.start(list(self._config.listen_client_urls))

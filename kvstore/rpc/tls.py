@@ -112,7 +112,7 @@ class ServerTls:
 
     def load(self, context: ssl.SSLContext) -> None:
         """Load the files into a context. CAs that the context already trusts stay trusted."""
-        load_key_pair(context, self.cert_file, self.key_file, may_prompt=False)
+        load_key_pair(context, self.cert_file, self.key_file)
         if self.client_ca_file is not None:
             context.load_verify_locations(self.client_ca_file)
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -180,7 +180,7 @@ class ChannelTls:
     allowed: Allowed = field(default_factory=Allowed)  # the certificate must also have one of these names
     versions: TlsVersions = field(default_factory=TlsVersions)
     crl_file: Path | None = None  # a certificate revocation list; only the native implementation checks it
-    is_member: bool = False  # a member never prompts for a passphrase, and checks the expiry of its certificate
+    is_member: bool = False  # a member warns of its expired certificate, and never loads one over a valid one
 
     def __post_init__(self) -> None:
         for name in ("ca_file", "cert_file", "key_file", "crl_file"):
@@ -196,7 +196,7 @@ class ChannelTls:
         self.versions.apply(context)
         context.set_alpn_protocols(["h2"])
         if self.cert_file is not None:
-            load_key_pair(context, self.cert_file, self.key_file, may_prompt=not self.is_member)
+            load_key_pair(context, self.cert_file, self.key_file)
         if not self.verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

@@ -59,7 +59,7 @@ class AuthService(AuthServicer):
         return pb.AuthEnableResponse(header=header)
 
     async def AuthDisable(self, request: pb.AuthDisableRequest, context: Any) -> pb.AuthDisableResponse:
-        if self._server.config.requires_logins:
+        if self._server.config.auth.is_required:
             raise errors.KvError(errors.Code.FAILED_PRECONDITION, "kvstore: --cluster-key requires authentication")
         header = await self._changes.propose(Op.AUTH_DISABLE, request, context)
         return pb.AuthDisableResponse(header=header)

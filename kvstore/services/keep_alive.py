@@ -54,7 +54,7 @@ class KeepAliveHandler:
             return
 
         self._pending_batches += 1
-        if self._store.auth.enabled:
+        if self._server.auth.is_on:
             self._authorize_and_renew(ids)
         else:
             self._keep_alive(ids)

@@ -156,7 +156,7 @@ class WatchHandler:
         server = self._server
         user = ""  # without authentication, there is no user
         try:
-            if server.store.auth.enabled:
+            if server.auth.is_on:
                 who = server.auth.identify(self.stream)  # each new watch needs a token that is still valid
                 # An empty key stands for the lowest key, which is a zero byte.
                 check(server.auth.table.refuse_read(who, request.key or b"\0", request.range_end))

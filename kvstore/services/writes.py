@@ -133,7 +133,7 @@ class Writes:
         """Propose valid calls, and respond with their results."""
         proposals = []
         method = bytes([op]) + keys_field  # so that equal requests to two methods get different idempotency tags
-        has_auth = self._server.store.auth.enabled
+        has_auth = self._server.auth.is_on
         respond = self.respond
         for call in calls:
             try:

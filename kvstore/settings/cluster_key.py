@@ -1,11 +1,11 @@
 """Validates --cluster-key, and lists the defaults that it changes."""
 
+import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from kvstore.common.urls import is_secure
-from kvstore.settings.clustering import has_data
+from kvstore.common.urls import is_secure, unix_path
 from kvstore.settings.flags import LOCAL_SECURE_CLIENT, LOCAL_SECURE_PEER, SETTINGS
 from kvstore.settings.tls_protocol import TlsProtocol, tls_protocol
 from kvstore.settings.values import Values
@@ -19,11 +19,8 @@ _DEFAULTS: Final = {
 }
 SETTINGS_WITH_KEY: Final = SETTINGS | {flag: replace(SETTINGS[flag], default=text) for flag, text in _DEFAULTS.items()}
 
-_URL_FLAGS: Final = (
-    *("listen-client-urls", "listen-client-http-urls", "advertise-client-urls"),
-    *("listen-peer-urls", "initial-advertise-peer-urls"),
-)
-_MOVE_HINT: Final = "a member that has data may keep http:// URLs if it also listens for peers on https://"
+_CLIENT_FLAGS: Final = ("listen-client-urls", "listen-client-http-urls", "advertise-client-urls")
+_PEER_FLAGS: Final = ("listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster", "join")
 _REPLACED_FLAGS: Final = (
     *("cert-file", "key-file", "trusted-ca-file", "client-cert-auth", "auto-tls"),
     *("peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-client-cert-auth", "peer-auto-tls"),
@@ -38,27 +35,37 @@ class ClusterKeySettings:
     file: Path
     hosts: tuple[str, ...]  # the names and addresses of --tls-san
     protocol: TlsProtocol
-    requires_logins: bool  # False while a running cluster moves to the key, and still has clients without TLS
 
 
-def cluster_key_settings(values: Values, data_dir: Path) -> ClusterKeySettings | None:
+def cluster_key_settings(values: Values) -> ClusterKeySettings | None:
     """Return None without --cluster-key. Raises SettingsError if another setting contradicts it."""
     file = values.path("cluster-key")
     hosts = values.listed("tls-san")
+    is_moving = values.boolean("moving-to-cluster-key")
     if file is None:
-        if hosts:
-            raise values.error("tls-san", "--cluster-key is also required")
+        if hosts or is_moving:
+            raise values.error("tls-san" if hosts else "moving-to-cluster-key", "--cluster-key is also required")
         return None
 
+    if not hasattr(os, "memfd_create"):
+        raise values.error("cluster-key", "needs Linux, and a Python with os.memfd_create; use your own CA here")
     if values.text("rpc") == "grpcio":
         raise values.error("rpc", "grpcio does not support --cluster-key; use native")
     for flag in _REPLACED_FLAGS:
         if values.text(flag) != SETTINGS[flag].default:
             raise values.error(flag, "conflicts with --cluster-key, which provides all certificates; omit it")
-    is_moving = has_data(data_dir) and any(map(is_secure, values.urls("listen-peer-urls")))
-    for flag in _URL_FLAGS:
-        for url in values.urls(flag):
-            if url.startswith("http://") and not is_moving:
-                raise values.error(flag, f"{url}: with --cluster-key, use https://; {_MOVE_HINT}")
-    has_plain_clients = any(url.startswith("http://") for url in values.urls("listen-client-urls"))
-    return ClusterKeySettings(file, hosts, tls_protocol(values), requires_logins=not has_plain_clients)
+    _check_urls(values, is_moving)
+    return ClusterKeySettings(file, hosts, tls_protocol(values))
+
+
+def _check_urls(values: Values, is_moving: bool) -> None:
+    for flag in (*_CLIENT_FLAGS, *_PEER_FLAGS):
+        for item in values.listed(flag):
+            if "http://" in item and not is_moving:
+                raise values.error(flag, f"{item}: with --cluster-key, use https://, or set --moving-to-cluster-key")
+    for flag in (*_CLIENT_FLAGS, "tls-san"):
+        for item in values.listed(flag):
+            if not item.isascii() and not unix_path(item):
+                raise values.error(flag, f"{item}: a certificate holds only ASCII; use the name's xn-- form")
+    if is_moving and not any(map(is_secure, values.urls("listen-peer-urls"))):  # else the old port would use TLS
+        raise values.error("listen-peer-urls", "--moving-to-cluster-key needs an https:// URL beside the old ones")

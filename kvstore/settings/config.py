@@ -154,11 +154,6 @@ class ServerConfig:
     notes: tuple[str, ...] = ()  # messages about settings that have no effect, to be logged once
 
     @property
-    def requires_logins(self) -> bool:
-        """Whether this member turns authentication on, and keeps it on."""
-        return self.cluster_key is not None and self.cluster_key.requires_logins
-
-    @property
     def request_timeout(self) -> float:
         """The request timeout in seconds. As in etcd, it is 5 seconds for the disk plus two election timeouts."""
         return 5.0 + 2 * self.election_timeout / 1000
@@ -194,7 +189,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     election = _election_timeout(values, heartbeat)
     peers = peer_addresses(values)
     check_listeners(values)
-    cluster_key = cluster_key_settings(values, data_dir)
+    cluster_key = cluster_key_settings(values)
     client_tls = None if cluster_key else TlsFlags(CLIENT, values, notes).parse(data_dir)
     peer_tls = None if cluster_key else TlsFlags(PEER, values, notes).parse(data_dir)
 

@@ -283,6 +283,12 @@ _SECURITY: Final = [
         "File from `kvstore key create`. Turns on TLS for both ports, and authentication. By default, the member then "
         "listens on https://0.0.0.0:2379 and :2380, and serves no metrics on the client port.",
     ),
+    Setting(
+        "moving-to-cluster-key",
+        "bool",
+        "false",
+        "With --cluster-key, allow http:// URLs and do not require authentication, while a running cluster moves.",
+    ),
     Setting("tls-san", "text", "", "With --cluster-key, more hosts that clients use for this member, comma-separated."),
     Setting("cert-file", "path", "", "Certificate of this member for https:// client URLs (PEM)."),
     Setting("key-file", "path", "", "Private key of --cert-file (PEM)."),

@@ -55,6 +55,7 @@ def auth_settings(values: Values) -> AuthSettings:
         token_ttl=values.integer("auth-token-ttl", low=1),
         bcrypt_cost=values.integer("bcrypt-cost", low=4, high=31),
         by_certificate=values.boolean("client-cert-auth") or bool(values.text("cluster-key")),
+        is_required=bool(values.text("cluster-key")) and not values.boolean("moving-to-cluster-key"),
     )
 
 

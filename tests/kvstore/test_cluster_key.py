@@ -11,10 +11,13 @@ from typer.testing import CliRunner
 
 from kvstore.cli.commands import app
 from kvstore.common.client_urls import parse_endpoints
+from kvstore.gateway.metrics.certificates import valid_until
 from kvstore.member import own_certificates
 from kvstore.member.cluster_key import ClusterKey, KeyFileError
 from kvstore.member.own_certificates import OwnCertificates
 from kvstore.member.tls import server_tls
+from kvstore.server.members.srv_records import with_discovered_peers
+from kvstore.server.members.static_join import JoinRefused
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.support.certificates import Certificates, KeyFiles
@@ -144,18 +147,53 @@ async def test_wrong_clock_isolates_no_member(tmp_path: Path, monkeypatch: pytes
     renewal.cancel()
 
 
-def test_only_a_member_with_data_may_keep_plain_urls(tmp_path: Path) -> None:
-    settings = {
-        "cluster-key": "a",
-        "data-dir": str(tmp_path),
-        "listen-client-urls": "http://127.0.0.1:1,https://127.0.0.1:2",
-        "advertise-client-urls": "http://127.0.0.1:1",
-        "listen-peer-urls": "http://127.0.0.1:3,https://127.0.0.1:4",
-    }
-    with pytest.raises(SettingsError, match="use https://"):
-        resolve(settings, {})
+@pytest.mark.parametrize(
+    ("flag", "text"),
+    [
+        ("listen-client-urls", "https://0.0.0.0:2379,http://127.0.0.1:2378"),
+        ("listen-client-http-urls", "http://127.0.0.1:2378"),
+        ("advertise-client-urls", "http://a:2378"),
+        ("listen-peer-urls", "https://0.0.0.0:2380,http://127.0.0.1:2381"),
+        ("initial-advertise-peer-urls", "http://a:2381"),
+        ("initial-cluster", "default=https://localhost:2380,b=http://b:2380"),
+        ("join", "a:2380,http://b:2380"),
+    ],
+)
+def test_plain_url_needs_the_setting_for_a_move(tmp_path: Path, flag: str, text: str) -> None:
     (tmp_path / "member.json").write_text('{"bootstrapped": true}')
-    assert not resolve(settings, {}).requires_logins
-    assert resolve(settings | {"listen-client-urls": "https://127.0.0.1:2"}, {}).requires_logins
-    with pytest.raises(SettingsError, match="listens for peers on https://"):
-        resolve(settings | {"listen-peer-urls": "http://127.0.0.1:3"}, {})
+    settings = {"cluster-key": "k", "data-dir": str(tmp_path), "advertise-client-urls": "https://a:2379"}
+    assert resolve(settings, {}).auth.is_required
+    with pytest.raises(SettingsError, match=f"^--{flag}: .*use https://.*--moving-to-cluster-key"):
+        resolve(settings | {flag: text}, {})
+    assert not resolve(settings | {flag: text, "moving-to-cluster-key": "true"}, {}).auth.is_required
+
+
+def test_move_needs_the_key_and_a_secure_peer_port() -> None:
+    with pytest.raises(SettingsError, match=r"^--moving-to-cluster-key: --cluster-key is also required"):
+        resolve({"moving-to-cluster-key": "true"}, {})
+    with pytest.raises(SettingsError, match=r"^--listen-peer-urls: .*https://"):
+        resolve({"cluster-key": "k", "moving-to-cluster-key": "true", "listen-peer-urls": "http://127.0.0.1:3"}, {})
+
+
+@pytest.mark.parametrize(("flag", "text"), [("tls-san", "bücher.example"), ("advertise-client-urls", "https://bü:1")])
+def test_host_that_no_certificate_can_hold_is_blamed_on_its_flag(flag: str, text: str) -> None:
+    with pytest.raises(SettingsError, match=f"^--{flag}: .*ASCII"):
+        resolve({"cluster-key": "k", flag: text}, {})
+
+
+def test_key_is_refused_on_a_system_without_memory_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("os.memfd_create")
+    with pytest.raises(SettingsError, match=r"^--cluster-key: .*Linux"):
+        resolve({"cluster-key": "k"}, {})
+
+
+def test_expiry_metric_omits_the_certificates_that_a_member_issues_itself(tmp_path: Path) -> None:
+    own = issue(KeyFiles(tmp_path))
+    assert valid_until(own.config) == {}
+
+
+async def test_member_with_the_key_ignores_plain_srv_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.discovery._query", lambda _, name: [] if "-ssl" in name else ["127.0.0.1:1"])
+    config = resolve({"cluster-key": "k", "discovery-srv": "example.test", "discovery-dns": "127.0.0.1:1"}, {})
+    with pytest.raises(JoinRefused, match="no SRV record _etcd-server-ssl"):
+        await with_discovered_peers(config, has_data=False)

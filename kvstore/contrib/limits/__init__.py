@@ -23,6 +23,7 @@ The credentials in the URI are percent-encoded. Its options can also be given as
   After it, a hit raises `ClientError`, or `StorageError` with `wrap_exceptions`.
 - `user`, `password` and `token_file` are the credentials.
 - `ca_file` is the CA to trust, and `cert_file` and `key_file` are a client certificate.
+- `credentials` is a folder from `kvstore key credentials`, which has those three files.
 """
 
 import time
@@ -52,8 +53,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     """The storage for `limits.aio`. Any event loop can use it.
 
     uri: `async+kvstore://[USER:PASSWORD@]HOST:PORT[,HOST:PORT...][?OPTION=VALUE...]`, or `async+kvstores://` for TLS.
-    options: `key_prefix`, `timeout`, `user`, `password`, `token_file`, `ca_file`, `cert_file` and `key_file`, also in
-        the URI.
+    options: `key_prefix`, `timeout`, `user`, `password`, `token_file`, `ca_file`, `cert_file`, `key_file` and
+        `credentials`, also in the URI.
     """
 
     STORAGE_SCHEME = ["async+kvstore", "async+kvstores"]  # noqa: RUF012

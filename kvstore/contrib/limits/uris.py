@@ -5,11 +5,13 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from kvstore.client.durations import duration_ms
+from kvstore.common.client_urls import CREDENTIAL_FILES
 from kvstore.contrib.endpoints import check_endpoints, check_tls
 from kvstore.rpc import ChannelTls
 
 TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
-OPTIONS: Final = ("key_prefix", "timeout", "user", "password", "token_file", *TLS_FILES)
+TLS_OPTIONS: Final = (*TLS_FILES, "credentials")
+OPTIONS: Final = ("key_prefix", "timeout", "user", "password", "token_file", *TLS_OPTIONS)
 
 
 class Settings(NamedTuple):
@@ -61,9 +63,11 @@ def _parse_uri(uri: str) -> _Uri:
 
 def _client_options(scheme: str, options: dict[str, Any]) -> dict[str, Any]:
     """Convert the options to arguments of `Client`."""
-    client_options = {name: value for name, value in options.items() if name not in TLS_FILES}
-    tls_files: dict[str, Any] = {name: Path(options[name]) for name in TLS_FILES if name in options}
+    client_options = {name: value for name, value in options.items() if name not in TLS_OPTIONS}
+    tls_files: dict[str, Any] = {name: Path(options[name]) for name in TLS_OPTIONS if name in options}
     if scheme.lower().endswith("s"):  # kvstores://
+        if folder := tls_files.pop("credentials", None):
+            tls_files = dict(zip(TLS_FILES, map(folder.joinpath, CREDENTIAL_FILES.values()), strict=True)) | tls_files
         client_options["tls"] = ChannelTls(**tls_files)
         check_tls(client_options["tls"])
     elif tls_files:

@@ -31,6 +31,8 @@ def valid_until(config: ServerConfig) -> dict[tuple[str], float]:
 
     An unreadable file is omitted, because the member keeps using the certificates that it loaded earlier.
     """
+    if config.cluster_key is not None:  # the member renews its certificates, which have no files
+        return {}
     expiries = {}
     for files in (config.client_tls, config.peer_tls):
         if files is None:

@@ -224,7 +224,7 @@ def resident_bytes(settings: Settings) -> float:
 
         context = client_context(settings.cacert)
         if settings.cert is not None:
-            load_key_pair(context, settings.cert, settings.key, may_prompt=True)
+            load_key_pair(context, settings.cert, settings.key)
         if settings.insecure_skip_tls_verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

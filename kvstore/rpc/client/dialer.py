@@ -22,7 +22,6 @@ USER_AGENT: Final = b"grpc-python-kvstore/1"
 _ABANDONED: Final = "the connection attempt was abandoned"
 _USE_TLS_HINT: Final = "; if the port serves TLS, use https:// or kvstores://"
 _USE_PLAIN_HINT: Final = "; if the port serves no TLS, use http:// or kvstore://"
-_REFUSED_HINT: Final = "; if the member refused this client's certificate, its log says why"
 
 
 class Disconnected(ConnectionError):
@@ -103,9 +102,9 @@ class Dialer:
         """Return gRPC's text for a failed attempt, with a hint if client and server may disagree about TLS."""
         text = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_describe_failure(error)}"
         if isinstance(error, Disconnected):
-            return text + (_USE_TLS_HINT if self._tls is None else _REFUSED_HINT)
+            return text + (_USE_TLS_HINT if self._tls is None else self._tls.explain_refusal())
         if self._tls is not None and isinstance(error, ConnectionResetError):
-            return text + _USE_PLAIN_HINT
+            return text + self._tls.explain_refusal() + _USE_PLAIN_HINT  # TLS 1.2 refuses within the handshake
         return text
 
 

@@ -13,10 +13,13 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, final
 
+import structlog
+
 from kvstore.auth.changes import TokenChange
 from kvstore.auth.settings import AuthSettings
 from kvstore.auth.table import AuthTable
 from kvstore.auth.tokens import SimpleTokens
+from kvstore.errors import LOGINS_OFF, NOT_APPLIED
 from kvstore.server.auth.authenticator import Authenticator
 from kvstore.server.auth.callers import Callers
 from kvstore.server.auth.guard import HELD_BYTES_MAX, REPEATS_MAX, PermissionGuard
@@ -30,6 +33,8 @@ if TYPE_CHECKING:
 
 __all__ = ["HELD_BYTES_MAX", "LOGGED_OUT", "REPEATS_MAX", "Auth", "Login", "jwt_tokens"]
 
+log = structlog.get_logger(__name__)
+
 EXPIRY_POLL_SECONDS: Final = 1.0  # how often the OIDC tokens of open streams are checked
 
 
@@ -41,13 +46,14 @@ class Auth:
         """Raises ValueError or OSError when the keys of --auth-token cannot be used."""
         self._replica = replica
         self._store = replica.store
+        self._is_required = settings.is_required
         self._jwt_keys = None if settings.jwt is None else JwtKeys(settings.jwt)
         self._issuers = _oidc_issuers(replica, settings)
         self._simple_tokens = SimpleTokens(settings.token_ttl)
         self.passwords = Passwords(settings.bcrypt_cost)
 
         # The methods of the parts are bound here, so that a request pays for no forwarding call.
-        self.callers = Callers(replica, self._simple_tokens, self._jwt_keys, self._issuers, settings.by_certificate)
+        self.callers = Callers(replica, self._simple_tokens, self._jwt_keys, self._issuers, settings)
         self.identify = self.callers.identify
         self.delegate = self.callers.delegate
         self.expire_with_oidc_token = self.callers.expire_with_oidc_token
@@ -75,7 +81,13 @@ class Auth:
 
     @property
     def is_on(self) -> bool:
-        return self._store.auth.enabled
+        """Whether callers are checked. If only this member requires that, `identify` refuses them all."""
+        return self._store.auth.enabled or self._is_required
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether authentication is off although this member requires it."""
+        return self._is_required and not self._store.auth.enabled
 
     def start(self, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
         if self._jwt_keys is not None:
@@ -104,6 +116,8 @@ class Auth:
         """Run the callbacks in `on_change` if users or roles have changed since the last call."""
         before = self._announced_table
         self._announced_table = self.table
+        if before.enabled and self.is_missing:
+            log.error("refusing all clients", reason=LOGINS_OFF.message.removeprefix(NOT_APPLIED))
         if self.table is not before:
             self._run_callbacks()
 

@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Final, final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from kvstore.auth import tokens
+from kvstore.auth.settings import AuthSettings
 from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.auth.tokens import SimpleTokens
 from kvstore.common import timeouts
 from kvstore.errors import (
     INVALID_AUTH_TOKEN,
+    LOGINS_OFF,
     KvError,
     token_refused,
 )
@@ -49,14 +51,15 @@ class Callers:
         simple_tokens: SimpleTokens,
         jwt_keys: JwtKeys | None,
         issuers: "Issuers | None",
-        by_certificate: bool,
+        settings: AuthSettings,
     ) -> None:
         self._replica = replica
         self._store = replica.store
         self._simple_tokens = simple_tokens
         self._jwt_keys = jwt_keys  # None if this member issues simple tokens
         self._issuers = issuers  # None without OIDC
-        self._by_certificate = by_certificate
+        self._by_certificate = settings.by_certificate
+        self.is_required = settings.is_required
         # Both dictionaries are weak: an item disappears when the call or stream that owns its Login drops it.
         self._delegated: WeakValueDictionary[str, Login] = WeakValueDictionary()  # the logins from `delegate`, by token
         self._oidc_logins: WeakKeyDictionary[Login, Verified] = WeakKeyDictionary()  # the logins with OIDC tokens
@@ -69,11 +72,13 @@ class Callers:
     def identify(self, caller: Caller) -> Identity:
         """Return the caller's identity, or NOBODY if authentication is off or the caller has no token or certificate.
 
-        Raises KvError if the token is invalid.
+        Raises KvError if the token is invalid, or if authentication is off although this member requires it.
         """
         store = self._store
         table = store.auth
         if not table.enabled:
+            if self.is_required:
+                raise LOGINS_OFF.fresh()
             return NOBODY
 
         token = _token_of(caller)

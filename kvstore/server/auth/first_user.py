@@ -26,7 +26,7 @@ RETRY_SECONDS: Final = 0.5
 
 async def require_logins(server: "KvServer") -> None:
     """Return once authentication is on in this member's state. That needs a quorum only if it is off."""
-    while not server.auth.is_on:
+    while server.auth.is_missing:
         await server.published.wait()  # the state then has all that was committed before this start
         try:
             await _enable(server)
@@ -37,9 +37,9 @@ async def require_logins(server: "KvServer") -> None:
 
 
 async def _enable(server: "KvServer") -> None:
+    await server.features.require_level("access settings", LEVEL_TASK_INDEX)
+    await server.propose_one(Op.ACCESS, AccessSettings(workers_need_write=True).SerializeToString())
     if ROOT not in server.auth.table.users:
-        await server.features.require_level("access settings", LEVEL_TASK_INDEX)
-        await server.propose_one(Op.ACCESS, AccessSettings(workers_need_write=True).SerializeToString())
         # No password fits the empty hash. Unlike with the option no_password, root can be given one later.
         await server.propose_one(Op.AUTH_USER_ADD, AuthUserAddRequest(name=ROOT).SerializeToString())
     grant = AuthUserGrantRoleRequest(user=ROOT, role=ROOT)

@@ -6,7 +6,7 @@ this user still exists and has the same password.
 
 from typing import Final, Protocol, final
 
-from kvstore.auth.table import NOBODY, AuthTable, Identity
+from kvstore.auth.table import AuthTable, Identity
 from kvstore.errors import (
     Code,
     KvError,
@@ -48,7 +48,7 @@ class Login:
         """Return the stream's identity according to the current users and roles. Raises KvError."""
         table = self._auth.table
         if not table.enabled:
-            return NOBODY
+            return self._auth.identify(self._caller)
 
         if not self.user:
             self._bind_user(table)

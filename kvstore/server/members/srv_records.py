@@ -7,6 +7,7 @@ with data needs the records only to locate its peers, so it also starts if the l
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 
 import structlog
 
@@ -20,8 +21,9 @@ log = structlog.get_logger(__name__)
 async def with_discovered_peers(config: ServerConfig, has_data: bool) -> ServerConfig:
     """Return the settings, completed with the members from the SRV records. Raises JoinRefused."""
     srv = config.discovery
+    find = partial(find_members, name=srv.name, dns=srv.dns, insecure=not config.auth.is_required)
     try:
-        urls = tuple(await asyncio.to_thread(find_members, srv.domain, "server", name=srv.name, dns=srv.dns))
+        urls = tuple(await asyncio.to_thread(find, srv.domain, "server"))
     except DiscoveryError as error:
         if not has_data:
             raise JoinRefused(f"--discovery-srv={srv.domain}: {error}") from None

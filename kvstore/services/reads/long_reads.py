@@ -91,7 +91,7 @@ class LongReads:
     async def _build_response(self, call: Call, request: Query, meter: Meter) -> list[bytes]:
         """Return the response in parts."""
         with self._server.store.view() as view:
-            if view.auth.enabled:
+            if view.auth.enabled or self._server.auth.is_on:
                 check_read(view.auth, self._server.auth.identify(call), request)
             if isinstance(request, RangeRequest):
                 ranged = await range_(view, request, meter)

@@ -88,7 +88,7 @@ class SmallReads:
     def _serve_chunk(self, reads: Reads, turn: _Turn) -> None:
         """Serve some reads. The keys of their plain gets are fetched together, which is faster."""
         store = self._server.store
-        has_auth = store.auth.enabled
+        has_auth = self._server.auth.is_on
         plain_gets = [read for _, read in reads if isinstance(read, bytes)]
         prefetched = store.read_unexpired(plain_gets)
         for call, request in reads:

@@ -1,6 +1,7 @@
 """Real members with --cluster-key: whom they refuse, and how certificates and the key change under load."""
 
 import itertools
+import json
 import re
 import ssl
 import struct
@@ -11,9 +12,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from http.client import HTTPResponse
 from pathlib import Path
 from urllib.error import HTTPError
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -167,6 +169,79 @@ def test_anonymous_calls_are_refused_from_the_very_first_start(tmp_path: Path) -
     assert all("refused a call without a login" in member.log() for member in cluster.members)
     first = next(member.log() for member in cluster.members if "turned authentication on" in member.log())
     assert first.index("turned authentication on") < first.index('"listening"')
+
+
+def test_member_serves_nobody_while_another_has_turned_authentication_off(tmp_path: Path) -> None:
+    files = KeyFiles(tmp_path)
+    with Cluster(2, tmp_path, tls=files) as cluster:
+        strict, moving = cluster.members
+        assert moving.stop() == 0
+        moving.arguments.append("--moving-to-cluster-key")
+        moving.start()
+        moving.wait_ready()
+        browser = ssl.create_default_context(cafile=files.ca)
+
+        def post(path: str, body: bytes) -> HTTPResponse:
+            return urlopen(f"{strict.client_url}/v3/{path}", body, context=browser, timeout=WAIT_SECONDS)
+
+        def response_to(path: str, body: bytes) -> bytes:
+            try:
+                with post(path, body) as response:
+                    return response.readline()
+            except HTTPError as error:
+                return error.read()
+
+        with connect([moving], files.root) as root:
+            root.put("a", "b")
+            root.auth.user_change_password("root", "secret")
+            lease = root.lease_grant(600).id
+            token = json.loads(response_to("auth/authenticate", b'{"name": "root", "password": "secret"}'))["token"]
+            watch = b'{"create_request": {"key": "YQ=="}}'
+            request = Request(f"{strict.client_url}/v3/watch", watch, {"Authorization": token})
+            with urlopen(request, context=browser, timeout=WAIT_SECONDS) as open_watch:
+                assert b'"created"' in open_watch.readline()
+                root.auth.disable()
+                root.put("a", "c")
+                assert b"events" not in open_watch.readline()
+
+            wait_for(lambda: "authentication is off" in strict.log(), strict.log)
+            for path, body in (
+                ("kv/range", b'{"key": "YQ==", "serializable": true}'),
+                ("kv/put", b'{"key": "YQ=="}'),
+                ("watch", watch),
+                ("lease/keepalive", b'{"ID": %d}' % lease),
+                ("lock/lock", b'{"name": "YQ==", "lease": %d}' % lease),
+                ("maintenance/snapshot", b"{}"),
+                ("auth/user/add", b'{"name": "stranger", "password": "pw"}'),
+            ):
+                assert b"kvctl auth enable" in response_to(path, body), path
+            with pytest.raises(HTTPError, match="503"):
+                urlopen(f"{strict.client_url}/readyz", context=browser, timeout=WAIT_SECONDS)
+            with connect([strict, moving], files.root) as client:
+                for _ in range(4):
+                    client.put("a", "d")  # a client that knows another member goes there
+
+            root.auth.enable()
+        with connect([strict], files.root) as root:
+            assert root.get("a").kvs[0].value == b"d"
+
+
+def test_rule_for_workers_is_set_although_root_exists(tmp_path: Path) -> None:
+    files = KeyFiles(tmp_path)
+    with Cluster(1, tmp_path, tls=files) as cluster:
+        [member] = cluster.members
+        assert member.stop() == 0
+        member.arguments.append("--moving-to-cluster-key")
+        member.start()
+        with connect([member], files.root) as root:
+            root.auth.set_access(workers_need_write=False)
+            root.auth.disable()
+        assert member.stop() == 0
+        member.arguments.pop()
+        member.start()
+        with connect([member], files.root) as root:
+            assert root.auth.status().enabled
+            assert root.auth.access().workers_need_write
 
 
 async def test_users_log_in_but_are_no_members(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from tests.support.ports import free_ports
 from tests.support.waiting import WAIT_SECONDS, wait_for
 
 URL_FLAGS = ("--listen-client-urls", "--advertise-client-urls", "--listen-peer-urls", "--initial-advertise-peer-urls")
+MOVING = "--moving-to-cluster-key"
 
 
 @contextmanager
@@ -61,7 +62,7 @@ def restart(member: Member, *urls: str) -> None:
 def test_plain_cluster_moves_without_a_failed_write(tmp_path: Path, with_key: bool) -> None:
     if with_key:
         files = KeyFiles(tmp_path)
-        flags = [f"--cluster-key={files.key}"]
+        flags = [f"--cluster-key={files.key}", MOVING]
         folder = files.credentials("shop")
         tls = ChannelTls(ca_file=files.ca, cert_file=folder / "tls.crt", key_file=folder / "tls.key")
     else:
@@ -108,6 +109,7 @@ def test_plain_cluster_moves_without_a_failed_write(tmp_path: Path, with_key: bo
                 assert "must present a certificate or a token" in stranger.log()
 
                 for member in cluster.members:
+                    member.arguments = [flag for flag in member.arguments if flag != MOVING]
                     restart(member, client_urls[member], client_urls[member], peer_urls[member], peer_urls[member])
                     await_writes()
 

@@ -10,6 +10,8 @@ from limits.storage import storage_from_string
 
 from kvstore.client import Client, SyncClient
 from kvstore.contrib.limits import AsyncKvstoreStorage
+from kvstore.contrib.limits.uris import read_settings
+from tests.support.certificates import KeyFiles
 from tests.support.waiting import until
 
 STRATEGIES = pytest.mark.parametrize("strategy", ["fixed-window", "moving-window", "sliding-window-counter"])
@@ -118,6 +120,14 @@ def test_uri_credentials_are_used_and_errors_can_be_wrapped(kvstore):
 def test_error_names_the_mistake_in_the_uri(rest, text):
     with pytest.raises(ConfigurationError, match=text):
         AsyncKvstoreStorage(f"async+kvstore://{rest}")
+
+
+def test_uri_takes_a_folder_of_credentials(tmp_path):
+    files = KeyFiles(tmp_path)
+    tls = read_settings(f"kvstores://db1:1?credentials={files.root}", {}).client_options["tls"]
+    assert (tls.ca_file, tls.cert_file, tls.key_file) == (files.ca, files.client.cert, files.client.key)
+    with pytest.raises(ValueError, match="credentials needs the scheme kvstores"):
+        read_settings(f"kvstore://db1:1?credentials={files.root}", {})
 
 
 def test_error_names_a_missing_certificate_file(tmp_path):

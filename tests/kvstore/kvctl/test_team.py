@@ -67,6 +67,23 @@ def test_team_set_prints_only_what_it_changes(alone: Cluster, users: Clients) ->
     assert [one.max_bytes for one in users["a"].quotas().prefixes] == [10**7] * 6
 
 
+def test_team_of_an_older_release_gains_no_room_unless_its_limit_is_given(alone: Cluster, users: Clients) -> None:
+    root = users["root"]
+    root.set_prefix_quota("kvstore/tasks/old.", max_bytes=10_000)
+
+    def has_new_queues(*flags: str) -> bool:
+        assert kvctl(alone, ROOT, "team", "set", "old", *flags).code == 0
+        return any(permission.key == b"kvstore/tasks/old/" for permission in root.auth.role_get("old").permissions)
+
+    assert not has_new_queues()
+    assert "--max-bytes" in kvctl(alone, ROOT, "team", "set", "old").error
+    assert not has_new_queues("--max-finished-bytes=1MB")
+    assert has_new_queues("--max-bytes=5000")
+    assert [one.max_bytes for one in root.quotas().prefixes if one.prefix.startswith(b"kvstore/tasks/old")] == [
+        5000
+    ] * 2
+
+
 def test_lists_of_keys_changes_and_leases_omit_the_other_team(alone: Cluster, users: Clients) -> None:
     a = users["a"]
     leases = {}

@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 import os
+import ssl
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,14 +11,17 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from structlog.testing import capture_logs
 
+from kvstore.member.cluster_key import CLIENT, ClusterKey
 from kvstore.member.tls import tls_problem
-from kvstore.rpc import ChannelTls
+from kvstore.rpc import ChannelOptions, ChannelTls, make_channel
 from kvstore.rpc.certificate_policy import LOG_LINES_MAX, TLS_REFUSALS, Allowed, TlsRefusals
 from kvstore.rpc.live_tls import LiveTls
+from kvstore.rpc.own_certificate import read_expiry
+from kvstore.rpc.tls import TlsVersions
 from kvstore.settings.config import resolve
 from tests.kvstore.rpc import tls_listeners
 from tests.kvstore.rpc.tls_listeners import Opened, tls_of
-from tests.support.certificates import Authority, Certificates, Pair
+from tests.support.certificates import Authority, Certificates, KeyFiles, Pair
 from tests.support.waiting import until
 
 listener = tls_listeners.listener  # a fixture
@@ -103,7 +107,7 @@ def test_expired_certificate_is_named_and_never_replaces_a_valid_one(own: Certif
     assert started.load_if_changed()
 
 
-def test_only_a_client_on_a_terminal_prompts_and_only_once(own: Certificates, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prompt_needs_a_terminal_and_comes_only_once(own: Certificates, monkeypatch: pytest.MonkeyPatch) -> None:
     pair = own.server
     key = serialization.load_pem_private_key(pair.key.read_bytes(), None)
     encryption = serialization.BestAvailableEncryption(b"secret")
@@ -112,12 +116,42 @@ def test_only_a_client_on_a_terminal_prompts_and_only_once(own: Certificates, mo
     monkeypatch.setattr("getpass.getpass", lambda _: answers.pop())
     tls = ChannelTls(ca_file=own.ca, cert_file=pair.cert, key_file=pair.key)
 
+    config = resolve({"peer-cert-file": str(pair.cert), "peer-key-file": str(pair.key)}, {})
+
     monkeypatch.setattr(os, "isatty", lambda _: False)
     with pytest.raises(OSError, match=f"{pair.key} is encrypted"):
         tls.context()
+    assert tls_problem(config, "native").startswith(f"--peer-key-file: the key {pair.key} is encrypted")
 
     monkeypatch.setattr(os, "isatty", lambda _: True)
-    config = resolve({"peer-cert-file": str(pair.cert), "peer-key-file": str(pair.key)}, {})
-    assert tls_problem(config, "native").startswith(f"--peer-key-file: the key {pair.key} is encrypted")
+    assert tls_problem(config, "native") == ""
+    replace(tls, is_member=True).context()
     tls.context()
-    tls.context()
+
+
+@pytest.mark.parametrize("listener", ["gRPC's port"], indirect=True)
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_client_names_its_missing_or_expired_certificate(
+    listener: Opened, own: Certificates, version: ssl.TLSVersion
+) -> None:
+    port, _ = await listener(tls_of(own, versions=TlsVersions(maximum=version)))
+    old = expired(own, "old")
+    for text, files in (
+        ("no client certificate was given", {}),
+        (f"the certificate {old.cert} expired at 20", {"cert_file": old.cert, "key_file": old.key}),
+    ):
+        options = ChannelOptions(tls=ChannelTls(ca_file=own.ca, **files))
+        async with make_channel(f"https://127.0.0.1:{port}", options, "native") as channel:
+            assert text in await channel.unary_unary(tls_listeners.CHECK)(b"", timeout=60).details()
+
+
+@pytest.mark.parametrize("year", [2020, 2049, 2050, 9999])  # the encoding of a date changes in 2050
+def test_expiry_is_read_from_the_first_certificate_of_a_file(tmp_path: Path, year: int) -> None:
+    files = KeyFiles(tmp_path)
+    until = datetime.datetime(year, 11, 12, 13, 14, 15, tzinfo=datetime.UTC)
+    issued = ClusterKey(files.key).issue("ann", until, [CLIENT])
+    path = tmp_path / "all.pem"
+    path.write_bytes(issued.key + issued.certificate + files.ca.read_bytes())
+    assert read_expiry(path) == until
+    path.write_bytes(issued.key)
+    assert read_expiry(path) is None

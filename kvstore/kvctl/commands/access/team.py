@@ -14,7 +14,7 @@ from kvstore.common import levels
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.kvctl.commands.access.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, quote
+from kvstore.kvctl.formats import escaped, quote, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ async def team_set(
         list[str] | None, typer.Argument(help="Existing users who get the role.", show_default=False)
     ] = None,
     max_bytes: Annotated[
-        str | None, typer.Option(help="Size of its keys, of its tasks, of its topics and of its subscriptions, each.")
+        str | None, typer.Option(help="Size under each of its prefixes, of which its tasks have two.")
     ] = None,
     max_keys: Annotated[
         int | None,
@@ -93,6 +93,9 @@ async def team_set(
         await _limit_prefixes(session, prefixes, limits, before.prefixes, changes)
         if has_user_limits:
             await _limit_users(session, users, max_rate, max_watches, before.users, changes)
+        if missing_flag := await _missing_queue_limit(session, name):
+            prefixes.remove(QUEUE_KEYS + f"{name}/".encode())
+            say(f"note: to grant the queues under {name}/ too, give {missing_flag}, which they then get separately")
         await _grant(session, name, prefixes, users, changes)
     except BaseException:
         session.show({"changes": changes}, *changes)
@@ -112,6 +115,15 @@ def _prefixes(team: str) -> list[bytes]:
     names = f"{team}.".encode()
     queues = [QUEUE_KEYS + names, QUEUE_KEYS + keys]  # Celery puts one prefix before both its keys and its queues
     return [keys, *queues, TOPIC_KEYS + names, SUBSCRIPTION_KEYS + names, STREAM_KEYS + keys]
+
+
+async def _missing_queue_limit(session: Session, team: str) -> str:
+    """Return the flag of a limit that the queues NAME.* have and NAME/* lack, as after release 0.6, or ""."""
+    limits = {quota.prefix: _Limits.of(quota) for quota in (await session.client.quotas()).prefixes}
+    dotted, slashed = (limits.get(QUEUE_KEYS + f"{team}{mark}".encode(), _Limits()) for mark in "./")
+    if dotted.max_bytes and not slashed.max_bytes:
+        return "--max-bytes"
+    return "--max-finished-bytes" if dotted.max_finished_bytes and not slashed.max_finished_bytes else ""
 
 
 async def _limit_users(

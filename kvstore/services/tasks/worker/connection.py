@@ -75,7 +75,7 @@ class WorkerConnection:
         """Close the stream if its user is gone, or may no longer work on its queues."""
         table = self._server.store.auth
         ledger = self._server.tasks.ledger
-        if not table.enabled:
+        if not self._server.auth.is_on:
             return
         try:
             who = self.login.identity()
