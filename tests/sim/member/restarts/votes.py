@@ -13,6 +13,7 @@ from tests.sim.member.member import Member
 from tests.sim.member.world import World
 
 _NOTICED: Final = 2 * SECOND  # a shorter run between two outages may fall between the polls of the leader
+_LAST_REQUEST: Final = 3 * SECOND  # how long the leader may still work on the request of a member that has stopped
 
 
 class Ailment(NamedTuple):
@@ -30,6 +31,7 @@ class Votes:
         self._down_since: dict[Member, int] = {}  # the beginning of each member's last outage
         self._up_since: dict[Member, int] = {}  # has no member that is down
         self.stopping: list[Member] = []  # from SIGTERM until the member is back
+        self._stop_ends: dict[Member, int] = {}  # until when each member's last stop may move its vote
         self.is_shrinking = False  # the operator wants fewer voters than there are
         self._lost_to_own_stop: set[Member] = set()
         self._lost_during_stop: set[Member] = set()
@@ -53,6 +55,8 @@ class Votes:
         now = self._world.loop.now
         if now - self._up_since.pop(member, now) > _NOTICED or member not in self._down_since:
             self._down_since[member] = now
+        if member in self.stopping:
+            self._stop_ends[member] = now + _LAST_REQUEST
 
     def standbys(self) -> list[Member]:
         """Return the learners that must take a vote if the cluster needs them."""
@@ -95,7 +99,7 @@ class Votes:
         is_back = world.loop.now - self._up_since.get(member, world.loop.now) > _NOTICED
         seconds = 0 if is_back else (world.loop.now - self._down_since.get(member, world.loop.now)) / SECOND
         replace_after = member.config.replace_after
-        if self.stopping:
+        if self.stopping or world.loop.now < self._stop_ends.get(member, 0):
             self._lost_during_stop.add(member)
             if member in self.stopping and seconds < replace_after:
                 self._lost_to_own_stop.add(member)
