@@ -164,7 +164,9 @@ class WatchHub:
             stream.cancel(message.watch_id)
         elif self._could_skip_events(watch, message.header):
             stream.cancel(message.watch_id)
-            self._fail(watch, WatchCanceled("the watch has reached another cluster, where it could miss events"))
+            # As after a restore that bumps the revision, the program must read its keys again.
+            reason = "the watch has reached another cluster, where it could miss events"
+            self._fail(watch, Compacted(reason, compact_revision=message.header.revision + 1))
         else:
             stream.by_id[message.watch_id] = watch
             watch.was_permitted = True

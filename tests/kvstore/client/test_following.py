@@ -12,7 +12,7 @@ from grpc.aio import AioRpcError, Metadata
 from kvstore.client import Client
 from kvstore.client.calls import membership
 from kvstore.client.calls.resumption import Resumption
-from kvstore.client.errors import Unavailable, WatchCanceled
+from kvstore.client.errors import Compacted, Unavailable
 from kvstore.client.watch_hub import _Stream
 from kvstore.errors import INVALID_AUTH_TOKEN
 from kvstore.pb.peer_pb2 import FeaturesResponse
@@ -318,7 +318,7 @@ async def test_watch_ends_if_a_change_of_cluster_could_skip_events(
             stream = _Stream()
             stream.create(watch)
             hub._dispatch(stream, WatchResponse(created=True, header={"cluster_id": cluster_id, "revision": revision}))
-        assert (isinstance(watch._error, WatchCanceled), not stream.by_id) == (is_cancelled, is_cancelled)
+        assert (isinstance(watch._error, Compacted), not stream.by_id) == (is_cancelled, is_cancelled)
 
 
 @pytest.mark.parametrize("state", ["ABC-a", "ABC-abc", "ABC"], ids=["not connected", "no response", "an error"])

@@ -23,7 +23,7 @@ async def test_a_corrupt_follower_is_not_copied(tmp_path):
 
 
 def test_a_new_leader_offers_followers_that_have_not_responded_yet(monkeypatch):
-    monkeypatch.setattr("kvstore.server.data.catching_up.read_alarms", lambda store: [])
+    monkeypatch.setattr("kvstore.server.data.catching_up.corrupt_members", lambda store: set())
     states = {2: ProgressState.PROBE, 3: ProgressState.REPLICATE, 4: ProgressState.SNAPSHOT, 5: ProgressState.SNAPSHOT}
     replica = Mock()
     replica.node.status().progress = {member: Mock(state=state) for member, state in states.items()}

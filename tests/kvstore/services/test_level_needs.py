@@ -4,10 +4,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvstore.client import Client, errors, txn
+from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.peer_pb2 import FeaturesRequest
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Task, TaskCommand
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 
@@ -55,6 +56,15 @@ async def test_neither_a_request_for_an_unknown_task_nor_a_query_raises_the_leve
                 await call
         found = await client._calls.read(lambda e: e.peers.Features, FeaturesRequest(needed_level=7), None)
         assert (found.level, found.usable_level) == (2, schema.LEVEL_NEWEST)
+
+
+async def test_a_registration_without_queues_does_not_raise_the_level(member):
+    command = TaskCommand(work={"worker": 12345, "capacity": 1, "supplies_limits": True})
+    with pytest.raises(KvError, match="must name its queues"):
+        await member.server.propose_one(
+            Op.TASK, command.SerializeToString(), "guest", member.server.store.auth.revision
+        )
+    assert member.server.store.feature_level == 2
 
 
 async def test_an_older_client_may_go_on_after_its_query_but_only_its_request_raises_the_level(member):

@@ -97,7 +97,7 @@ async def test_unfinished_count_of_the_lag_is_marked(
     lag, partial, _ = subscription_metrics(await LagMeter(member.server).measure())
     assert [one.value for one in (*lag.samples, *partial.samples)] == [limit[1], 1]
     [found] = await client.tasks.subscriptions()
-    assert f"mail: {limit[1]}+ waiting" in _line(found, is_for_people=True)
+    assert f"mail: {limit[1]}+ waiting" in _line(found)
 
 
 @both_kinds

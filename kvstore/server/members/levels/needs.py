@@ -131,7 +131,7 @@ def _permission_error(store: MvccStore, ledger: Ledger, request: Request) -> KvE
 
 
 def _missing_target_error(rows: TaskRows, ledger: Ledger, command: TaskCommand) -> KvError | None:
-    """Return an error if the task, schedule or attempt that the command names does not exist.
+    """Return an error if the task, schedule, attempt or worker that the command names does not exist.
 
     A missing target has no queue, so the command has passed the permission check whoever sent it.
     """
@@ -144,6 +144,8 @@ def _missing_target_error(rows: TaskRows, ledger: Ledger, command: TaskCommand) 
             return NO_SCHEDULE
         case "complete" if command.complete.token not in ledger.running:  # no running attempt has this fencing token
             return STALE_ATTEMPT
+        case "work" if not command.work.queues and command.work.worker not in ledger.workers:
+            return KvError(Code.NOT_FOUND, "kvstore: a worker that is not registered must name its queues")
     return None
 
 
