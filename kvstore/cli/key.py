@@ -42,9 +42,10 @@ def credentials(
     """
     from kvstore.member.cluster_key import CLIENT, ClusterKey, KeyFileError
 
+    until = datetime.now(UTC) + timedelta(days=days)
     try:
         key = ClusterKey(key_file)
-        issued = key.issue(user, datetime.now(UTC) + timedelta(days=days), [CLIENT])
+        issued = key.issue(user, until, [CLIENT])
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for kind, content in (("cacert", key.trusted), ("key", issued.key), ("cert", issued.certificate)):
             _replace(folder / CREDENTIAL_FILES[kind], content)
@@ -54,6 +55,7 @@ def credentials(
         _fail("the name of a user with a certificate must have 1 to 64 bytes")
     except OSError as error:
         _fail(f"{folder} cannot be written: {error.strerror}")
+    typer.echo(f"kvstore: {folder} has the credentials of the user {user} until {until:%Y-%m-%d}", err=True)
 
 
 def _replace(path: Path, content: bytes) -> None:

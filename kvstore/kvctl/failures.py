@@ -127,6 +127,8 @@ def _next_step(error: errors.ClientError) -> str:
     """Return the advice for this error's message, or else for its most specific class. Return "" if there is none."""
     if step := _NEXT_STEPS_BY_TEXT.get(KvError(error.code, error.message)):
         return step
+    if isinstance(error, errors.NotConnected) and "certificate" in error.message:  # so a member has responded
+        return "nothing was sent"
     for cls in type(error).__mro__:
         if cls in _NEXT_STEPS_BY_CLASS:
             return _NEXT_STEPS_BY_CLASS[cls]

@@ -1,4 +1,4 @@
-"""Loads the certificate that this process presents: asks for its key's passphrase, and checks its expiry."""
+"""Loads the certificate that this process presents: asks for its key's passphrase, and checks its dates."""
 
 import base64
 import getpass
@@ -8,7 +8,7 @@ import ssl
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore.rpc.lazy_log import LazyLogger
 
@@ -16,7 +16,7 @@ log = LazyLogger(__name__)
 
 _CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.DOTALL)
 # A certificate's two dates in DER (RFC 5280, 4.1.2.5). The client package has no parser of certificates.
-_VALIDITY: Final = re.compile(rb"(?:\x17\x0d|\x18\x0f)\d{12,14}Z(?:\x17\x0d|\x18\x0f(\d\d))(\d{12})Z")
+_VALIDITY: Final = re.compile(2 * rb"(?:\x17\x0d|\x18\x0f(\d\d))(\d{12})Z")
 
 
 def load_key_pair(context: ssl.SSLContext, cert_file: Path, key_file: Path | None) -> None:
@@ -36,35 +36,50 @@ def _prompt_once(file: Path) -> str:
     return getpass.getpass(f"Passphrase of {file}: ")
 
 
-def read_expiry(file: Path) -> datetime | None:
-    """Return when the file's first certificate expires, or None if that is unknown. Raises OSError or ValueError."""
+class Validity(NamedTuple):
+    begins: datetime
+    ends: datetime
+
+    def problem(self, file: Path) -> str:
+        """Return why the file's certificate is not valid now, or ""."""
+        now = datetime.now(UTC)
+        if now < self.begins:
+            return f"the certificate {file} is not valid until {self.begins}"
+        return f"the certificate {file} expired at {self.ends}" if self.ends < now else ""
+
+
+def read_validity(file: Path) -> Validity | None:
+    """Return the dates of the file's first certificate, or None if it has none. Raises OSError or ValueError."""
     certificate = _CERTIFICATE.search(file.read_bytes())
     dates = _VALIDITY.search(base64.b64decode(certificate[1])) if certificate else None
-    if dates is None:
-        return None
-    century = dates[1] or (b"20" if dates[2] < b"50" else b"19")
-    return datetime.strptime((century + dates[2]).decode(), "%Y%m%d%H%M%S").replace(tzinfo=UTC)
+    return Validity(_date(dates[1], dates[2]), _date(dates[3], dates[4])) if dates else None
+
+
+def _date(century: bytes | None, rest: bytes) -> datetime:
+    century = century or (b"20" if rest < b"50" else b"19")
+    return datetime.strptime((century + rest).decode(), "%Y%m%d%H%M%S").replace(tzinfo=UTC)
 
 
 @final
 class Expiry:
-    """The expiry of the certificate that a member has loaded from a file."""
+    """The dates of the certificate that a member has loaded from a file."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._valid_until: datetime | None = None
+        self._loaded: Validity | None = None
 
     def update(self) -> None:
-        """Note the file's certificate. Raises OSError, or ValueError if an expired one would replace a valid one."""
-        valid_until = read_expiry(self._file)
-        if valid_until and self._valid_until and valid_until < datetime.now(UTC) <= self._valid_until:
-            raise ValueError(f"the certificate {self._file} expired at {valid_until}")
-        self._valid_until = valid_until
+        """Note the file's certificate. Raises OSError, or ValueError if an invalid one would replace a valid one."""
+        validity = read_validity(self._file)
+        has_valid_one = self._loaded is not None and not self._loaded.problem(self._file)
+        if has_valid_one and validity and (problem := validity.problem(self._file)):
+            raise ValueError(problem)
+        self._loaded = validity
         self.warn_if_passed()
 
     def warn_if_passed(self) -> None:
-        if self._valid_until is not None and self._valid_until < datetime.now(UTC):
-            _warn_once(self._file, self._valid_until)
+        if self._loaded is not None and self._loaded.ends < datetime.now(UTC):
+            _warn_once(self._file, self._loaded.ends)
 
 
 @cache

@@ -44,7 +44,16 @@ def peer_addresses(values: Values) -> PeerAddresses:
         listen_peer_urls = (JOINING_PEER_LISTENER,)
     discovers_own_address = joins and not values.given("initial-advertise-peer-urls")
     advertise_urls = () if discovers_own_address else values.urls("initial-advertise-peer-urls")
+    if values.text("cluster-key") and not joins and not values.given("initial-advertise-peer-urls"):
+        advertise_urls = _at_client_host(values) or advertise_urls
     return PeerAddresses(listen_peer_urls, advertise_urls, join_urls, discovery, joins)
+
+
+def _at_client_host(values: Values) -> tuple[str, ...]:
+    """Return the peer URL with the host of the first advertised client URL, and the first port that uses TLS."""
+    hosts = [url.rpartition(":")[0] for url in values.listed("advertise-client-urls") if url.startswith("https://")]
+    ports = [url.rpartition(":")[2] for url in values.listed("listen-peer-urls") if url.startswith("https://")]
+    return (f"{hosts[0]}:{ports[0]}",) if hosts and ports else ()
 
 
 def _check_unix_peers(values: Values) -> None:

@@ -281,7 +281,8 @@ _SECURITY: Final = [
         "path",
         "",
         "File from `kvstore key create`. Turns on TLS for both ports, and authentication. By default, the member then "
-        "listens on https://0.0.0.0:2379 and :2380, and serves no metrics on the client port.",
+        "listens on https://0.0.0.0:2379 and :2380, and serves no metrics on the client port. Without --join, it "
+        "advertises its client URL's host to its peers.",
     ),
     Setting(
         "moving-to-cluster-key",

@@ -10,8 +10,10 @@ from cryptography import x509
 from typer.testing import CliRunner
 
 from kvstore.cli.commands import app
+from kvstore.client.errors import NotConnected
 from kvstore.common.client_urls import parse_endpoints
 from kvstore.gateway.metrics.certificates import valid_until
+from kvstore.kvctl.failures import explain
 from kvstore.member import own_certificates
 from kvstore.member.cluster_key import ClusterKey, KeyFileError
 from kvstore.member.own_certificates import OwnCertificates
@@ -197,3 +199,26 @@ async def test_member_with_the_key_ignores_plain_srv_records(monkeypatch: pytest
     config = resolve({"cluster-key": "k", "discovery-srv": "example.test", "discovery-dns": "127.0.0.1:1"}, {})
     with pytest.raises(JoinRefused, match="no SRV record _etcd-server-ssl"):
         await with_discovered_peers(config, has_data=False)
+
+
+@pytest.mark.parametrize(
+    ("flags", "peer_url"),
+    [
+        ({}, "https://localhost:2380"),
+        ({"advertise-client-urls": "https://192.0.2.1:2379,https://127.0.0.1:2379"}, "https://192.0.2.1:2380"),
+        ({"advertise-client-urls": "https://[fd00::1]:1", "listen-peer-urls": "https://[::]:2"}, "https://[fd00::1]:2"),
+        ({"advertise-client-urls": "https://a:1", "initial-advertise-peer-urls": "https://b:2"}, "https://b:2"),
+    ],
+)
+def test_peers_reach_a_member_at_the_host_of_its_clients(flags: dict[str, str], peer_url: str) -> None:
+    assert resolve({"cluster-key": "k"} | flags, {}).initial_advertise_peer_urls == (peer_url,)
+
+
+def test_credentials_command_says_what_it_wrote(tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["key", "credentials", str(KeyFiles(tmp_path).key), "ann", str(tmp_path / "out")])
+    assert result.stderr.startswith(f"kvstore: {tmp_path}/out has the credentials of the user ann until 20")
+
+
+def test_kvctl_blames_no_member_for_a_certificate() -> None:
+    error = NotConnected("cannot connect to a: certificate verify failed")
+    assert str(explain(error)).endswith("verify failed; nothing was sent")

@@ -4,14 +4,13 @@ import asyncio
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any, Final, cast, final
 from weakref import WeakValueDictionary
 
 from kvstore.rpc.address import host_of
 from kvstore.rpc.client.session import ClientSession
 from kvstore.rpc.live_tls import RELOAD_SECONDS, LiveTls
-from kvstore.rpc.own_certificate import read_expiry
+from kvstore.rpc.own_certificate import read_validity
 from kvstore.rpc.tls import ChannelTls
 
 # How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
@@ -65,9 +64,8 @@ class DialerTls:
         if file is None:
             return "; no client certificate was given, and the port may require one"
         with suppress(OSError, ValueError):
-            expiry = read_expiry(file)
-            if expiry is not None and expiry < datetime.now(UTC):
-                return f"; the certificate {file} expired at {expiry}, so renew it"
+            if (validity := read_validity(file)) and (problem := validity.problem(file)):
+                return f"; {problem}"
         return "; if the member refused this client's certificate, its log says why"
 
     def close(self) -> None:

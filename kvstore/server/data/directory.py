@@ -43,7 +43,13 @@ from kvstore.server.data.layout import (
 from kvstore.server.data.log_and_store import Opener, OpenMember
 from kvstore.server.data.repair import Repair, is_marked_corrupt, is_suspected
 from kvstore.server.data.repair import mark as mark_corrupt
-from kvstore.server.data.start_checks import check_empty, check_no_restore, check_restart, warn_of_changed_urls
+from kvstore.server.data.start_checks import (
+    check_empty,
+    check_key_suits_peers,
+    check_no_restore,
+    check_restart,
+    warn_of_changed_urls,
+)
 from kvstore.server.members.auto_join import ServerFactory, join
 from kvstore.server.members.bootstrap import agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
@@ -113,6 +119,7 @@ async def open_member(
             has_history=start.has_history,
         )
         opened = await _open_healthy(start.config, opener, channel_factory)
+        check_key_suits_peers(start.config, opened.cluster, identity.member_id)
         warn_of_changed_urls(start.config, opened.cluster, identity.member_id)
         reported = await _reported_members(start, opened, channel_factory)
         # The file keeps supervisors from starting this member. If it is still removed, it writes the file again.

@@ -87,6 +87,19 @@ def _have_bootstrap_flags_changed(config: ServerConfig, stored: Identity) -> boo
     return id_from_flags != stored.member_id
 
 
+def check_key_suits_peers(config: ServerConfig, cluster: ClusterTable, own_id: int) -> None:
+    """Refuse a cluster key that would close the plain port at which the other members still dial this one."""
+    recorded = cluster.member(own_id)
+    if config.cluster_key is None or recorded is None or len(cluster.members()) == 1:
+        return
+    has_plain_port = any(url.startswith("http://") for url in config.listen_peer_urls)
+    if not has_plain_port and all(url.startswith("http://") for url in recorded.peer_urls):
+        raise BootstrapError(
+            f"--cluster-key: the other members dial this one at {','.join(recorded.peer_urls)}, without TLS; restore "
+            "its settings, and follow docs/operations/security.md#move-a-running-cluster-to-tls"
+        )
+
+
 def warn_of_changed_urls(config: ServerConfig, cluster: ClusterTable, own_id: int) -> None:
     """Warn if the peer URLs that the cluster has recorded for this member differ from those in its settings."""
     recorded = cluster.member(own_id)

@@ -168,7 +168,11 @@ async def _explain_failure(url: str, error: KvError, channel_factory: ChannelFac
         )
     if error.code is Code.UNAVAILABLE and not await look((url,), channel_factory):
         if is_secure(url):
-            return "no member is reachable there, or one side rejects the other's certificate; that member logs why"
+            cause = error.message.rpartition("last error: UNKNOWN: ")[2]
+            return (
+                f"no member is reachable there, or one side rejects the other's certificate ({cause}); "
+                "both need the same cluster key or CA"
+            )
         return "no member is reachable there, or it uses TLS, which needs --cluster-key or --peer-cert-file here too"
     return error.message.removeprefix("kvstore: ")
 

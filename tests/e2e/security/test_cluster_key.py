@@ -287,6 +287,7 @@ def test_only_a_joiner_with_the_key_is_admitted(tmp_path: Path) -> None:
                 assert joiner.wait_exit(2 * WAIT_SECONDS) == 1
                 assert "cannot join" in joiner.log().splitlines()[-1]
                 print(joiner.log().splitlines()[-1])
+            assert re.search("certificate verify failed.*same cluster key", joiners[1].log().splitlines()[-1])
         finally:
             for stranger in strangers.values():
                 stranger.stop()

@@ -117,3 +117,19 @@ def test_plain_cluster_moves_without_a_failed_write(tmp_path: Path, with_key: bo
             for listed in secure.member_list().members:
                 assert all(url.startswith("https://") for url in (*listed.peer_urls, *listed.client_urls))
     print(f"{len(written)} writes, none failed or lost")
+
+
+def test_member_of_a_plain_cluster_refuses_the_key_without_a_move(tmp_path: Path) -> None:
+    with Cluster(2, tmp_path) as cluster:
+        member = cluster.members[0]
+        assert member.stop() == 0
+        plain = member.arguments
+        member.arguments = [flag.replace("http://", "https://") for flag in plain if "--initial-cluster" not in flag]
+        member.arguments.append(f"--cluster-key={KeyFiles(tmp_path).key}")
+        member.start()
+        assert member.wait_exit(WAIT_SECONDS) == 1
+        assert "security.md#move-a-running-cluster-to-tls" in member.log().splitlines()[-1]
+
+        member.arguments = plain
+        member.start()
+        member.wait_ready()

@@ -6,17 +6,18 @@ import os
 import ssl
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives import serialization
 from structlog.testing import capture_logs
 
-from kvstore.member.cluster_key import CLIENT, ClusterKey
+from kvstore.member.cluster_key import BEGINNING, CLIENT, ClusterKey
 from kvstore.member.tls import tls_problem
-from kvstore.rpc import ChannelOptions, ChannelTls, make_channel
+from kvstore.rpc import ChannelOptions, ChannelTls, ServerTls, make_channel
 from kvstore.rpc.certificate_policy import LOG_LINES_MAX, TLS_REFUSALS, Allowed, TlsRefusals
 from kvstore.rpc.live_tls import LiveTls
-from kvstore.rpc.own_certificate import read_expiry
+from kvstore.rpc.own_certificate import read_validity
 from kvstore.rpc.tls import TlsVersions
 from kvstore.settings.config import resolve
 from tests.kvstore.rpc import tls_listeners
@@ -107,6 +108,20 @@ def test_expired_certificate_is_named_and_never_replaces_a_valid_one(own: Certif
     assert started.load_if_changed()
 
 
+def test_future_certificate_is_loaded_once_it_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = KeyFiles(tmp_path)
+    live = LiveTls(ServerTls(cert_file=files.client.cert, key_file=files.client.key))
+    tomorrow = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
+    monkeypatch.setattr("kvstore.member.cluster_key.BEGINNING", tomorrow)
+    files.credentials("root")
+    with pytest.raises(ValueError, match=f"{files.client.cert} is not valid until"):
+        live.load_if_changed()
+
+    clock = Mock(wraps=datetime.datetime, now=lambda _: tomorrow)
+    monkeypatch.setattr("kvstore.rpc.own_certificate.datetime", clock)
+    assert live.load_if_changed()
+
+
 def test_prompt_needs_a_terminal_and_comes_only_once(own: Certificates, monkeypatch: pytest.MonkeyPatch) -> None:
     pair = own.server
     key = serialization.load_pem_private_key(pair.key.read_bytes(), None)
@@ -152,6 +167,6 @@ def test_expiry_is_read_from_the_first_certificate_of_a_file(tmp_path: Path, yea
     issued = ClusterKey(files.key).issue("ann", until, [CLIENT])
     path = tmp_path / "all.pem"
     path.write_bytes(issued.key + issued.certificate + files.ca.read_bytes())
-    assert read_expiry(path) == until
+    assert read_validity(path) == (BEGINNING, until)
     path.write_bytes(issued.key)
-    assert read_expiry(path) is None
+    assert read_validity(path) is None

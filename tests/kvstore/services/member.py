@@ -107,6 +107,7 @@ class FakeServer:
         max_delete_keys: int = 0,
     ) -> None:
         self.config: Any = SimpleNamespace(
+            auth=auth,
             max_txn_ops=128,
             max_delete_keys=max_delete_keys,
             election_timeout=election_timeout,
