@@ -18,6 +18,7 @@ from tests.support.waiting import WAIT_SECONDS, wait_for
 
 URL_FLAGS = ("--listen-client-urls", "--advertise-client-urls", "--listen-peer-urls", "--initial-advertise-peer-urls")
 MOVING = "--moving-to-cluster-key"
+OF_THE_MOVE = (MOVING, "--initial-cluster=")  # the latter has http:// URLs
 
 
 @contextmanager
@@ -109,7 +110,7 @@ def test_plain_cluster_moves_without_a_failed_write(tmp_path: Path, with_key: bo
                 assert "must present a certificate or a token" in stranger.log()
 
                 for member in cluster.members:
-                    member.arguments = [flag for flag in member.arguments if flag != MOVING]
+                    member.arguments = [flag for flag in member.arguments if not flag.startswith(OF_THE_MOVE)]
                     restart(member, client_urls[member], client_urls[member], peer_urls[member], peer_urls[member])
                     await_writes()
 
