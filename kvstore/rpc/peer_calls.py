@@ -52,7 +52,7 @@ async def call(channel: Any, path: str, request: bytes, timeout: float, metadata
         # Without a serializer and a deserializer, the call takes and returns bytes.
         response: bytes = await channel.unary_unary(path, None, None)(request, timeout=timeout, metadata=metadata)
     except grpc.aio.AioRpcError as error:
-        raise _translated(error).fresh() from error
+        raise _translated(error).fresh() from ConnectionError(error.details())
     return response
 
 

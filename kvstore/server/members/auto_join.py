@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 
 import structlog
 from google.protobuf.message import DecodeError
-from grpc.aio import AioRpcError
 
 from kvstore.common.urls import ANY_HOSTS, is_secure
 from kvstore.errors import Code, KvError
@@ -169,9 +168,8 @@ async def _explain_failure(url: str, error: KvError, channel_factory: ChannelFac
         )
     if error.code is Code.UNAVAILABLE and not await look((url,), channel_factory):
         if is_secure(url):
-            cause = error.__cause__.details() if isinstance(error.__cause__, AioRpcError) else error.message
             return (
-                f"no member is reachable there, or one side rejects the other's certificate ({cause}); "
+                f"no member is reachable there, or one side rejects the other's certificate ({error.__cause__}); "
                 "both need the same cluster key or CA"
             )
         return "no member is reachable there, or it uses TLS, which needs --cluster-key or --peer-cert-file here too"
