@@ -219,6 +219,11 @@ class Member(simulated.Member):
         self._down_seconds = seconds
         self.stop()
 
+    def kill(self, power: bool) -> None:
+        if self.serves and not self.server.shipper.lag_seconds:  # the lag may have ended since the checker's last poll
+            self.lag_starts.append(math.inf)
+        super().kill(power)
+
     def crash(self) -> None:
         if self.process is not None:
             self.kill(power=False)
