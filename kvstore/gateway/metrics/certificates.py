@@ -8,6 +8,7 @@ from prometheus_client.metrics_core import Metric
 
 from kvstore.gateway.metrics.families import counter, gauges
 from kvstore.rpc.certificate_policy import TLS_REFUSALS
+from kvstore.settings.cluster_key import ClusterKeySettings
 from kvstore.settings.config import ServerConfig
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ def valid_until(config: ServerConfig) -> dict[tuple[str], float]:
 
     An unreadable file is omitted, because the member keeps using the certificates that it loaded earlier.
     """
-    if config.cluster_key is not None:  # the member renews its certificates, which have no files
+    if isinstance(config.cluster_key, ClusterKeySettings):  # the member renews its certificates, which have no files
         return {}
     expiries = {}
     for files in (config.client_tls, config.peer_tls):
