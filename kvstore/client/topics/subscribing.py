@@ -126,7 +126,7 @@ class SubscriptionCalls:
         that its acknowledgement waits for the cluster beyond 0.1 s. In a group, `run_timeout` and `retries=0` cost one
         more round trip for each message.
 
-        One consumer is told of a gap. With asyncio, `on_gap` may be a coroutine function. If it raises, the gap is
+        One consumer is told of a gap. `Client` also accepts a coroutine function as `on_gap`. If it raises, the gap is
         reported again.
         """
         from kvstore.client.consumer import Consumer

@@ -14,6 +14,7 @@ from kvstore.pb.peer_pb2 import ListPeersResponse
 from kvstore.server.server import KvServer
 from raft.messages import Forward
 from raft.types import Entry
+from tests.sim.member.link import Link
 from tests.sim.member.member import Member
 from tests.sim.member.restarts import ailments
 from tests.sim.member.restarts.cluster import SERVE_SECONDS, Cluster
@@ -168,7 +169,8 @@ async def check_vacancy_is_shown(cluster: Cluster, wanted: int) -> None:
 
 
 async def _list_peers(member: Member) -> ListPeersResponse:
-    return ListPeersResponse.FromString(await member.link.call("/kvstore.v1.Peers/List", b"", 5))
+    link = Link(member.address)  # as kvctl does; the close of a connection to an earlier process may not have arrived
+    return ListPeersResponse.FromString(await link.call("/kvstore.v1.Peers/List", b"", 5))
 
 
 # Repairs and copies
