@@ -1,4 +1,4 @@
-"""Tests both distributions, each installed in a fresh environment with the oldest dependencies that it allows."""
+"""Tests the distributions, each installed in a fresh environment with the oldest dependencies that it allows."""
 
 import json
 import os
@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.installs import ROOT, UV, environment, installed, run, wheel
+from tests.support.installs import ROOT, UV, environment, installed, run, run_library_counter, wheel
 from tests.support.sources import Source, imports
 
 CLIENT = ROOT / "deploy" / "client"
+LIBRARY = ROOT / "deploy" / "library"
 PUBLIC = ("kvstore.client", "kvstore.tasks", "kvstore.discovery", "kvstore.contrib", "kvstore.__main__")
 # Imports that run only when a server, or its options, are created.
 ONLY_FOR_SERVERS = {
@@ -120,6 +121,20 @@ def test_full_distribution_serves_clients_metrics_and_the_web_ui(tmp_path: Path,
     assert proto_files(protos) == proto_files(ROOT / "proto")
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("from_sdist", [True, False], ids=["sdist", "checkout"])
+def test_library_distribution_runs_the_counter_with_only_grpcio_and_protobuf(tmp_path: Path, from_sdist: bool) -> None:
+    package = wheel(LIBRARY, tmp_path, from_sdist=from_sdist)
+    with zipfile.ZipFile(package) as packed:
+        code = {name for name in packed.namelist() if name.endswith(".py")}
+    assert code == {file.relative_to(ROOT).as_posix() for file in (ROOT / "raft").rglob("*.py")}
+    programs = installed(tmp_path, *OLDEST, package, "grpcio==1.72.*", "protobuf==6.31.*")
+    assert run_library_counter(programs) == ["1", "2", "3"]
+    found = json.loads(run(UV, "pip", "list", "--format=json", "--python", programs.parent, folder=tmp_path))
+    assert {one["name"] for one in found} - {"typing-extensions"} == {"grpcio", "protobuf", "kvstore-raft-library"}
+
+
 def proto_files(folder: Path) -> dict[Path, str]:
     return {file.relative_to(folder): file.read_text() for file in folder.rglob("*.proto")}
 
@@ -209,6 +224,7 @@ def test_repository_has_no_symbolic_links() -> None:
     ("original", "copy"),
     [
         ("LICENSE", "deploy/client/LICENSE"),
+        ("LICENSE", "deploy/library/LICENSE"),
         ("raft/error_records.py", "kvstore/tasks/workflows/error_records.py"),
         ("raft/timeouts.py", "kvstore/common/timeouts.py"),
     ],

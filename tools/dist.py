@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.docs.pages import blocks, commands, plain
-from tests.support.installs import ROOT, UV, environment, installed, local, run
+from tests.support.installs import ROOT, UV, environment, installed, local, run, run_library_counter
 from tests.support.ports import ports_in_a_row
 from tools.build_compiled import copy_checkout
 
@@ -142,6 +142,7 @@ def main(tools: Path, scratch: Path) -> None:
     sdist = build(checkout, "sdist", DIST)
     pure = build(sdist, "wheel", DIST)
     client = build(build(checkout / "deploy" / "client", "sdist", DIST), "wheel", DIST)
+    library = build(build(checkout / "deploy" / "library", "sdist", DIST), "wheel", DIST)
     shutil.rmtree(checkout)
     compiled = repair(build(sdist, "wheel", scratch / "unrepaired", compiled=True), tools / "auditwheel")
     files = sorted(file.name for file in DIST.iterdir())
@@ -153,6 +154,8 @@ def main(tools: Path, scratch: Path) -> None:
     programs = install(client, scratch)
     with cluster(server) as port:
         run_python(programs, port)
+    if (sums := run_library_counter(install(library, scratch))) != ["1", "2", "3"]:
+        sys.exit(f"the library's counter has printed {sums}")
     print(f"\nready in dist/: {' '.join(files)}")
 
 

@@ -1,13 +1,16 @@
 """Installs the packages as users do: as wheels, in a separate environment outside the checkout."""
 
+import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from tests.support.cluster import clean_environment
+from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parents[2]
@@ -49,6 +52,31 @@ def installed(folder: Path, *what: object) -> Path:
     run(UV, "venv", "--quiet", "--python", sys.executable, folder / "venv", folder=folder)
     run(UV, "pip", "install", "--quiet", "--python", folder / "venv", *what, folder=folder)
     return folder / "venv" / "bin"
+
+
+def run_library_counter(programs: Path) -> list[str]:
+    """Run the counter of raft/README.md as three processes beside an environment. Add 1 at each; return the sums."""
+    folder = programs.parents[1]
+    script = re.findall(r"```python\n(.*?)```", (ROOT / "raft/README.md").read_text(), re.DOTALL)[0]
+    (folder / "counter.py").write_text(script)
+    peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+    processes = [
+        subprocess.Popen([programs / "python", "counter.py", at, at, *peers], cwd=folder, env=environment(), **pipes)
+        for at in peers
+    ]
+    try:
+        # The counter exits if a call times out, so wait for the bootstrap first.
+        wait_for(lambda: len([*folder.glob("127.*/state")]) == 3, "the cluster to begin", START_SECONDS)
+        sums = []
+        for process in processes:
+            print(1, file=process.stdin)
+            sums.append(process.stdout.readline().strip())
+        return sums
+    finally:
+        for process in processes:
+            process.kill()
+            process.communicate()
 
 
 @contextmanager
