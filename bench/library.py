@@ -3,7 +3,9 @@
 Each library runs a counter in three processes, with its log on the disk of the temporary directory. The callers are
 inside a member. PySyncObj runs with its defaults, and tuned for speed; it does not fsync its journal.
 
-    python -m bench.library [--rounds 3] [--seconds 3]
+With `--against`, it compares only the commands per second, in turns, with those of the library at another commit.
+
+    python -m bench.library [--rounds 3] [--seconds 3] [--against COMMIT]
 
 PySyncObj is release 0.3.17. Its default timers set its default rates, so the tuned one has ticks of 1 ms, and also
 runs unbatched. Its election timeout is 0.4 to 1.4 s, and that of `raft.Member` is 1 to 2 s, so it replaces a frozen
@@ -25,9 +27,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from tests.support.builds import build_of, commit_of
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
+OURS: Final = "raft.Member"
 PYSYNCOBJ: Final = {
     "PySyncObj": {},
     "PySyncObj, 1 ms ticks": {"autoTickPeriod": 0.001, "appendEntriesPeriod": 0.002},
@@ -49,8 +53,14 @@ class Gauges:
 
 
 async def run_ours(folder: Path, address: str, peers: list[str], gauges: Gauges) -> None:
-    from raft import Member
-    from tests.raft.counting_member import Counter
+    from raft import Member, State
+
+    class Counter(State):
+        value = 0
+
+        def apply(self, amount: int) -> int:
+            self.value += amount
+            return self.value
 
     async def call() -> None:
         while True:
@@ -157,6 +167,32 @@ def measure(library: str, seconds: float) -> dict[str, float]:
     return found
 
 
+def rates(library: str, seconds: float) -> dict[str, float]:
+    with running(library) as (trio, leader):
+        trio.ask(leader, 1)
+        single = trio.rate(leader, seconds)
+        trio.ask(leader, 49)
+        return {"1 caller, per s": single, "50 callers, per s": trio.rate(leader, seconds)}
+
+
+def compare(commit: str, rounds: int, seconds: float) -> None:
+    """Print this checkout's rates beside those of a commit. Which of the two goes first alternates."""
+    libraries = [str(build_of(commit_of(commit))), OURS]
+    results: dict[str, list[dict[str, float]]] = {library: [] for library in libraries}
+    for number in range(rounds):
+        for library in reversed(libraries) if number % 2 else libraries:
+            results[library].append(rates(library, seconds))
+    print("median (range)", commit, "this checkout", "change", sep=" | ")
+    for row in results[OURS][0]:
+        before, after = ([one[row] for one in results[library]] for library in libraries)
+        change = statistics.median(after) / statistics.median(before) - 1
+        print(row, summary(before), summary(after), f"{change:+.1%}", sep=" | ")
+
+
+def summary(values: list[float]) -> str:
+    return f"{statistics.median(values):,.0f} ({min(values):,.0f} to {max(values):,.0f})"
+
+
 def failover(trio: Trio, leader: int, fault: signal.Signals) -> float:
     """Return the time from the fault until a follower has a new leader and has completed a command."""
     others = [number for number in range(3) if number != leader]
@@ -172,21 +208,28 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.library", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3)
+    parser.add_argument("--against", metavar="COMMIT")
     parser.add_argument("--member", nargs="+", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.member:
         library, folder, address, *peers = options.member
         arguments = Path(folder), address, peers, Gauges(Path(folder, "gauges"))
+        if library not in {OURS, *PYSYNCOBJ}:  # the folder of another commit
+            assert "raft" not in sys.modules, "this checkout's library would be measured"
+            sys.path.insert(0, library)
         run_pysyncobj(*arguments, **PYSYNCOBJ[library]) if library in PYSYNCOBJ else asyncio.run(run_ours(*arguments))
         return
-    results: dict[str, list[dict[str, float]]] = {library: [] for library in ("raft.Member", *PYSYNCOBJ)}
+    if options.against:
+        compare(options.against, options.rounds, options.seconds)
+        return
+    results: dict[str, list[dict[str, float]]] = {library: [] for library in (OURS, *PYSYNCOBJ)}
     for _ in range(options.rounds):
         for library, rounds in results.items():
             rounds.append(measure(library, options.seconds))
     print("median (range)", *results, sep=" | ")
-    for row in results["raft.Member"][0]:
+    for row in results[OURS][0]:
         columns = [[one[row] for one in rounds] for rounds in results.values()]
-        print(row, *[f"{statistics.median(c):,.0f} ({min(c):,.0f} to {max(c):,.0f})" for c in columns], sep=" | ")
+        print(row, *map(summary, columns), sep=" | ")
 
 
 if __name__ == "__main__":
