@@ -8,6 +8,7 @@
     |   +-- ChangeRefused    another membership change is in progress, or this one is invalid
     +-- Compacted            the entries asked for are no longer in the log
     +-- Stopped              the node was stopped while the caller waited
+    |   +-- Forked           a Member was called in a forked child; it is also a RuntimeError
     +-- DeadlineExceeded     a call on a Member has timed out; it is also a TimeoutError
     +-- Diverged             the state of this Member differs from the majority's, so it refuses commands and reads
     +-- Removed              this Member was removed from its cluster
@@ -52,6 +53,10 @@ class Compacted(RaftError):
 
 
 class Stopped(RaftError):
+    pass
+
+
+class Forked(Stopped, RuntimeError):
     pass
 
 

@@ -353,6 +353,14 @@ class Node(Copyable):
             raise Stopped("the node is not running")
         return self._raw.status()
 
+    def entries_after(self, index: Index) -> list[Entry]:
+        """Return the rest of the log, including entries that are not committed. Raises Stopped, Compacted."""
+        log = self._running().raft.log
+        entries: list[Entry] = []
+        while index + len(entries) < log.last_index:
+            entries += log.entries(index + len(entries) + 1, log.last_index, self._config.core.apply_bytes_max)
+        return entries
+
     @property
     def receiver(self) -> SnapshotReceiver:
         """The receiver to use when the application fetches a snapshot from a member other than the leader."""

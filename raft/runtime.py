@@ -48,7 +48,7 @@ class Runtime:
         executor = self._executor
         if executor is None:
             if self._own_executor is None:
-                self._own_executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raft")
+                self._own_executor = self._new_executor("raft")
             executor = self._own_executor
         return await asyncio.get_running_loop().run_in_executor(executor, function, *args)
 
@@ -66,9 +66,12 @@ class Runtime:
         executor = self._executor
         if executor is None:
             if self._aside is None:
-                self._aside = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raft-snapshots")
+                self._aside = self._new_executor("raft-snapshots")
             executor = self._aside
         return await asyncio.get_running_loop().run_in_executor(executor, function, *args)
+
+    def _new_executor(self, name: str) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
 
     def close(self) -> None:
         """Wait for the last `run`, and shut down the threads that this Runtime has started."""

@@ -133,23 +133,30 @@ class FileStateMachine(StateMachine):
         replace_file(self._file_system, self._path, [data, _DIGEST(data).digest()])
 
     def _load(self) -> None:
+        if saved := self._read():
+            self._applied, self._term, self._installed, state = saved
+            self.restore(state)
+
+    def _read(self) -> tuple[Index, Term, SnapshotMeta | None, bytes] | None:
+        """Return the applied index and term, the installed snapshot and the state that the file holds, if it exists."""
         data = read_file(self._file_system, self._path)
         if data is None:
-            return
+            return None
         end = len(data) - _DIGEST().digest_size
         if end < _HEAD.size or _DIGEST(data[:end]).digest() != data[end:]:
             raise Corrupt(f"{self._path} is corrupt: remove this member, and add it again with an empty directory")
-        magic, number, length, self._applied, self._term, index, term = _HEAD.unpack_from(data)
+        magic, number, length, applied, applied_term, index, term = _HEAD.unpack_from(data)
         if magic != MAGIC or number != FORMAT:
             raise UnknownFormat(f"{self._path} has format {number}; this version knows {FORMAT}")
         begin = _HEAD.size + length
+        installed = None
         if length:
             try:
                 configuration, context = decode_configuration(data[_HEAD.size : begin])
             except MalformedMessage as error:
                 raise Corrupt(f"{self._path}: {error}") from error
-            self._installed = SnapshotMeta(index, term, configuration, context)
-        self.restore(data[begin:end])
+            installed = SnapshotMeta(index, term, configuration, context)
+        return applied, applied_term, installed, data[begin:end]
 
 
 class SmallStateMachine(FileStateMachine):

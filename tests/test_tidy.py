@@ -78,6 +78,7 @@ BANS = [
             "raft/runtime.py",
             "raft/standby_thread.py",  # only Runtime uses it
             "raft/failpoints.py",  # a `sleep` failpoint stalls the real process
+            "raft/member/process.py",  # has the Runtime of a real member
             "raft/member/sync.py",  # runs a real event loop in a thread
             "raft/storage/disk_log.py",  # needs a lock, since save() and compact() may run in threads
             "raft/testing/clocks.py",  # shifts the clocks that a State reads

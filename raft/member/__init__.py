@@ -5,12 +5,16 @@ lifecycle.py  starts the member, runs its background tasks, and stops it
 outbox.py     the commands of local callers, until their results are known
 machine.py    applies each command once, and saves the state at save points
 attributes.py compares and restores a state by attribute, across versions of its class
+failures.py   the errors in `apply` that may be the machine's, until the other members confirm them
+backup.py     the format of a backup
+process.py    threads that outlive the main thread, and what a forked child must close
 directory.py  the member's identity and log on disk
 cluster.py    bootstrap, membership changes by address, and the comparison of digests
 sync.py       SyncMember, the blocking twin
 """
 
 import asyncio
+import copy
 import inspect
 import re
 import warnings
@@ -21,12 +25,15 @@ from pathlib import Path
 from typing import Any, Final, Generic, Self, TypeVar
 
 from raft import timeouts
-from raft.errors import ConfigError, DeadlineExceeded, NotLeader
+from raft.errors import ChangeRefused, ConfigError, DeadlineExceeded, NotLeader
+from raft.member.backup import Backup
 from raft.member.lifecycle import Environment, Lifecycle
+from raft.member.process import DaemonRuntime
 from raft.member.state import State, changes_keys, decode, decode_error, encode
-from raft.runtime import Runtime
 from raft.storage.file_system import OsFileSystem
 from raft.transport.grpc_network import GrpcNetwork, Tls
+from raft.types import NO_NODE
+from raft.values import as_bytes
 
 __all__ = ["Environment", "Member", "S", "T"]
 
@@ -48,6 +55,7 @@ class Member(Generic[S]):
         peers: Iterable[str] = (),
         *,
         join: str | None = None,
+        backup: bytes | None = None,
         listen: str | None = None,
         tls: Tls | None = None,
         election_seconds: float = 1.0,
@@ -64,12 +72,14 @@ class Member(Generic[S]):
         peers = sorted(map(_checked, {address, *peers}))
         if join is not None and (_checked(join) == address or peers != [address]):
             raise ConfigError("`join` must be the address of another member, and excludes `peers`")
+        if join is not None and backup is not None:
+            raise ConfigError("`backup` begins a new cluster, and so excludes `join`")
         if not (election_seconds > 0 and checkpoint_seconds > 0):
             raise ConfigError("election_seconds and checkpoint_seconds must be positive")
         self.address = address
         self._state = state
         environment = environment or Environment(
-            GrpcNetwork(tls, listen and _checked(listen)), OsFileSystem(), Runtime()
+            GrpcNetwork(tls, listen and _checked(listen), DaemonRuntime), OsFileSystem(), DaemonRuntime()
         )
         self._life = Lifecycle(
             state,
@@ -77,6 +87,8 @@ class Member(Generic[S]):
             address,
             peers,
             join=join,
+            listen=listen or address,
+            backup=None if backup is None else Backup.decode(as_bytes(backup)),
             election_seconds=election_seconds,
             checkpoint_seconds=checkpoint_seconds,
             hand_over_if_unfit=hand_over_if_unfit,
@@ -117,15 +129,25 @@ class Member(Generic[S]):
         return sorted(self._life.cluster.roster.members) if self._life.has_started else []
 
     async def execute(
-        self, command: Any, *, timeout: float | None = TIMEOUT, idempotency_key: str | None = None
+        self,
+        command: Any,
+        *,
+        timeout: float | None = TIMEOUT,
+        idempotency_key: str | None = None,
+        term: int | None = None,
     ) -> Any:
-        """Apply `command` once on every member. Return the result of State.apply, or raise its exception."""
+        """Apply `command` once on every member. Return the result of State.apply, or raise its exception.
+
+        With `term`, it is applied before every command of a later leader, or not at all, which raises NotLeader.
+        """
         self._life.check()
+        if term is not None and not self._life.leads(term):
+            raise NotLeader(f"{self.address} is not the leader of term {term!r}, and the command was not applied")
         cluster = self._life.cluster
         outbox = self._life.outbox
         if changes_keys(command, data := encode(command)):
             warnings.warn("JSON turns a key of this command into a string; use str(key) or pairs", stacklevel=2)
-        call = outbox.add(data, b"" if idempotency_key is None else str(idempotency_key).encode())
+        call = outbox.add(data, b"" if idempotency_key is None else str(idempotency_key).encode(), term)
         timer = None
         try:
             if timeout is not None:
@@ -159,6 +181,81 @@ class Member(Generic[S]):
             except TimeoutError:
                 raise self._deadline("the read was not confirmed", False) from None
         return function(self._state)
+
+    async def watch(self, function: Callable[[S], T], *, timeout: float | None = TIMEOUT) -> AsyncIterator[T]:
+        """Yield what `read` returns, and then each different result as this member applies commands.
+
+        Results that come and go while the caller is busy are skipped. `timeout` applies to the first result.
+        """
+        result = await self.read(function, timeout=timeout)
+        machine = self._life.machine
+        while True:
+            index = machine.applied_index
+            previous = copy.deepcopy(result)  # the state or the caller may change the result in place
+            yield result
+            self._life.check()
+            # Comparing the index keeps a result that equals nothing, such as NaN, from being yielded without end.
+            while (
+                machine.applied_index == index
+                or machine.failures.doubted
+                or (result := function(self._state)) == previous
+            ):
+                await self._life.wait_state_changed()
+
+    async def backup(self, *, timeout: float | None = TIMEOUT, stale: bool = False) -> bytes:
+        """Return bytes from which a new cluster can begin. They include every command that has completed anywhere.
+
+        With `stale`, no quorum is needed, and they include every command in this member's log, committed or not.
+        """
+        await self.read(lambda _: None, timeout=timeout, stale=stale)
+        cluster = self._life.cluster
+        if not cluster.is_running or not cluster.node.last_index:
+            raise ConfigError(f"{self.address} has not received the state of a cluster, so it has nothing to back up")
+        index, _, snapshot = await self._life.machine.latest_sound_state()
+        status = cluster.node.status()
+        entries = [entry for entry in cluster.node.entries_after(index) if stale or entry.index <= status.commit]
+        return Backup(status.term, snapshot, entries).encode()
+
+    async def status(self) -> dict[str, Any]:
+        """Return this member's view of the cluster as JSON values, at once. raft/README.md lists the keys."""
+        self._life.check(needs_state=False)
+        cluster = self._life.cluster
+        machine = self._life.machine
+        status = cluster.node.status() if cluster.is_running else None
+        return {
+            "address": self.address,
+            "role": status.role.name.lower() if status else "starting",
+            "term": status.term if status else 0,
+            "leader": self.leader,
+            "last_index": status.last_index if status else 0,
+            "commit_index": status.commit if status else 0,
+            "applied_index": machine.applied_index,
+            "members": cluster.member_statuses() if status else {},
+            "problems": [*filter(None, [machine.divergence]), *cluster.obstacles("")],
+        }
+
+    async def transfer_leadership(self, to: str | None = None, *, timeout: float | None = TIMEOUT) -> None:
+        """If this member leads, hand over to `to` or to the most up-to-date voter. Wait until another member leads.
+
+        Raises ChangeRefused if that voter is not reachable, and NotLeader if a third member leads instead of `to`.
+        """
+        try:
+            async with timeouts.timeout(timeout):
+                cluster = await self._life.ready()
+                while not self.leader or (self.is_leader and to != self.address):
+                    self._life.check(needs_state=False)
+                    if not self.is_leader:
+                        await self._life.wait_changed()
+                        continue
+                    target = cluster.roster.members.get(to or "", NO_NODE)
+                    voters = cluster.transport.connected().intersection(cluster.node.status().configuration.voters)
+                    if not voters or (to is not None and target not in voters):
+                        raise ChangeRefused(f"{to} is not a reachable voter" if to else "no other voter is reachable")
+                    await cluster.node.transfer_leadership(target)
+        except TimeoutError:
+            raise self._deadline("no other member has taken over", True) from None
+        if to is not None and self.leader != to:
+            raise NotLeader(f"the leader is {self.leader}, and only it can hand over to {to}")
 
     async def add(self, address: str, *, timeout: float | None = 60.0) -> None:
         """Add the member that was started at `address`, and wait until it has caught up and votes."""
@@ -216,6 +313,8 @@ class Member(Generic[S]):
         node = (await self._life.ready()).node
         await node.wait_applied(await node.read_index())
         self._life.check()
+        while self._life.machine.failures.doubted:
+            await self._life.wait_state_changed()
 
     def _deadline(self, what: str, outcome_unknown: bool, address: str = "") -> DeadlineExceeded:
         cluster = self._life.cluster

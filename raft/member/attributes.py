@@ -15,6 +15,7 @@ Hashes: TypeAlias = dict[str, str]  # by attribute; the entry VERSION lists the 
 VERSION: Final = ""
 UNUSED: Final = ""  # stands for the hash of a dropped attribute that no command has changed
 ADDED: Final = "+"  # precedes the hash of an attribute that an upgrade has added, and a command has changed
+UNSTABLE_DUMP: Final = "equal states have different dumps, as with a set or pickle, so sort them or override `digest`"
 
 
 def hashed(data: bytes) -> str:
@@ -117,7 +118,7 @@ def differences(own: Hashes, other: Hashes) -> str:
     names = own.keys() | other.keys() if is_same_version else own.keys() & other.keys()
     differing = sorted(name for name in names - {VERSION} if _differs(name, own, other))
     if differing:
-        return f"`apply` is not deterministic, or an upgrade has changed its effect on {differing}"
+        return f"{UNSTABLE_DUMP}; or `apply` is not deterministic, or an upgrade has changed its effect on {differing}"
     return ""
 
 

@@ -13,13 +13,15 @@ from typing import Any, Final, TypeVar, final
 
 from raft import timeouts
 from raft.changes import Configurations
+from raft.core.membership import encode_configuration
 from raft.errors import ChangeRefused, ConfigError, PeerRefused, ProposalDropped, Removed, Stopped
-from raft.member.attributes import Hashes, differences
+from raft.member.attributes import UNSTABLE_DUMP, Hashes, differences
 from raft.member.directory import Directory
+from raft.member.failures import Position
 from raft.member.machine import Machine
 from raft.node import Node
 from raft.transport.base import Network, Transport
-from raft.types import NO_NODE, ConfigurationChange, NodeId, Role
+from raft.types import NO_NODE, Configuration, ConfigurationChange, Entry, EntryKind, NodeId, Role
 
 logger = logging.getLogger("raft.member")
 
@@ -28,6 +30,9 @@ T = TypeVar("T")
 REMOVED_MAX: Final = 100
 LAG_ENTRIES_MAX: Final = 100  # a learner that lags more is not promoted, because it could hold up commits
 CALL_SECONDS_MIN: Final = 2.0
+# The version of a cluster's first roster. Release 0.6 begins with 1, and at the sight of 1 its members assume that
+# their own state is the first state. No later roster of its clusters reaches this number.
+FIRST_VERSION: Final = 1 << 32
 
 
 @dataclass
@@ -53,6 +58,10 @@ class Report:
     digests: list[tuple[int, str]]
     hashes: dict[str, Hashes] = field(default_factory=dict)  # by digest
     unreachable: dict[str, str] = field(default_factory=dict)  # why the member cannot reach these addresses
+    origin: str = ""  # the checksum of the backup from which the member began
+    applied: int = 0
+    failures: list[Position] | None = None  # release 0.6 reports none
+    lags: dict[str, int] = field(default_factory=dict)  # from a leader: the committed entries that each member lacks
 
 
 def contradiction(own: tuple[str, Hashes | None], other: tuple[str, Hashes | None]) -> str:
@@ -61,7 +70,7 @@ def contradiction(own: tuple[str, Hashes | None], other: tuple[str, Hashes | Non
         return ""
     if own[1] and other[1]:
         return differences(own[1], other[1])
-    return "`apply` is not deterministic, or an upgrade has changed the dump and `digest` does not hide that"
+    return f"{UNSTABLE_DUMP}; or `apply` is not deterministic, or an upgrade has changed the dump"
 
 
 def _parse(kind: type[T], fields: dict[str, Any]) -> T:
@@ -102,6 +111,8 @@ class Cluster:
         self._strangers: set[str] = set()
         self._differing: list[str] = []
         self._diverged_at = 0
+        self._agreed_at = 0  # the latest save point at which a majority is known to have this member's state
+        self._contacts: dict[NodeId, float] = {}  # when each member last reported, on the event loop's clock
         self._seeds = {self._own.address, *peers, join or self._own.address}
 
     @property
@@ -114,13 +125,41 @@ class Cluster:
         return {node_id: address for table in tables for address, node_id in table.items()}
 
     def obstacles(self, address: str) -> list[str]:
-        """Describe what this member cannot reach, and who cannot reach this member or `address`."""
-        return [f"{target} is unreachable: {why}" for target, why in self.unreachable.items()] + [
+        """Describe what this member cannot reach, who cannot reach this member or `address`, and any doubt."""
+        failures = self._machine.failures
+        is_waiting = failures.doubted and not self._machine.divergence
+        own = [f"{failures.cause}, which the others have not confirmed"] if is_waiting else []
+        own += [f"{target} is unreachable: {why}" for target, why in self.unreachable.items()]
+        return own + [
             f"{target} is unreachable from {source}: {why}"
             for source, report in self._reports.items()
             for target, why in report.unreachable.items()
             if target in {address, self._own.address} and target not in self.unreachable
         ]
+
+    def member_statuses(self) -> dict[str, dict[str, Any]]:
+        now = asyncio.get_running_loop().time()
+        contacts = self._contacts | {self._own.node_id: now}
+        voters = self.node.status().configuration.voters
+        leader = self._reports.get(self.leader or "")
+        lags = self._lags() or (leader.lags if leader else {})
+        return {
+            address: {
+                "is_voter": node_id in voters,
+                "lag": lags.get(address),
+                "last_contact": round(now - contacts[node_id], 3) if node_id in contacts else None,
+            }
+            for address, node_id in sorted(self.roster.members.items())
+        }
+
+    def _lags(self) -> dict[str, int]:
+        """On the leader, return how many committed entries each member lacks."""
+        status = self.node.status()
+        return {
+            address: max(status.commit - status.progress[node_id].match_index, 0)
+            for address, node_id in self.roster.members.items()
+            if node_id in status.progress
+        }
 
     def on_configuration(self, configurations: Configurations) -> None:
         self.roster = _parse(Roster, json.loads(configurations[-1][2] or b"{}"))
@@ -161,6 +200,12 @@ class Cluster:
             )
             report.hashes = self._machine.hashes
             report.unreachable = self._candidate | self.unreachable
+            report.origin = self._directory.origin
+            report.applied = self._machine.applied_index
+            report.failures = self._machine.failures.recent
+            report.lags = self._lags() if self.is_running else {}
+            if self._machine.failures.is_refuted:  # a state that is known to be wrong must not outvote another
+                report.digests = []
             return asdict(report)
         try:
             return self.is_running and cluster_id == own.cluster_id and await self._change(method, address, node_id)
@@ -190,6 +235,7 @@ class Cluster:
             return None
         self.unreachable.pop(address, None)
         self._candidate.pop(address, None)
+        self._contacts[fields["node_id"]] = asyncio.get_running_loop().time()
         return _parse(Report, fields | {"roster": _parse(Roster, fields["roster"])})
 
     async def survey(self) -> dict[str, Report]:
@@ -224,18 +270,52 @@ class Cluster:
         if len(clusters) > 1:
             raise ConfigError(f"the members at {', '.join(reports)} belong to different clusters")
         if clusters:
-            # Each initial member writes the first entry itself, so that any majority of them can elect a leader.
-            first = self._reported if self._reported.version == 1 else Roster()
-            self._directory.begin(clusters.pop(), list(first.members.values()), first.encoded())
+            # Each first member saves the first state itself, so that any majority of them can elect a leader.
+            first = self._reported
+            is_first = first.version in {1, FIRST_VERSION} and self._own.node_id in first.members.values()
+            has_state = is_first and any(one.roster == first and self._begins_alike(one) for one in reports.values())
+            if self._directory.origin and not has_state:
+                raise ConfigError("`backup` begins a new cluster, but the peers have one; stop them, or omit `backup`")
+            await self._begin(clusters.pop(), first if has_state else None)
         elif not self._join:
             for address, report in reports.items():
                 if (report.address, report.peers) != (address, self._peers):
                     mine = f"but {self._own.address} knows it as {address} and has the peers {self._peers}"
                     raise ConfigError(f"{report.address} has the peers {report.peers}, {mine}")
+                if not self._begins_alike(report):
+                    raise ConfigError(
+                        f"{address} and {self._own.address} would begin the cluster with different states or dumps. "
+                        "Give all first members the same state or `backup`, or start one alone and let the rest `join`"
+                    )
             if may_bootstrap and self._own.address == self._peers[0] and reports.keys() == self._seeds:
-                roster = Roster(1, {address: report.node_id for address, report in reports.items()})
-                self._directory.begin(new_cluster_id, list(roster.members.values()), roster.encoded())
+                members = {address: report.node_id for address, report in reports.items()}
+                await self._begin(new_cluster_id, Roster(FIRST_VERSION, members))
         return bool(self._own.cluster_id)
+
+    def _begins_alike(self, report: Report) -> bool:
+        """Return whether a member begins from the same backup and with the same state, as far as digests can tell."""
+        machine = self._machine
+        if report.origin != self._directory.origin:
+            return False
+        if not (machine.digests and report.digests):
+            return True
+        (_, own), (index, other) = machine.digests[0], report.digests[0]
+        return index == 1 and not contradiction((own, machine.hashes.get(own)), (other, report.hashes.get(other)))
+
+    async def _begin(self, cluster_id: int, roster: Roster | None) -> None:
+        """Enter a cluster, as one of its first members if `roster` is given.
+
+        Their logs begin after the first entry, so every other member needs a snapshot, which brings the first state.
+        """
+        first = None
+        if roster is not None:
+            configuration = encode_configuration(Configuration([*roster.members.values()]), roster.encoded())
+            first = Entry(1, 1, configuration, EntryKind.CONFIGURATION)
+        self._directory.begin_log(first)
+        await self._machine.begin(first)
+        self.roster = roster or Roster()  # reported together with the cluster's ID, before the node has started
+        self._own.cluster_id = cluster_id
+        self._directory.save_identity()
 
     # Membership changes
 
@@ -313,7 +393,24 @@ class Cluster:
 
     # Digests
 
-    def compare_digests(self, reports: Iterable[Report]) -> bool:
+    def compare_states(self, reports: Iterable[Report]) -> bool:
+        """Decide whether this member may serve its state. Return whether it should leave the lead to another."""
+        machine = self._machine
+        failures = machine.failures
+        voters = self.node.status().configuration.voters
+        reports = [report for report in reports if report.node_id in voters]
+        is_outvoted = not failures.is_refuted and self._compare_digests(reports)
+        if failures.doubted:
+            others = [(report.applied, report.failures) for report in reports if report.failures is not None]
+            failures.compare(others, self._agreed_at)
+            if not failures.doubted:  # a leader then proposes another save point, at which the state is saved
+                machine.save_point_index = machine.saved_index
+            machine.resolve_calls()
+        if failures.doubted and (failures.is_refuted or is_outvoted):
+            machine.divergence = failures.cause if failures.is_refuted else f"{failures.cause}; restart this member"
+        return is_outvoted or failures.is_refuted
+
+    def _compare_digests(self, reports: Iterable[Report]) -> bool:
         """Compare the members' state digests at their latest common save point, and set `Machine.divergence`. Return
         whether a majority agrees on a digest that differs from ours.
         """
@@ -321,7 +418,6 @@ class Cluster:
         tables = {
             report.address: {index: (digest, report.hashes.get(digest)) for index, digest in report.digests}
             for report in reports
-            if report.node_id in voters
         }
         for index, own in reversed(self._machine.digests):
             digests = {address: table[index] for address, table in tables.items() if index in table}
@@ -334,6 +430,7 @@ class Cluster:
                 )
             if 2 * (len(digests) - len(differing)) > len(voters) and index >= self._diverged_at:
                 self._machine.divergence = ""
+                self._agreed_at = index
                 return False
             if differing and 2 * len(differing) >= len(voters):
                 self._diverged_at = max(index, self._diverged_at)

@@ -1,5 +1,7 @@
 """A member's directory: `identity.json`, the `log` folder, and the `state` file of its latest save point.
 
+A member that began from a backup also has the file `origin`, with that backup's checksum.
+
 The node ID is random and exists only here. A member that has lost its directory is therefore a different node, and
 cannot vote a second time or deny entries that it has acknowledged.
 """
@@ -9,13 +11,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, final
 
-from raft.core.membership import decode_configuration, encode_configuration
+from raft.core.membership import decode_configuration
 from raft.core.ports import Loaded, Rng
 from raft.errors import ConfigError, Corrupt, LostEntries, UnknownFormat
+from raft.member.backup import Backup
 from raft.storage.file_system import FileSystem
 from raft.storage.segmented import SegmentedStorage
 from raft.storage.small_files import read_file, replace_file
-from raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, NodeId
+from raft.types import NO_NODE, Configuration, Entry, HardState, NodeId
 
 FORMAT: Final = 1
 _ADVICE: Final = "call remove({!r}) at another member, then `join` with an empty directory"
@@ -33,7 +36,9 @@ class Identity:
 
 @final
 class Directory:
-    def __init__(self, path: Path, address: str, files: FileSystem, rng: Rng, segment_bytes: int) -> None:
+    def __init__(
+        self, path: Path, address: str, files: FileSystem, rng: Rng, segment_bytes: int, backup: Backup | None = None
+    ) -> None:
         """Lock and check the directory. Raises StorageError, LostEntries, ConfigError."""
         self.path = path
         self.files = files
@@ -44,6 +49,10 @@ class Directory:
             self.loaded = self.log.load()
             self.identity = self._read_identity() or Identity(address, rng.below(2**63 - 1) + 1)
             self._check(address)
+            self.origin = self._read_origin(backup)
+            self._first_term = backup.term if backup else 1
+            if not self.identity.cluster_id and self.loaded.hard_state.term and "state" in files.names(path):
+                files.unlink(path / "state")  # a crash has interrupted the beginning of a cluster
             self.identity.starts += 1
             self.save_identity()
         except BaseException:
@@ -64,6 +73,15 @@ class Directory:
         except (ValueError, KeyError, TypeError) as error:
             raise Corrupt(f"{path} is corrupt ({error!r}): {self.advice}") from error
 
+    def _read_origin(self, backup: Backup | None) -> str:
+        """Return the checksum of the backup from which this member has begun or will begin, or an empty string."""
+        if not self.identity.cluster_id:
+            return backup.checksum if backup else ""
+        origin = (read_file(self.files, self.path / "origin") or b"").decode(errors="replace")
+        if backup and backup.checksum != origin:
+            raise ConfigError(f"{self.path} did not begin from this `backup`, which needs an empty directory")
+        return origin
+
     def _check(self, address: str) -> None:
         identity = self.identity
         if identity.has_lost_entries or (identity.cluster_id and not self.loaded.hard_state.term):
@@ -81,11 +99,12 @@ class Directory:
     def save_identity(self) -> None:
         replace_file(self.files, self.path / "identity.json", [json.dumps(asdict(self.identity)).encode()])
 
-    def begin(self, cluster_id: int, voters: list[NodeId], context: bytes) -> None:
-        """Start the log. If the cluster's first voters are given, they become the first entry."""
-        first = Entry(1, 1, encode_configuration(Configuration(voters), context), EntryKind.CONFIGURATION)
-        self.loaded = Loaded(HardState(1, NO_NODE, 0), Configuration(()), [first] if voters else [])
-        self.log.reset(0, 0, self.loaded.configuration)
-        self.log.save(self.loaded.hard_state, [first] if voters else [], True)
-        self.identity.cluster_id = cluster_id
-        self.save_identity()
+    def begin_log(self, first: Entry | None) -> None:
+        """Start the log after the cluster's first entry, or empty. It counts once the identity has a cluster ID."""
+        index = first.index if first else 0
+        configuration, context = decode_configuration(first.data) if first else (Configuration(()), b"")
+        self.loaded = Loaded(HardState(self._first_term, NO_NODE, index), configuration, [], context)
+        self.log.reset(index, first.term if first else 0, configuration, context)
+        self.log.save(self.loaded.hard_state, [], True)
+        if self.origin or "origin" in self.files.names(self.path):
+            replace_file(self.files, self.path / "origin", [self.origin.encode()])

@@ -10,16 +10,18 @@ from weakref import WeakValueDictionary
 from raft import timeouts
 from raft.config import MIB, Config, NodeConfig
 from raft.core.status import Status
-from raft.errors import ConfigError, Corrupt, Diverged, LostEntries, Stopped
+from raft.errors import ConfigError, Corrupt, Diverged, Forked, LostEntries, Stopped
+from raft.member.backup import Backup
 from raft.member.cluster import Cluster
 from raft.member.directory import Directory
 from raft.member.machine import Machine
 from raft.member.outbox import SAVE_POINT, Outbox
+from raft.member.process import kept_from_children, process_id
 from raft.member.state import State, encode
 from raft.node import Node
 from raft.runtime import Runtime
 from raft.storage.directory import SEGMENT_BYTES
-from raft.storage.file_system import FileSystem
+from raft.storage.file_system import FileSystem, OsFileSystem
 from raft.transport.base import Network
 from raft.types import Role
 
@@ -29,6 +31,7 @@ ELECTION_TICKS: Final = 10
 # Wait this long before bootstrapping, so that an existing cluster that lists this address can contact us first.
 BOOTSTRAP_TICKS: Final = 25
 SAVE_POINT_BYTES_PER_SECOND: Final = MIB  # a larger state is saved less often, to limit the time spent on saving
+UNKNOWN: Final = "; the outcome of the command is unknown"
 
 _used: Final[WeakValueDictionary[int, State]] = WeakValueDictionary()
 
@@ -54,6 +57,8 @@ class Lifecycle:
         peers: list[str],
         *,
         join: str | None,
+        listen: str,
+        backup: Backup | None,
         election_seconds: float,
         checkpoint_seconds: float,
         hand_over_if_unfit: bool,
@@ -65,6 +70,9 @@ class Lifecycle:
         self._state = state
         self._path = path
         self._peers = peers
+        self._listen = listen
+        self._backup = backup
+        self._process = 0  # the ID of the process that has started the member
         self._election_seconds = election_seconds
         self._save_point_seconds = checkpoint_seconds
         self._hand_over_if_unfit = hand_over_if_unfit
@@ -82,12 +90,17 @@ class Lifecycle:
             cleanup.push_async_callback(self._network.close)
             cleanup.callback(self._runtime.close)
             self.directory = directory = Directory(
-                self._path, self.address, self._files, self._runtime.rng, self._segment_bytes
+                self._path, self.address, self._files, self._runtime.rng, self._segment_bytes, self._backup
             )
             cleanup.callback(directory.log.close)
+            if isinstance(self._files, OsFileSystem):
+                cleanup.enter_context(kept_from_children(self._path / "log" / "LOCK", self._listen))
             self.outbox = Outbox(directory.identity.node_id, directory.session)
+            self.outbox.leads = self.leads
             self.machine = Machine(self._state, self.outbox, self._path / "state", self._files, self._runtime)
-            if self.machine.applied_index < directory.log.first_index - 1:
+            if not directory.identity.cluster_id:
+                await self.machine.propose_first_state(self._backup)
+            elif self.machine.applied_index < directory.log.first_index - 1:
                 raise Corrupt(f"{self._path / 'state'} is missing or outdated: {directory.advice}")
             self.cluster = Cluster(
                 directory, self.machine, self._network, self._peers, self.join, self._election_seconds
@@ -103,10 +116,13 @@ class Lifecycle:
             else:
                 await self._start_node()
             _used[id(self._state)] = self._state
+            self._backup = None
+            self._process = process_id()
             self._runner = asyncio.create_task(self._run(cleanup.pop_all()))
 
     async def stop(self) -> None:
         """Hand over the leadership, and wait until everything is released."""
+        self._check_process()
         try:
             if self.is_leader and self.cluster.transport.connected():
                 await self.cluster.node.transfer_leadership()
@@ -116,6 +132,7 @@ class Lifecycle:
             await asyncio.shield(self._runner)
 
     async def wait_stopped(self) -> None:
+        self._check_process()
         if self._runner is not None:
             await asyncio.shield(self._runner)
         if self._error is not None:
@@ -172,8 +189,9 @@ class Lifecycle:
             finally:
                 self._stopping.set()
                 self._changed.set()
+                self.machine.changed.set()
                 for sequence in self.outbox.waiting:
-                    self.outbox.resolve(sequence, self.stopped("; the outcome of the command is unknown"))
+                    self.outbox.resolve(sequence, self.stopped(UNKNOWN))
                 tasks += filter(None, [self.machine.digesting])
                 for task in tasks:
                     task.cancel()
@@ -187,6 +205,7 @@ class Lifecycle:
     def _on_change(self, status: Status) -> None:
         self.cluster.link()
         self.outbox.resend()
+        self.outbox.refuse_bound(applied_term=0)
         self._changed.set()
         self.cluster.node.wake()
 
@@ -220,6 +239,8 @@ class Lifecycle:
             ):
                 save_point_at = now()
                 self.outbox.put(SAVE_POINT)
+            elif self._needs_comparison():
+                self.outbox.put(SAVE_POINT)
             cluster.node.wake()
             if machine.saved_index > saved:  # keep the entries since the previous save point for members that lag
                 previous = saved
@@ -227,18 +248,32 @@ class Lifecycle:
                 with suppress(Stopped):  # if the node has failed, the next `wait_failed` returns the cause
                     await cluster.node.compact(previous)
 
+    def _needs_comparison(self) -> bool:
+        """Return whether the state is in doubt, and no save point has come since, or is queued."""
+        doubted = self.machine.failures.doubted
+        if not doubted or self.machine.failures.is_refuted or len(self.outbox):
+            return False
+        return self.machine.save_point_index < doubted[-1][0]
+
     async def _survey(self) -> None:
         cluster = await self.ready()
         own = self.outbox.node_id
         while True:
             reports = await cluster.survey()
             cluster.link()
-            if cluster.compare_digests(reports.values()):
+            is_worse = cluster.compare_states(reports.values())
+            if self.machine.divergence:
+                self.machine.changed.set()
+                for sequence in self.outbox.waiting if self.machine.failures.doubted else ():
+                    self.outbox.resolve(sequence, Diverged(self.machine.divergence + UNKNOWN))
+            if is_worse:
                 await cluster.node.transfer_leadership()  # a diverged member must not lead and send snapshots
             is_joining = self.join is not None and own not in cluster.node.status().configuration.voters
             if is_joining and own not in cluster.roster.removed.values():
                 await cluster.request("add", self.address)
-            await asyncio.sleep(self._election_seconds if self.leader and not is_joining else 2 * self.tick_seconds)
+            is_in_doubt = self.machine.failures.doubted and not self.machine.divergence
+            is_settled = self.leader and not is_joining and not is_in_doubt
+            await asyncio.sleep(self._election_seconds if is_settled else 2 * self.tick_seconds)
 
     # For the methods of Member
 
@@ -255,6 +290,8 @@ class Lifecycle:
         return self.leader == self.address
 
     def leads(self, term: int) -> bool:
+        if not self.cluster.is_running:
+            return False
         status = self.cluster.node.status()
         return (status.role, status.term) == (Role.LEADER, term) and not self._stopping.is_set()
 
@@ -262,6 +299,13 @@ class Lifecycle:
         """Wait until the result of `leads` may have changed."""
         self._changed.clear()
         await self._changed.wait()
+
+    async def wait_state_changed(self) -> None:
+        """Wait until the state may have changed. Raises Stopped, Diverged."""
+        self.check()
+        self.machine.changed.clear()
+        await self.machine.changed.wait()
+        self.check()
 
     async def ready(self) -> Cluster:
         """Wait until the member has found its cluster."""
@@ -272,10 +316,15 @@ class Lifecycle:
             await asyncio.sleep(self.tick_seconds)
 
     def check(self, needs_state: bool = True) -> None:
+        self._check_process()
         if self._runner is None or self._stopping.is_set():
             raise self.stopped()
         if needs_state and self.machine.divergence:
             raise Diverged(self.machine.divergence)
+
+    def _check_process(self) -> None:
+        if self._process and self._process != process_id():
+            raise Forked(f"{self.address} runs in the parent process, and cannot be called after a fork")
 
     def stopped(self, note: str = "") -> Stopped:
         error = Stopped(f"{self.address} is not running{f' ({self._error})' if self._error else ''}{note}")

@@ -10,21 +10,24 @@ import logging
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, final
 
 from raft.config import MIB
 from raft.core.membership import decode_configuration
-from raft.errors import Diverged, UnknownFormat
+from raft.errors import Diverged, RaftError, UnknownFormat
 from raft.member.attributes import Attributes, Hashes, hashed
+from raft.member.backup import Backup
+from raft.member.failures import Failures, is_of_the_machine
 from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, Outbox, record, records
 from raft.member.state import State, changes_keys, decode, encode, encode_error
 from raft.runtime import Runtime
-from raft.snapshot import SnapshotReader
+from raft.snapshot import MemorySnapshot, SnapshotReader
 from raft.state_machine import FileStateMachine
 from raft.storage.file_system import FileSystem
-from raft.types import NO_NODE, Entry, EntryKind, NodeId
+from raft.types import NO_NODE, Entry, EntryKind, Index, NodeId, Term
 
 logger = logging.getLogger("raft.member")
 
@@ -58,6 +61,8 @@ class Machine(FileStateMachine):
         self._has_warned_of_keys = False
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
+        self.failures = Failures([])
+        self.changed = asyncio.Event()  # set when the state may have changed, or whether it may be served
         self.dump_bytes = 0
         # Maps each idempotency key to a record of the command's CRC, the key and the outcome.
         self._keyed: OrderedDict[bytes, bytes] = OrderedDict()
@@ -73,6 +78,31 @@ class Machine(FileStateMachine):
         super().__init__(path, state_bytes_max=STATE_BYTES_MAX, file_system=files)
         self.saved_index = self.save_point_index = self.applied_index
 
+    async def propose_first_state(self, backup: Backup | None) -> None:
+        """Hash the state with which this member would begin a cluster, as the save point of the first entry."""
+        if backup is not None:
+            self.restore(backup.snapshot)
+            await self.apply([entry for entry in backup.entries if entry.data != SAVE_POINT])
+            # Only the state and the idempotency keys carry over. The digests will show if a failure was the machine's.
+            self.sessions = {}
+            self.context = "{}"
+            self.digests = []
+            self.failures = Failures([])
+            self._applied = 0
+        with suppress(Exception):  # a digest need not work before the first command
+            digest, hashes = await self._runtime.run_aside(self.capture()[1])
+            self.digests = [(1, digest)]
+            self.hashes = {digest: hashes} if hashes else {}
+
+    async def begin(self, first: Entry | None) -> None:
+        """Save the first state as the effect of the `first` entry. Without one, the leader will send the state."""
+        if first is None:
+            self.digests = []
+        else:
+            await self.apply([first])
+            await self._runtime.run_aside(self._store, self.dump())
+            self.saved_index = self.save_point_index = first.index
+
     async def apply(self, entries: list[Entry]) -> None:
         clock = self._runtime.clock
         yield_at = clock() + SLICE_NS
@@ -86,7 +116,9 @@ class Machine(FileStateMachine):
                 for sequence, key, command in records(entry.data, BATCH.size):
                     if sequence >= session.floor and sequence not in session.outcomes:
                         session.outcomes[sequence], error = self._run_keyed(key, command) if key else self._run(command)
-                        if is_own:
+                        if error is not None and is_of_the_machine(error):
+                            self.failures.add(entry.index, sequence, error)
+                        if is_own and not self.failures.doubted:
                             self._outbox.resolve(sequence, session.outcomes[sequence] if error is None else error)
                     if clock() > yield_at:
                         # A snapshot taken during this pause includes only some of the entry's commands. The session
@@ -94,9 +126,23 @@ class Machine(FileStateMachine):
                         await asyncio.sleep(0)
                         yield_at = clock() + SLICE_NS
             self._applied = entry.index
-            self._term = entry.term
+            if entry.term != self._term:
+                self._term = entry.term
+                self.resolve_calls()
             if entry.data == SAVE_POINT:
                 await self._save_point()
+        self.changed.set()
+
+    def resolve_calls(self) -> None:
+        """Give the local callers every outcome that the state holds for them, unless the state is in doubt."""
+        self.changed.set()
+        if self.failures.doubted:
+            return
+        session = self.sessions.get(self._outbox.node_id)
+        if session is not None and session.number == self._outbox.session:
+            for sequence, outcome in session.outcomes.items():
+                self._outbox.resolve(sequence, outcome)
+        self._outbox.refuse_bound(self._term)
 
     def _session(self, entry: Entry) -> Session | None:
         """Return the session of a batch, or None if its sender is not a member or has restarted since."""
@@ -161,13 +207,14 @@ class Machine(FileStateMachine):
         try:
             dump, compute, is_slow = self.capture()
         except Exception as error:  # nothing is lost, since the log is kept
-            logger.exception("the state cannot be saved, so the log grows and no member can catch up by a snapshot")
+            logger.exception("the state cannot be saved, so the log grows")
             self.save_error = error
             return
         if not is_slow:
             await self._add_digest(self._applied, compute)
-        await self._runtime.run_aside(self._store, self._with_sessions(dump))
-        self.saved_index = self._applied
+        if not self.failures.doubted:
+            await self._runtime.run_aside(self._store, self._with_sessions(dump))
+            self.saved_index = self._applied
         if self.dump_bytes > STATE_BYTES_MAX:
             logger.error("the state exceeds %d MiB, so no member can catch up by a snapshot", STATE_BYTES_MAX // MIB)
         if is_slow:
@@ -196,7 +243,18 @@ class Machine(FileStateMachine):
     async def take_snapshot(self) -> SnapshotReader:
         if self.divergence:
             raise Diverged(self.divergence)
-        return await super().take_snapshot()
+        return MemorySnapshot(*await self.latest_sound_state())
+
+    async def latest_sound_state(self) -> tuple[Index, Term, bytes]:
+        """Serialize the state, or read the saved one if it is in doubt or its dump fails, as a save point logs."""
+        if not self.failures.doubted:
+            with suppress(Exception):
+                return self._applied, self._term, self.dump()
+        saved = await self._runtime.run_aside(self._read)
+        if saved is None:
+            raise RaftError("the state is in doubt or cannot be dumped, and it has never been saved")
+        index, term, _, state = saved
+        return index, term, state
 
     def dump(self) -> bytes:
         return self._with_sessions(encode(self._state.dump()))
@@ -209,7 +267,8 @@ class Machine(FileStateMachine):
             outcomes = b"".join([record(sequence, b"", outcome) for sequence, outcome in session.outcomes.items()])
             parts.append(record(node_id, b"%d %d" % (session.number, session.floor), outcomes))
         # Earlier releases take the last record for the session of a member that does not exist, and so ignore it.
-        tables = json.dumps({"hashes": self.hashes, "layout": self._attributes.layout()}).encode()
+        fields = {"hashes": self.hashes, "layout": self._attributes.layout(), "failures": self.failures.recent}
+        tables = json.dumps(fields).encode()
         extras = [record(0, b"", tables), *[record(1, key, details) for key, details in self._details.items()]]
         parts.append(record(NO_NODE, EXTRAS, b"".join(extras)))
         self.dump_bytes = sum(map(len, parts))
@@ -225,11 +284,12 @@ class Machine(FileStateMachine):
         self._details_bytes = sum(map(len, self._details.values()))
         found: dict[str, Any] = json.loads(extras)
         self.hashes = found.get("hashes", {})
+        if self.failures.is_refuted:
+            self.divergence = ""
+        self.failures = Failures(found.get("failures", []))
         self._attributes.restore(decode(dump), found.get("layout"))
         self.sessions = {}
         for node_id, numbers, outcomes in sessions:
             number, floor = map(int, numbers.split())
             self.sessions[node_id] = Session(number, floor, {sequence: one for sequence, _, one in records(outcomes)})
-            if (node_id, number) == (self._outbox.node_id, self._outbox.session):
-                for sequence, outcome in self.sessions[node_id].outcomes.items():
-                    self._outbox.resolve(sequence, outcome)
+        self.resolve_calls()

@@ -9,13 +9,16 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import Any, Generic, Self
 
+from raft.errors import Forked
 from raft.member import Member, S, T
+from raft.member.process import DaemonExecutor
 
 
 @functools.cache
 def _loop(process: int) -> asyncio.AbstractEventLoop:
     """Return the event loop that all SyncMembers in a process share. grpc.aio does not support multiple loops."""
     loop = asyncio.new_event_loop()
+    loop.set_default_executor(DaemonExecutor("raft resolver"))
 
     def run() -> None:
         while True:
@@ -44,11 +47,17 @@ class SyncMember(Generic[S]):
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        if os.getpid() != self._process or asyncio._get_running_loop() is self._loop:
+    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        if os.getpid() != self._process:
             work.close()
-            raise RuntimeError("a SyncMember cannot be called after a fork, or from within `apply` or a read")
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+            raise Forked(f"{self.address} belongs to the parent process, and cannot be called after a fork")
+        if asyncio._get_running_loop() is self._loop:
+            work.close()
+            raise RuntimeError("a SyncMember cannot be called from within `apply` or a read")
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        future = self._submit(work)
         try:
             return future.result()
         finally:
@@ -73,11 +82,29 @@ class SyncMember(Generic[S]):
     is_leader = property(lambda self: self._get("is_leader"))
     members = property(lambda self: self._get("members"))
 
-    def execute(self, command: Any, **options: Any) -> Any:
-        return self._run(self._member.execute(command, **options))
+    def execute(self, command: Any, *, term: int | None = None, **options: Any) -> Any:
+        return self._run(self._member.execute(command, term=term, **options))
 
     def read(self, function: Callable[[S], T], **options: Any) -> T:
         return self._run(self._member.read(function, **options))
+
+    def watch(self, function: Callable[[S], T], **options: Any) -> Iterator[T]:
+        results = self._member.watch(function, **options)
+
+        async def next_result() -> T:
+            return await anext(results)
+
+        while True:
+            yield self._run(next_result())
+
+    def backup(self, **options: Any) -> bytes:
+        return self._run(self._member.backup(**options))
+
+    def status(self) -> dict[str, Any]:
+        return self._run(self._member.status())
+
+    def transfer_leadership(self, to: str | None = None, **options: Any) -> None:
+        self._run(self._member.transfer_leadership(to, **options))
 
     def add(self, address: str, **options: Any) -> None:
         self._run(self._member.add(address, **options))
@@ -101,7 +128,7 @@ class SyncMember(Generic[S]):
                     term.set_exception(error)
                 lost.set()
 
-        leading = asyncio.run_coroutine_threadsafe(lead(), self._loop)
+        leading = self._submit(lead())
         try:
             yield term.result(), lost
         finally:

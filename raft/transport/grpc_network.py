@@ -1,5 +1,7 @@
 """The gRPC network of raft/member: the transport, a unary call on the same port, and mutual TLS for both."""
 
+import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
@@ -10,11 +12,15 @@ import grpc
 import grpc.aio
 
 from raft.errors import ConfigError
+from raft.runtime import Runtime
 from raft.transport.base import Network, Respond, Transport
 from raft.transport.grpc import CHANNEL_OPTIONS, Arguments, GrpcTransport, PeerIdentity, address_of
 from raft.types import NodeId
 
+logger = logging.getLogger("raft.transport")
+
 SERVICE: Final = "raft.v1.Member"
+HANG_UPS: Final = ("socket closed", "connection reset", "end of tcp stream", "broken pipe")  # in gRPC's words
 
 
 @dataclass(frozen=True)
@@ -26,23 +32,45 @@ class Tls:
     ca: str | PathLike[str]  # every holder of a certificate from this CA is trusted as a member
 
 
+def _load(tls: Tls, known: list[bytes]) -> list[bytes]:
+    """Return the CA, the key and the certificate, which are checked unless they are `known`. Raises ConfigError."""
+    paths = [Path(path) for path in (tls.ca, tls.key, tls.certificate)]
+    try:
+        while (pem := [path.read_bytes() for path in paths]) != known:  # the files may change during the check
+            context = SSLContext(PROTOCOL_TLS_SERVER)  # gRPC would only report that it cannot bind the port
+            context.load_cert_chain(tls.certificate, tls.key, password="")
+            context.load_verify_locations(tls.ca)
+            known = pem
+    except OSError as error:
+        raise ConfigError(f"cannot load {tls}: {error}") from error
+    return pem
+
+
 @final
 class GrpcNetwork(Network):
-    def __init__(self, tls: Tls | None, listen: str | None) -> None:
+    def __init__(self, tls: Tls | None, listen: str | None, new_runtime: Callable[[], Runtime] = Runtime) -> None:
         """`listen` is the address to bind, if it differs from the member's own. Raises ConfigError."""
-        self._listen = listen
-        self._channels: dict[str, Any] = {}
-        self._pem: list[bytes] = []
         if not isinstance(tls, Tls | None):
             raise TypeError("`tls` must be a raft.Tls")
-        if tls is not None:
-            try:  # check the files here, because gRPC would only report that it cannot bind the port
-                context = SSLContext(PROTOCOL_TLS_SERVER)
-                context.load_cert_chain(tls.certificate, tls.key, password="")
-                context.load_verify_locations(tls.ca)
-            except OSError as error:
-                raise ConfigError(f"cannot load {tls}: {error}") from error
-            self._pem = [Path(path).read_bytes() for path in (tls.ca, tls.key, tls.certificate)]
+        self._tls = tls
+        self._listen = listen
+        self._new_runtime = new_runtime
+        self._channels: dict[str, tuple[list[bytes], Any]] = {}  # by address, each with the files that it uses
+        self._outdated: list[Any] = []  # channels with earlier certificates, on which calls may still be running
+        self._pem = _load(tls, []) if tls else []
+        self._load_error = ""
+
+    def _current_pem(self) -> list[bytes]:
+        """Return the files as they are on disk now, or the last usable ones while a renewal is half done."""
+        try:
+            self._pem = _load(self._tls, self._pem) if self._tls else []
+        except ConfigError as error:
+            if str(error) != self._load_error:
+                logger.warning("%s; the previous certificates stay in use", error)
+            self._load_error = str(error)
+        else:
+            self._load_error = ""
+        return self._pem
 
     def transport(self, cluster_id: int, node_id: NodeId, address: str, respond: Respond) -> Transport:
         async def serve(request: bytes, context: Any) -> bytes:
@@ -54,34 +82,47 @@ class GrpcNetwork(Network):
             [f"http://{self._listen or address}"],
             server_factory=self._server,
             channel_factory=self._channel,
+            runtime=self._new_runtime(),
             services=[lambda server: server.add_generic_rpc_handlers((handler,))],
         )
 
     async def call(self, address: str, request: bytes) -> bytes:
         if address not in self._channels:
-            self._channels[address] = self._channel(f"http://{address}", CHANNEL_OPTIONS)
+            channel = self._channel(f"http://{address}", CHANNEL_OPTIONS)
+            self._channels[address] = self._pem, channel
         try:
-            response: bytes = await self._channels[address].unary_unary(f"/{SERVICE}/Call")(request)
+            response: bytes = await self._channels[address][1].unary_unary(f"/{SERVICE}/Call")(request)
         except grpc.aio.AioRpcError as error:
-            raise ConnectionError(error.details()) from error
+            if address in self._channels and self._channels[address][0] != self._current_pem():
+                self._outdated.append(self._channels.pop(address)[1])
+            cause = error.details() or ""
+            if not self._tls and any(words in cause.lower() for words in HANG_UPS):
+                cause += " (a member with TLS does this to one without)"
+            raise ConnectionError(cause) from error
         return response
 
     async def close(self) -> None:
         while self._channels:
-            await self._channels.popitem()[1].close()
+            await self._channels.popitem()[1][1].close()
+        while self._outdated:
+            await self._outdated.pop().close()
 
     def _server(self, arguments: Arguments) -> Any:
         server: Any = grpc.aio.server(options=arguments)
         if self._pem:
-            ca, key, certificate = self._pem
-            credentials = grpc.ssl_server_credentials([(key, certificate)], ca, require_client_auth=True)
+            # gRPC calls the function before each handshake.
+            credentials = grpc.dynamic_ssl_server_credentials(self._server_files(), self._server_files, True)
             # GrpcTransport binds every port with `add_insecure_port`, so replace that method to add TLS.
             server.add_insecure_port = lambda address: server.add_secure_port(address, credentials)
         return server
 
+    def _server_files(self) -> Any:
+        ca, key, certificate = self._current_pem()
+        return grpc.ssl_server_certificate_configuration([(key, certificate)], ca)
+
     def _channel(self, url: str, arguments: Arguments) -> grpc.aio.Channel:
-        if self._pem:
-            return grpc.aio.secure_channel(address_of(url), grpc.ssl_channel_credentials(*self._pem), arguments)
+        if pem := self._current_pem():
+            return grpc.aio.secure_channel(address_of(url), grpc.ssl_channel_credentials(*pem), arguments)
         return grpc.aio.insecure_channel(address_of(url), arguments)
 
 

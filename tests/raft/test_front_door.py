@@ -512,6 +512,7 @@ def test_digest_that_is_a_function_is_compared_and_does_not_hold_up_commands(raf
 
     cluster = raft_cluster(new, check=False, checkpoint_seconds=20)
     cluster.execute(B, 7)
+    events.clear()  # the first members have compared their first states
     runtime = cluster.members[B]._life.machine._runtime
     run_aside = runtime.run_aside
     resumed = asyncio.Event()

@@ -41,6 +41,38 @@ async def test_members_with_tls_serve_each_other_and_refuse_others(tmp_path):
         Member(Account(), tmp_path, outsider, tls=Tls(tls.certificate, foreign.key, tls.ca))
 
 
+async def test_renewed_certificates_are_used_without_a_restart(tmp_path, caplog):
+    files = Certificates(tmp_path)
+    tls = Tls(files.server.cert, files.server.key, files.ca)
+    first, second = addresses(2)
+    async with Member(Account(), tmp_path / "a", first, tls=tls, election_seconds=0.2) as member:
+        await member.execute(1, timeout=60)
+        with pytest.raises(DeadlineExceeded):
+            await member.add(second, timeout=0.1)  # leaves a channel with the old certificate
+        shutil.copy(files.other.cert, tls.certificate)
+        while "previous certificates stay in use" not in caplog.text:
+            with pytest.raises(DeadlineExceeded):
+                await member.add(second, timeout=0.1)
+        shutil.copy(files.other.key, tls.key)
+        shutil.copy(files.other_ca, tls.ca)
+        async with Member(Account(), tmp_path / "b", second, join=first, tls=tls) as joined:
+            assert await joined.execute(1, timeout=60) == 2
+
+
+async def test_member_without_tls_names_it_as_a_cause(tmp_path):
+    files = Certificates(tmp_path)
+    first, second = addresses(2)
+    async with (
+        Member(Account(), tmp_path / "a", first, tls=Tls(files.server.cert, files.server.key, files.ca)),
+        Member(Account(), tmp_path / "b", second, join=first) as member,
+    ):
+        message = ""
+        while "TLS" not in message:
+            with pytest.raises(DeadlineExceeded) as raised:
+                await member.execute(1, timeout=0.05)
+            message = str(raised.value)
+
+
 @pytest.mark.parametrize(("lost", "error"), [("log", LostEntries), ("state", Corrupt), ("identity.json", Corrupt)])
 async def test_directory_that_lacks_a_part_is_refused(tmp_path, lost, error):
     [address] = addresses(1)

@@ -2,6 +2,9 @@
 
 The final list shows what was applied. A token is in it once at the position that `execute` returned, never if the
 command was reported as not applied, and at most once otherwise. Positions and reads must also follow real time.
+
+The list begins with tokens that only the first members know. A job on each leader appends tokens that are bound to its
+term, and these must be in the order of their terms. A watcher at each member must reach the final list.
 """
 
 import asyncio
@@ -14,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from unittest import mock
 
-from raft import ChangeRefused, DeadlineExceeded, PeerRefused, State, Stopped
+from raft import ChangeRefused, DeadlineExceeded, Member, NotLeader, PeerRefused, State, Stopped
 from raft.member.machine import Machine
 from raft.testing.members import SimulatedCluster
 
@@ -26,7 +29,11 @@ MARKS = (
     "exception",
     "result from a snapshot",
     "lost disk refused",
+    "bound command applied",
+    "bound command refused after a wait",
+    "joined for the first state",
 )
+FIRST_TOKENS = [-1, -2, -3]
 UNAVAILABLE = (ConnectionError, Stopped, KeyError)  # the member was killed or removed, or is not running
 
 
@@ -35,8 +42,8 @@ class Refused(Exception):
 
 
 class Tokens(State):
-    def __init__(self) -> None:
-        self.tokens: list[int] = []
+    def __init__(self, tokens: list[int]) -> None:
+        self.tokens = list(tokens)
 
     def apply(self, token: int) -> int:
         self.tokens.append(token)
@@ -67,10 +74,17 @@ class World:
         self.outcome = outcome
         self.random = random.Random(outcome.seed)
         size = self.random.choice([3, 3, 5])
+        first_tokens = iter([FIRST_TOKENS] * (founders := self.random.choice([1, size])))
         self.cluster = SimulatedCluster(
-            Tokens, size, seed=outcome.seed, check=False, checkpoint_seconds=self.random.choice([0.5, 3])
+            lambda: Tokens(next(first_tokens, [])),
+            founders,
+            seed=outcome.seed,
+            check=False,
+            checkpoint_seconds=self.random.choice([0.5, 3]),
         )
-        self.addresses = list(self.cluster.addresses)
+        self.addresses = [f"node{number}:7000" for number in range(1, size + 1)]
+        self.terms: dict[int, int] = {}  # of the bound tokens
+        self.watched: dict[Member[Tokens], int] = {}  # the latest length that each member's watcher has got
         self.positions: dict[int, int] = {}  # by token, as `execute` has returned them
         self.not_applied: set[int] = set()
         self.tokens = 0
@@ -78,8 +92,19 @@ class World:
         self.is_calm = False
 
     async def main(self) -> None:
+        founders = self.cluster.addresses
+        for address in founders:
+            await self.cluster.members[address].read(lambda state: None, timeout=30)
+            self.begin_jobs(address)
+        for address in self.addresses[len(founders) :]:
+            await self.start(address, join=founders[0])
+            await self.cluster.members[founders[0]].add(address)
+            tokens = await self.cluster.members[address].read(lambda state: state.tokens[: len(FIRST_TOKENS)])
+            assert tokens == FIRST_TOKENS, "a member that has joined lacks the first state"
+            self.outcome.marks["joined for the first state"] += 1
         callers = [asyncio.create_task(self.call_repeatedly()) for _ in range(8)]
-        while self.cluster.loop.time() < FAULT_SECONDS:
+        calm_at = self.cluster.loop.time() + FAULT_SECONDS
+        while self.cluster.loop.time() < calm_at:
             await self.inject()
         self.is_calm = True
         await asyncio.gather(*callers)
@@ -87,11 +112,55 @@ class World:
         lists = [await member.read(lambda state: list(state.tokens), timeout=30) for member in members]
         final = lists[-1]  # a command whose caller has given up may still be applied between two of these reads
         assert all(one == final[: len(one)] for one in lists), "the members have different states"
+        assert final[: len(FIRST_TOKENS)] == FIRST_TOKENS, "the first state was lost"
+        terms = [self.terms[token] for token in final if token in self.terms]
+        assert terms == sorted(terms), "a bound command was applied after one of a later term"
+        await asyncio.sleep(3)
+        assert all(self.watched.get(member, 0) >= len(final) for member in members), "a watcher has missed a change"
         assert len(set(final)) == len(final), "a command was applied twice"
         assert not self.not_applied.intersection(final), "a command was applied, although its caller was told otherwise"
         assert all(final[at - 1 : at] == [token] for token, at in self.positions.items()), "a result was wrong"
         assert all(member.members == sorted(self.addresses) for member in members), "the members differ"
         self.outcome.commits, self.outcome.hash = len(final), zlib.crc32(repr(final).encode())
+
+    async def start(self, address: str, **options: object) -> None:
+        await self.cluster.starting(address, **options)
+        self.begin_jobs(address)
+
+    def begin_jobs(self, address: str) -> None:
+        for job in (self.watch, self.lead):
+            self.cluster.processes[address].spawn(job(self.cluster.members[address]))
+
+    async def watch(self, member: Member[Tokens]) -> None:
+        with suppress(Stopped):
+            async for length in member.watch(lambda state: len(state.tokens), timeout=None):
+                assert length > self.watched.get(member, 0), "a watcher has got a result again, or an older one"
+                self.watched[member] = length
+
+    async def lead(self, member: Member[Tokens]) -> None:
+        """Run a job that, like a thread, goes on until one of its commands is refused."""
+        with suppress(Stopped):
+            while not self.is_calm:
+                with suppress(NotLeader):
+                    async with member.leadership() as term:
+                        pass
+                    while not self.is_calm:
+                        await self.execute_bound(member, term)
+                        await asyncio.sleep(self.random.expovariate(20))
+
+    async def execute_bound(self, member: Member[Tokens], term: int) -> None:
+        token = self.tokens = self.tokens + 1
+        self.terms[token] = term
+        was_leader = member.is_leader
+        try:
+            self.positions[token] = await member.execute(token, term=term, timeout=None)
+        except Refused as error:
+            self.positions[token] = error.args[0]
+        except NotLeader:
+            self.not_applied.add(token)
+            self.outcome.marks["bound command refused after a wait"] += was_leader
+            raise
+        self.outcome.marks["bound command applied"] += 1
 
     async def call_repeatedly(self) -> None:
         while not self.is_calm:
@@ -158,7 +227,7 @@ class World:
         cluster.heal()
         cluster.loss = 0
         for address in down:
-            await cluster.starting(address, peers=self.addresses)
+            await self.start(address, peers=self.addresses)
         await asyncio.sleep(choose([0, 0.3, 2]))
 
     async def replace(self, victim: str) -> None:
@@ -186,7 +255,7 @@ class World:
             await asyncio.sleep(0.1)
         cluster.heal()
         new = self.addresses[self.addresses.index(victim)] = self.random.choice([victim, f"new{self.tokens}:7000"])
-        await cluster.starting(new, join=helper)
+        await self.start(new, join=helper)
         await cluster.members[helper].add(new)
 
 
