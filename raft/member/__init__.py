@@ -5,7 +5,6 @@ lifecycle.py  starts the member, runs its background tasks, and stops it
 outbox.py     the commands of local callers, until their results are known
 machine.py    applies each command once, and saves the state at save points
 attributes.py compares and restores a state by attribute, across versions of its class
-failures.py   the errors in `apply` that may be the machine's, until the other members confirm them
 backup.py     the format of a backup
 process.py    threads that outlive the main thread, and what a forked child must close
 directory.py  the member's identity and log on disk
@@ -195,11 +194,7 @@ class Member(Generic[S]):
             yield result
             self._life.check()
             # Comparing the index keeps a result that equals nothing, such as NaN, from being yielded without end.
-            while (
-                machine.applied_index == index
-                or machine.failures.doubted
-                or (result := function(self._state)) == previous
-            ):
+            while machine.applied_index == index or machine.doubt or (result := function(self._state)) == previous:
                 await self._life.wait_state_changed()
 
     async def backup(self, *, timeout: float | None = TIMEOUT, stale: bool = False) -> bytes:
@@ -227,6 +222,7 @@ class Member(Generic[S]):
             "role": status.role.name.lower() if status else "starting",
             "term": status.term if status else 0,
             "leader": self.leader,
+            "last_term": status.last_term if status else 0,
             "last_index": status.last_index if status else 0,
             "commit_index": status.commit if status else 0,
             "applied_index": machine.applied_index,
@@ -313,7 +309,7 @@ class Member(Generic[S]):
         node = (await self._life.ready()).node
         await node.wait_applied(await node.read_index())
         self._life.check()
-        while self._life.machine.failures.doubted:
+        while self._life.machine.doubt:
             await self._life.wait_state_changed()
 
     def _deadline(self, what: str, outcome_unknown: bool, address: str = "") -> DeadlineExceeded:

@@ -19,7 +19,7 @@ _CHECKSUM_BYTES: Final = sha256().digest_size
 
 
 class Backup(NamedTuple):
-    term: Term  # a new cluster goes on from this term, because the state may hold terms as fencing tokens
+    term: Term  # the current term of the member that made the backup
     snapshot: bytes
     entries: list[Entry]  # their terms are not kept
     checksum: str = ""  # set by `decode`; it tells one backup from another

@@ -17,7 +17,6 @@ from raft.core.membership import encode_configuration
 from raft.errors import ChangeRefused, ConfigError, PeerRefused, ProposalDropped, Removed, Stopped
 from raft.member.attributes import UNSTABLE_DUMP, Hashes, differences
 from raft.member.directory import Directory
-from raft.member.failures import Position
 from raft.member.machine import Machine
 from raft.node import Node
 from raft.transport.base import Network, Transport
@@ -59,8 +58,6 @@ class Report:
     hashes: dict[str, Hashes] = field(default_factory=dict)  # by digest
     unreachable: dict[str, str] = field(default_factory=dict)  # why the member cannot reach these addresses
     origin: str = ""  # the checksum of the backup from which the member began
-    applied: int = 0
-    failures: list[Position] | None = None  # release 0.6 reports none
     lags: dict[str, int] = field(default_factory=dict)  # from a leader: the committed entries that each member lacks
 
 
@@ -111,7 +108,6 @@ class Cluster:
         self._strangers: set[str] = set()
         self._differing: list[str] = []
         self._diverged_at = 0
-        self._agreed_at = 0  # the latest save point at which a majority is known to have this member's state
         self._contacts: dict[NodeId, float] = {}  # when each member last reported, on the event loop's clock
         self._seeds = {self._own.address, *peers, join or self._own.address}
 
@@ -126,9 +122,8 @@ class Cluster:
 
     def obstacles(self, address: str) -> list[str]:
         """Describe what this member cannot reach, who cannot reach this member or `address`, and any doubt."""
-        failures = self._machine.failures
-        is_waiting = failures.doubted and not self._machine.divergence
-        own = [f"{failures.cause}, which the others have not confirmed"] if is_waiting else []
+        doubt = self._machine.doubt
+        own = [f"{doubt}, and no majority is known to have this member's state"] if doubt else []
         own += [f"{target} is unreachable: {why}" for target, why in self.unreachable.items()]
         return own + [
             f"{target} is unreachable from {source}: {why}"
@@ -201,11 +196,7 @@ class Cluster:
             report.hashes = self._machine.hashes
             report.unreachable = self._candidate | self.unreachable
             report.origin = self._directory.origin
-            report.applied = self._machine.applied_index
-            report.failures = self._machine.failures.recent
             report.lags = self._lags() if self.is_running else {}
-            if self._machine.failures.is_refuted:  # a state that is known to be wrong must not outvote another
-                report.digests = []
             return asdict(report)
         try:
             return self.is_running and cluster_id == own.cluster_id and await self._change(method, address, node_id)
@@ -393,24 +384,7 @@ class Cluster:
 
     # Digests
 
-    def compare_states(self, reports: Iterable[Report]) -> bool:
-        """Decide whether this member may serve its state. Return whether it should leave the lead to another."""
-        machine = self._machine
-        failures = machine.failures
-        voters = self.node.status().configuration.voters
-        reports = [report for report in reports if report.node_id in voters]
-        is_outvoted = not failures.is_refuted and self._compare_digests(reports)
-        if failures.doubted:
-            others = [(report.applied, report.failures) for report in reports if report.failures is not None]
-            failures.compare(others, self._agreed_at)
-            if not failures.doubted:  # a leader then proposes another save point, at which the state is saved
-                machine.save_point_index = machine.saved_index
-            machine.resolve_calls()
-        if failures.doubted and (failures.is_refuted or is_outvoted):
-            machine.divergence = failures.cause if failures.is_refuted else f"{failures.cause}; restart this member"
-        return is_outvoted or failures.is_refuted
-
-    def _compare_digests(self, reports: Iterable[Report]) -> bool:
+    def compare_digests(self, reports: Iterable[Report]) -> bool:
         """Compare the members' state digests at their latest common save point, and set `Machine.divergence`. Return
         whether a majority agrees on a digest that differs from ours.
         """
@@ -418,6 +392,7 @@ class Cluster:
         tables = {
             report.address: {index: (digest, report.hashes.get(digest)) for index, digest in report.digests}
             for report in reports
+            if report.node_id in voters
         }
         for index, own in reversed(self._machine.digests):
             digests = {address: table[index] for address, table in tables.items() if index in table}
@@ -430,11 +405,12 @@ class Cluster:
                 )
             if 2 * (len(digests) - len(differing)) > len(voters) and index >= self._diverged_at:
                 self._machine.divergence = ""
-                self._agreed_at = index
+                self._machine.end_doubt(index)
                 return False
             if differing and 2 * len(differing) >= len(voters):
                 self._diverged_at = max(index, self._diverged_at)
-                cause = causes[differing[0]]
+                doubt = self._machine.doubt
+                cause = f"{doubt}; remove the cause, and restart this member" if doubt else causes[differing[0]]
                 self._machine.divergence = f"at entry {index}, the state differs from that of {differing}: {cause}"
                 others = [digests[address] for address in differing]
                 return any(2 * sum(not contradiction(one, other) for other in others) > len(voters) for one in others)

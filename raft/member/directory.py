@@ -21,6 +21,8 @@ from raft.storage.small_files import read_file, replace_file
 from raft.types import NO_NODE, Configuration, Entry, HardState, NodeId
 
 FORMAT: Final = 1
+# Terms are fencing tokens, and the old cluster may have held further elections after a backup.
+TERMS_SKIPPED: Final = 1_000_000
 _ADVICE: Final = "call remove({!r}) at another member, then `join` with an empty directory"
 
 
@@ -50,7 +52,7 @@ class Directory:
             self.identity = self._read_identity() or Identity(address, rng.below(2**63 - 1) + 1)
             self._check(address)
             self.origin = self._read_origin(backup)
-            self._first_term = backup.term if backup else 1
+            self._first_term = backup.term + TERMS_SKIPPED if backup else 1
             if not self.identity.cluster_id and self.loaded.hard_state.term and "state" in files.names(path):
                 files.unlink(path / "state")  # a crash has interrupted the beginning of a cluster
             self.identity.starts += 1

@@ -189,6 +189,7 @@ class Lifecycle:
             finally:
                 self._stopping.set()
                 self._changed.set()
+                self.machine.expects_comparison = False
                 self.machine.changed.set()
                 for sequence in self.outbox.waiting:
                     self.outbox.resolve(sequence, self.stopped(UNKNOWN))
@@ -232,14 +233,9 @@ class Lifecycle:
                 raise LostEntries(f"{self._path} is an old copy of the directory: {self.directory.advice}")
             self.outbox.resend_overdue()
             interval = max(self._save_point_seconds, machine.dump_bytes / SAVE_POINT_BYTES_PER_SECOND)
-            if (
-                self.is_leader
-                and machine.applied_index > machine.save_point_index
-                and now() >= save_point_at + interval
-            ):
+            is_due = machine.applied_index > machine.save_point_index and now() >= save_point_at + interval
+            if (self.is_leader and is_due) or self._needs_comparison():
                 save_point_at = now()
-                self.outbox.put(SAVE_POINT)
-            elif self._needs_comparison():
                 self.outbox.put(SAVE_POINT)
             cluster.node.wake()
             if machine.saved_index > saved:  # keep the entries since the previous save point for members that lag
@@ -249,11 +245,14 @@ class Lifecycle:
                     await cluster.node.compact(previous)
 
     def _needs_comparison(self) -> bool:
-        """Return whether the state is in doubt, and no save point has come since, or is queued."""
-        doubted = self.machine.failures.doubted
-        if not doubted or self.machine.failures.is_refuted or len(self.outbox):
+        """Return whether a doubt needs a save point: soon after a failure, and later at the usual interval."""
+        machine = self.machine
+        if not machine.doubt or machine.divergence or len(self.outbox):
             return False
-        return self.machine.save_point_index < doubted[-1][0]
+        seconds = (self._runtime.clock() - machine.save_point_time) / 1e9
+        is_due = machine.save_point_index < machine.failed_index or seconds >= self._save_point_seconds
+        turn = 1 if self.is_leader else 2  # if all members are in doubt, the leader's save point serves them all
+        return is_due and seconds >= turn * machine.dump_bytes / SAVE_POINT_BYTES_PER_SECOND
 
     async def _survey(self) -> None:
         cluster = await self.ready()
@@ -261,17 +260,17 @@ class Lifecycle:
         while True:
             reports = await cluster.survey()
             cluster.link()
-            is_worse = cluster.compare_states(reports.values())
+            is_worse = cluster.compare_digests(reports.values())
             if self.machine.divergence:
                 self.machine.changed.set()
-                for sequence in self.outbox.waiting if self.machine.failures.doubted else ():
+                for sequence in self.outbox.waiting if self.machine.doubt else ():
                     self.outbox.resolve(sequence, Diverged(self.machine.divergence + UNKNOWN))
             if is_worse:
                 await cluster.node.transfer_leadership()  # a diverged member must not lead and send snapshots
             is_joining = self.join is not None and own not in cluster.node.status().configuration.voters
             if is_joining and own not in cluster.roster.removed.values():
                 await cluster.request("add", self.address)
-            is_in_doubt = self.machine.failures.doubted and not self.machine.divergence
+            is_in_doubt = self.machine.doubt and not self.machine.divergence
             is_settled = self.leader and not is_joining and not is_in_doubt
             await asyncio.sleep(self._election_seconds if is_settled else 2 * self.tick_seconds)
 

@@ -2,9 +2,13 @@
 
 Every member applies the whole log, so a caller gets its result from its own member. Results are also kept in the
 replicated state until their callers have them, because a member that catches up by a snapshot skips those entries.
+
+After a failure of the machine in `apply`, the state is *in doubt* until a majority has its digest at a later save
+point. Until then it is neither served nor saved, so that a restart applies the command again.
 """
 
 import asyncio
+import errno
 import json
 import logging
 import zlib
@@ -15,12 +19,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, final
 
+from raft import timeouts
 from raft.config import MIB
 from raft.core.membership import decode_configuration
 from raft.errors import Diverged, RaftError, UnknownFormat
 from raft.member.attributes import Attributes, Hashes, hashed
 from raft.member.backup import Backup
-from raft.member.failures import Failures, is_of_the_machine
 from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, Outbox, record, records
 from raft.member.state import State, changes_keys, decode, encode, encode_error
 from raft.runtime import Runtime
@@ -38,6 +42,14 @@ DIGESTS_MAX: Final = 8
 EXTRAS: Final = b"00 00"  # an earlier release that passes this record on, outdated, writes "0 0"
 NO_EXTRAS: Final = record(0, b"", b"{}")
 SLICE_NS: Final = 10_000_000  # applying yields to the event loop this often, so that heartbeats are not delayed
+COMPARISON_SECONDS: Final = 5  # how long applying waits at a save point for the end of a doubt
+_ERRNOS: Final = frozenset({errno.ENOMEM, errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE})
+
+
+def _is_of_the_machine(error: Exception) -> bool:
+    if isinstance(error, OSError):
+        return isinstance(error.errno, int) and error.errno in _ERRNOS
+    return isinstance(error, MemoryError)
 
 
 @dataclass(slots=True)
@@ -61,7 +73,10 @@ class Machine(FileStateMachine):
         self._has_warned_of_keys = False
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
-        self.failures = Failures([])
+        self.doubt = ""  # why the state is in doubt
+        self.failed_index = 0  # the latest entry at which the machine has failed
+        self.expects_comparison = True  # false once waiting for one was in vain, and when the member stops
+        self.save_point_time = 0  # when the latest save point was applied, by the runtime's clock
         self.changed = asyncio.Event()  # set when the state may have changed, or whether it may be served
         self.dump_bytes = 0
         # Maps each idempotency key to a record of the command's CRC, the key and the outcome.
@@ -83,11 +98,12 @@ class Machine(FileStateMachine):
         if backup is not None:
             self.restore(backup.snapshot)
             await self.apply([entry for entry in backup.entries if entry.data != SAVE_POINT])
-            # Only the state and the idempotency keys carry over. The digests will show if a failure was the machine's.
+            if self.doubt:
+                raise RaftError(f"{self.doubt} of `backup`; remove the cause, and start again")
+            # Only the state and the idempotency keys carry over.
             self.sessions = {}
             self.context = "{}"
             self.digests = []
-            self.failures = Failures([])
             self._applied = 0
         with suppress(Exception):  # a digest need not work before the first command
             digest, hashes = await self._runtime.run_aside(self.capture()[1])
@@ -116,9 +132,9 @@ class Machine(FileStateMachine):
                 for sequence, key, command in records(entry.data, BATCH.size):
                     if sequence >= session.floor and sequence not in session.outcomes:
                         session.outcomes[sequence], error = self._run_keyed(key, command) if key else self._run(command)
-                        if error is not None and is_of_the_machine(error):
-                            self.failures.add(entry.index, sequence, error)
-                        if is_own and not self.failures.doubted:
+                        if error is not None and _is_of_the_machine(error):
+                            self._begin_doubt(entry.index, error)
+                        if is_own and not self.doubt:
                             self._outbox.resolve(sequence, session.outcomes[sequence] if error is None else error)
                     if clock() > yield_at:
                         # A snapshot taken during this pause includes only some of the entry's commands. The session
@@ -128,15 +144,27 @@ class Machine(FileStateMachine):
             self._applied = entry.index
             if entry.term != self._term:
                 self._term = entry.term
-                self.resolve_calls()
+                self._resolve_calls()
             if entry.data == SAVE_POINT:
                 await self._save_point()
         self.changed.set()
 
-    def resolve_calls(self) -> None:
+    def _begin_doubt(self, index: Index, error: Exception) -> None:
+        self.failed_index = index
+        if not self.doubt:
+            self.doubt = f"`apply` has raised {type(error).__name__} at entry {index}"
+            logger.error("%s; this member serves nothing until a majority has its state", self.doubt, exc_info=error)
+
+    def end_doubt(self, save_point: Index) -> None:
+        self.expects_comparison = True
+        if self.doubt and save_point > self.failed_index:
+            self.doubt = ""
+            self._resolve_calls()
+
+    def _resolve_calls(self) -> None:
         """Give the local callers every outcome that the state holds for them, unless the state is in doubt."""
         self.changed.set()
-        if self.failures.doubted:
+        if self.doubt:
             return
         session = self.sessions.get(self._outbox.node_id)
         if session is not None and session.number == self._outbox.session:
@@ -202,23 +230,42 @@ class Machine(FileStateMachine):
     async def _save_point(self) -> None:
         """Hash and save the state. Every member does so at the same index, so the digests must be equal."""
         self.save_point_index = self._applied
+        self.save_point_time = self._runtime.clock()
         if self.digesting is not None:
             await self.digesting
         try:
             dump, compute, is_slow = self.capture()
         except Exception as error:  # nothing is lost, since the log is kept
             logger.exception("the state cannot be saved, so the log grows")
-            self.save_error = error
+            self._fail_save_point(self._applied, error)
             return
+        is_slow = is_slow and not self.doubt
         if not is_slow:
             await self._add_digest(self._applied, compute)
-        if not self.failures.doubted:
-            await self._runtime.run_aside(self._store, self._with_sessions(dump))
+        await self._await_comparison()
+        state = self._with_sessions(dump)
+        if not self.doubt:
+            await self._runtime.run_aside(self._store, state)
             self.saved_index = self._applied
         if self.dump_bytes > STATE_BYTES_MAX:
             logger.error("the state exceeds %d MiB, so no member can catch up by a snapshot", STATE_BYTES_MAX // MIB)
         if is_slow:
             self.digesting = asyncio.create_task(self._add_digest(self._applied, compute))
+
+    async def _await_comparison(self) -> None:
+        """Apply nothing while the digests are compared, or a series of failures would prolong a doubt without end."""
+        try:
+            async with timeouts.timeout(COMPARISON_SECONDS):
+                while self.doubt and self.expects_comparison and not self.divergence:
+                    self.changed.clear()
+                    await self.changed.wait()
+        except TimeoutError:
+            self.expects_comparison = False
+
+    def _fail_save_point(self, index: Index, error: Exception) -> None:
+        self.save_error = error
+        if not _is_of_the_machine(error):  # the program yields no digest, so waiting for one would never end
+            self.end_doubt(index)
 
     def capture(self) -> tuple[bytes, Callable[[], tuple[str, Hashes]], bool]:
         """Return the dump, a function that hashes the present state, and whether that function runs the user's code."""
@@ -234,7 +281,7 @@ class Machine(FileStateMachine):
             digest, hashes = await self._runtime.run_aside(compute)
         except Exception as error:
             logger.exception("the digest has failed, so the members cannot compare their states")
-            self.save_error = error
+            self._fail_save_point(index, error)
             return
         self.digests = sorted((dict(self.digests) | {index: digest}).items())[-DIGESTS_MAX:]
         known = self.hashes | {digest: hashes}
@@ -247,7 +294,7 @@ class Machine(FileStateMachine):
 
     async def latest_sound_state(self) -> tuple[Index, Term, bytes]:
         """Serialize the state, or read the saved one if it is in doubt or its dump fails, as a save point logs."""
-        if not self.failures.doubted:
+        if not self.doubt:
             with suppress(Exception):
                 return self._applied, self._term, self.dump()
         saved = await self._runtime.run_aside(self._read)
@@ -267,8 +314,7 @@ class Machine(FileStateMachine):
             outcomes = b"".join([record(sequence, b"", outcome) for sequence, outcome in session.outcomes.items()])
             parts.append(record(node_id, b"%d %d" % (session.number, session.floor), outcomes))
         # Earlier releases take the last record for the session of a member that does not exist, and so ignore it.
-        fields = {"hashes": self.hashes, "layout": self._attributes.layout(), "failures": self.failures.recent}
-        tables = json.dumps(fields).encode()
+        tables = json.dumps({"hashes": self.hashes, "layout": self._attributes.layout()}).encode()
         extras = [record(0, b"", tables), *[record(1, key, details) for key, details in self._details.items()]]
         parts.append(record(NO_NODE, EXTRAS, b"".join(extras)))
         self.dump_bytes = sum(map(len, parts))
@@ -284,12 +330,10 @@ class Machine(FileStateMachine):
         self._details_bytes = sum(map(len, self._details.values()))
         found: dict[str, Any] = json.loads(extras)
         self.hashes = found.get("hashes", {})
-        if self.failures.is_refuted:
-            self.divergence = ""
-        self.failures = Failures(found.get("failures", []))
+        self.doubt = ""
         self._attributes.restore(decode(dump), found.get("layout"))
         self.sessions = {}
         for node_id, numbers, outcomes in sessions:
             number, floor = map(int, numbers.split())
             self.sessions[node_id] = Session(number, floor, {sequence: one for sequence, _, one in records(outcomes)})
-        self.resolve_calls()
+        self._resolve_calls()

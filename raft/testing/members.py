@@ -6,8 +6,7 @@ Time passes only while a method waits, and takes no real time. The same seed giv
 import asyncio
 import functools
 import itertools
-from collections.abc import Callable, Coroutine, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any, Final, Generic, final
 
@@ -194,8 +193,6 @@ class SimulatedCluster(Generic[S]):
                     raise Diverged(f"`restore` does not bring back the state that `dump` has saved; or {UNSTABLE_DUMP}")
                 if changes_keys(machine._state.dump()) and not changes_keys(state.dump()):
                     raise Diverged("JSON has turned a key into a string, and `restore` does not turn it back")
-                if len(machines) > 1 and _depends_on_the_order_of_a_set(copy):
-                    raise Diverged(f"each process orders a set of strings differently: {UNSTABLE_DUMP}")
 
     # The network
 
@@ -206,35 +203,6 @@ class SimulatedCluster(Generic[S]):
     def delay(self) -> int:
         """Return the duration of a message or of a disk operation, in nanoseconds."""
         return MILLISECOND // 10 + self.rng.below(3 * MILLISECOND)
-
-
-@final
-class _ReversedSet(set[Any]):
-    def __init__(self, items: set[Any]) -> None:
-        super().__init__(items)
-        self._order: list[object] = [*items]
-
-    def __iter__(self) -> Iterator[Any]:
-        return reversed(self._order)
-
-
-def _depends_on_the_order_of_a_set(machine: Machine) -> bool:
-    """Reverse the sets of strings in the state's attributes, dicts and lists, and return whether its digest changes."""
-    before = machine.capture()[1]()
-    pending: list[Any] = [vars(machine._state)]
-    seen = set()
-    while pending:
-        container = pending.pop()
-        if id(container) not in seen:
-            seen.add(id(container))
-            for key, value in [*(container.items() if isinstance(container, dict) else enumerate(container))]:
-                if type(value) is set and len(value) > 1 and any(isinstance(item, str | bytes) for item in value):
-                    container[key] = _ReversedSet(value)
-                elif isinstance(value, dict | list):
-                    pending.append(value)
-    with suppress(TypeError):  # a dump may insist on the exact type
-        return bool(contradiction(before, machine.capture()[1]()))
-    return False
 
 
 @final

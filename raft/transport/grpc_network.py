@@ -2,10 +2,11 @@
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
-from ssl import PROTOCOL_TLS_SERVER, SSLContext
+from ssl import CERT_REQUIRED, PROTOCOL_TLS_CLIENT, PROTOCOL_TLS_SERVER, MemoryBIO, SSLContext, SSLWantReadError
 from typing import Any, Final, final
 
 import grpc
@@ -20,7 +21,6 @@ from raft.types import NodeId
 logger = logging.getLogger("raft.transport")
 
 SERVICE: Final = "raft.v1.Member"
-HANG_UPS: Final = ("socket closed", "connection reset", "end of tcp stream", "broken pipe")  # in gRPC's words
 
 
 @dataclass(frozen=True)
@@ -32,14 +32,25 @@ class Tls:
     ca: str | PathLike[str]  # every holder of a certificate from this CA is trusted as a member
 
 
-def _load(tls: Tls, known: list[bytes]) -> list[bytes]:
-    """Return the CA, the key and the certificate, which are checked unless they are `known`. Raises ConfigError."""
+def _load(tls: Tls, known: list[bytes], host: str) -> list[bytes]:
+    """Return the CA, the key and the certificate, which are checked unless they are `known`. Raises ConfigError.
+
+    With `host`, a member at that host must also be able to connect to itself with them.
+    """
     paths = [Path(path) for path in (tls.ca, tls.key, tls.certificate)]
     try:
         while (pem := [path.read_bytes() for path in paths]) != known:  # the files may change during the check
-            context = SSLContext(PROTOCOL_TLS_SERVER)  # gRPC would only report that it cannot bind the port
-            context.load_cert_chain(tls.certificate, tls.key, password="")
-            context.load_verify_locations(tls.ca)
+            client, server = SSLContext(PROTOCOL_TLS_CLIENT), SSLContext(PROTOCOL_TLS_SERVER)
+            for context in (client, server):  # gRPC would only report that it cannot bind the port
+                context.load_cert_chain(tls.certificate, tls.key, password="")
+                context.load_verify_locations(tls.ca)
+                context.verify_mode = CERT_REQUIRED
+            if host:
+                up, down = MemoryBIO(), MemoryBIO()
+                ends = [client.wrap_bio(down, up, server_hostname=host), server.wrap_bio(up, down, server_side=True)]
+                for end in ends * 3:  # a handshake has at most three round trips
+                    with suppress(SSLWantReadError):
+                        end.do_handshake()
             known = pem
     except OSError as error:
         raise ConfigError(f"cannot load {tls}: {error}") from error
@@ -57,13 +68,14 @@ class GrpcNetwork(Network):
         self._new_runtime = new_runtime
         self._channels: dict[str, tuple[list[bytes], Any]] = {}  # by address, each with the files that it uses
         self._outdated: list[Any] = []  # channels with earlier certificates, on which calls may still be running
-        self._pem = _load(tls, []) if tls else []
+        self._pem = _load(tls, [], "") if tls else []
+        self._host = ""  # of the member's own address
         self._load_error = ""
 
     def _current_pem(self) -> list[bytes]:
         """Return the files as they are on disk now, or the last usable ones while a renewal is half done."""
         try:
-            self._pem = _load(self._tls, self._pem) if self._tls else []
+            self._pem = _load(self._tls, self._pem, self._host) if self._tls else []
         except ConfigError as error:
             if str(error) != self._load_error:
                 logger.warning("%s; the previous certificates stay in use", error)
@@ -73,6 +85,8 @@ class GrpcNetwork(Network):
         return self._pem
 
     def transport(self, cluster_id: int, node_id: NodeId, address: str, respond: Respond) -> Transport:
+        self._host = address.rpartition(":")[0].strip("[]")
+
         async def serve(request: bytes, context: Any) -> bytes:
             return await respond(request)
 
@@ -95,10 +109,7 @@ class GrpcNetwork(Network):
         except grpc.aio.AioRpcError as error:
             if address in self._channels and self._channels[address][0] != self._current_pem():
                 self._outdated.append(self._channels.pop(address)[1])
-            cause = error.details() or ""
-            if not self._tls and any(words in cause.lower() for words in HANG_UPS):
-                cause += " (a member with TLS does this to one without)"
-            raise ConnectionError(cause) from error
+            raise ConnectionError(f"{error.details()}{'' if self._tls else ' (called without TLS)'}") from error
         return response
 
     async def close(self) -> None:

@@ -59,6 +59,24 @@ async def test_renewed_certificates_are_used_without_a_restart(tmp_path, caplog)
             assert await joined.execute(1, timeout=60) == 2
 
 
+@pytest.mark.parametrize("renewed", ["ca", "pair", "host"])
+async def test_renewed_files_that_do_not_fit_together_are_not_used(tmp_path, caplog, renewed):
+    files = Certificates(tmp_path)
+    tls = Tls(files.server.cert, files.server.key, shutil.copy(files.ca, tmp_path / "trusted.pem"))
+    unchanged = Tls(files.client.cert, files.client.key, files.ca)
+    first, second = addresses(2)
+    async with Member(Account(), tmp_path / "a", first, tls=tls, election_seconds=0.2):
+        if renewed == "ca":
+            shutil.copy(files.other_ca, tls.ca)
+        elif renewed == "pair":
+            files.other_authority.sign("server")
+        else:
+            files.authority.sign("server", names=())
+        async with Member(Account(), tmp_path / "b", second, join=first, tls=unchanged) as joined:
+            assert await joined.execute(1, timeout=60) == 1
+    assert "previous certificates stay in use" in caplog.text
+
+
 async def test_member_without_tls_names_it_as_a_cause(tmp_path):
     files = Certificates(tmp_path)
     first, second = addresses(2)

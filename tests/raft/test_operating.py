@@ -3,15 +3,13 @@
 import asyncio
 import errno
 import json
-import pickle
-from contextlib import closing
+from contextlib import suppress
 from unittest import mock
 
 import pytest
 
-from raft import ChangeRefused, ConfigError, Corrupt, DeadlineExceeded, Diverged, NotLeader, State, Stopped
+from raft import ChangeRefused, ConfigError, Corrupt, DeadlineExceeded, Diverged, NotLeader, RaftError, State, Stopped
 from raft.member.directory import Directory
-from raft.testing.members import SimulatedCluster
 from tests.raft.account import Account, balance
 
 A, B, C, D = (f"node{number}:7000" for number in (1, 2, 3, 4))
@@ -121,6 +119,27 @@ def test_stale_backup_has_an_acknowledged_command_that_its_member_does_not_know_
     assert raft_cluster(Account, backup=backup).read(A, balance) == 5
 
 
+def test_status_tells_which_survivor_to_back_up_and_the_new_cluster_repeats_no_term(raft_cluster):
+    old = raft_cluster(Account, size=5)
+    deposed = old.leader()
+    old.execute(deposed, 1)
+    term = call(old, deposed, "status")["term"]
+    old.partition([deposed])
+    for _ in range(8):
+        with pytest.raises(DeadlineExceeded):
+            old.execute(deposed, 1000, timeout=0.05, term=term)
+    old.sleep(5)
+    assert old.execute(old.leader(), 5) == 6
+    statuses = {address: call(old, address, "status") for address in (deposed, old.leader())}
+    assert max(statuses, key=lambda at: statuses[at]["last_index"]) == deposed
+    best = max(statuses, key=lambda at: (statuses[at]["last_term"], statuses[at]["last_index"]))
+    new = raft_cluster(Account, backup=call(old, best, "backup", stale=True))
+    assert new.read(A, balance) == 6
+    for _ in range(3):
+        call(old, old.leader(), "transfer_leadership")
+    assert call(new, A, "status")["term"] > call(old, old.leader(), "status")["term"]
+
+
 def test_backup_is_never_ignored(raft_cluster):
     cluster = raft_cluster(Account)
     backup = call(cluster, A, "backup")
@@ -194,37 +213,37 @@ def throw(error):
     raise error
 
 
-@pytest.mark.parametrize("count", [1, 2])
-@pytest.mark.parametrize("is_undone", [False, True], ids=["states differ", "states are equal"])
-def test_member_whose_machine_fails_serves_nothing_until_it_restarts(raft_cluster, caplog, count, is_undone):
+class Failing(Account):
+    error = MemoryError
+
+    def apply(self, amount):
+        return throw(self.error) if amount == 7 else super().apply(amount)
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_member_whose_machine_fails_serves_nothing_until_it_restarts(raft_cluster, caplog, role):
     cluster = raft_cluster(Account, checkpoint_seconds=1)
     *_, healthy = addresses = roles(cluster)
-    failing(cluster, addresses[:count], MemoryError())
-    own = begin(cluster, addresses[0], "execute", 7, idempotency_key="seven")
+    short = addresses[role]
+    failing(cluster, [short], MemoryError())
+    own = begin(cluster, short, "execute", 7, idempotency_key="seven")
     cluster.sleep(0.1)
-    if is_undone:
-        cluster.execute(healthy, -7)
-    with pytest.raises(Diverged, match="MemoryError"):
-        cluster.read(addresses[0], balance)
+    with pytest.raises(Diverged, match=r"MemoryError.*restart"):
+        cluster.read(short, balance)
     with pytest.raises(Diverged, match="outcome of the command is unknown"):
         finish(cluster, own)
     cluster.sleep(10)
-    assert cluster.read(healthy, balance) == (0 if is_undone else 7)
-    assert cluster.leader() not in addresses[:count]
+    assert cluster.read(healthy, balance) == 7
+    assert cluster.leader() != short
     assert "`apply` has raised MemoryError" in caplog.text
-    for address in addresses[:count]:
-        cluster.start(address)
-    assert cluster.execute(addresses[0], 7, idempotency_key="seven") == 7
+    cluster.start(short)
+    assert cluster.execute(short, 7, idempotency_key="seven") == 7
 
 
 @pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize("error", [MemoryError(), RecursionError(), OSError(errno.ENOSPC, "full")], ids=repr)
+@pytest.mark.parametrize("error", [MemoryError(), OSError(errno.ENOSPC, "full")], ids=repr)
 def test_failure_of_every_machine_stays_the_result(raft_cluster, size, error):
-    class Failing(Account):
-        def apply(self, amount):
-            return throw(error) if amount == 7 else super().apply(amount)
-
-    cluster = raft_cluster(Failing, size=size)
+    cluster = raft_cluster(type("Short", (Failing,), {"error": error}), size=size)
     with pytest.raises(type(error)):
         cluster.execute(A, 7)
     for address in cluster.addresses:
@@ -234,19 +253,124 @@ def test_failure_of_every_machine_stays_the_result(raft_cluster, size, error):
     assert all(member._life.machine.saved_index > 1 for member in cluster.members.values())
 
 
+@pytest.mark.parametrize("error", [RecursionError(), SystemError(), FileNotFoundError(errno.ENOENT, "")], ids=repr)
+def test_error_that_input_can_cause_is_a_result_at_once(raft_cluster, error):
+    cluster = raft_cluster(type("Picky", (Failing,), {"error": error}))
+    with pytest.raises(type(error)):
+        cluster.execute(cluster.leader(), 7, timeout=0.1)
+
+
+def test_member_that_has_missed_many_failures_catches_up(raft_cluster):
+    cluster = raft_cluster(Failing, checkpoint_seconds=1000)
+    leader, follower, _ = roles(cluster)
+    cluster.kill(follower)
+    calls = [begin(cluster, leader, "execute", 7) for _ in range(1100)]
+    cluster.run(asyncio.wait(calls))
+    assert {type(one.exception()) for one in calls} == {MemoryError}
+    cluster.start(follower)
+    assert cluster.execute(follower, 1) == 1
+
+
+@pytest.mark.parametrize("fault", ["diverged", "cut off from the leader"])
+def test_majority_ends_its_doubt_without_the_third_member(raft_cluster, fault):
+    cluster = raft_cluster(Account, checkpoint_seconds=1, check=False)
+    leader, follower, third = roles(cluster)
+    if fault == "diverged":
+        cluster.members[third]._state.balance = 99
+    else:
+        is_open = cluster.is_open
+        cluster.is_open = lambda *ends: is_open(*ends) and {*ends} != {leader, third}
+    failing(cluster, [leader, follower], MemoryError())
+    with pytest.raises(MemoryError):
+        cluster.execute(leader, 7)
+    assert cluster.execute(follower, 1) == 1
+
+
+@pytest.mark.parametrize("method", ["dump", "digest"])
+def test_member_without_a_digest_does_not_wait_for_one(raft_cluster, method):
+    cluster = raft_cluster(Failing, check=False)
+    cluster.leader()
+    for member in cluster.members.values():
+        setattr(member._state, method, {"dump": lambda: 1 / 0, "digest": lambda: lambda: 1 / 0}[method])
+    with pytest.raises(MemoryError):
+        cluster.execute(A, 7)
+    assert cluster.execute(B, 1) == 1
+
+
+def test_doubt_lasts_while_the_memory_does_not_suffice_for_a_dump(raft_cluster):
+    cluster = raft_cluster(Failing, checkpoint_seconds=1, check=False)
+    cluster.leader()
+    with mock.patch.object(Failing, "dump", side_effect=MemoryError), pytest.raises(DeadlineExceeded):
+        cluster.execute(A, 7)
+    assert cluster.execute(A, 1) == 1
+
+
+@mock.patch("raft.member.lifecycle.SAVE_POINT_BYTES_PER_SECOND", 1000)
+def test_stream_of_failures_stalls_neither_calls_nor_saves_and_respects_the_limit_on_saving(raft_cluster):
+    class Large(Failing):
+        dumps = 0
+
+        def dump(self):
+            Large.dumps += 1
+            return bytes(self.balance) + b"x" * 3000
+
+        def restore(self, dump):
+            self.balance = dump.count(0)
+
+    async def feed():
+        while True:
+            with suppress(DeadlineExceeded, MemoryError):
+                await cluster.members[A].execute(7, timeout=0.05)
+            await asyncio.sleep(0.05)
+
+    cluster = raft_cluster(Large, check=False)
+    cluster.leader()
+    Large.dumps = 0
+    began = cluster.loop.time()
+    cluster.loop.create_task(cluster.at(A, feed()))
+    for total in range(1, 4):
+        assert (cluster.execute(B, 1), cluster.read(C, balance)) == (total, total)
+    assert all(member._life.machine.saved_index > 1 for member in cluster.members.values())
+    assert Large.dumps / len(cluster.members) <= 1 + (cluster.loop.time() - began) / 3
+
+
+def test_member_whose_doubt_cannot_be_decided_keeps_up_and_stops_at_once(raft_cluster):
+    cluster = raft_cluster(Account, checkpoint_seconds=0.3, check=False)
+    leader, short, down = roles(cluster)
+    cluster.kill(down)
+    failing(cluster, [short], MemoryError())
+    for _ in range(30):
+        cluster.execute(leader, 7)
+        cluster.sleep(1)
+    cluster.start(down)
+    with pytest.raises(Diverged, match="MemoryError"):
+        cluster.read(short, balance)
+
+    cluster.kill(down)
+    cluster.start(short)
+    failing(cluster, [short], MemoryError())
+    cluster.execute(cluster.leader(), 7)
+    cluster.sleep(2)
+    cluster.run(asyncio.wait_for(cluster.members[short].stop(), 2))
+
+
 def test_member_in_doubt_without_a_quorum_names_the_failure_and_backs_up_the_command(raft_cluster):
     cluster = raft_cluster(Account)
     leader, follower, _ = roles(cluster)
     failing(cluster, [follower], MemoryError())
     cluster.execute(leader, 7)
-    while not cluster.members[follower]._life.machine.failures.doubted:
+    while not cluster.members[follower]._life.machine.doubt:
         cluster.sleep(0.001)
     cluster.partition([follower])
     with pytest.raises(DeadlineExceeded, match="MemoryError"):
         cluster.read(follower, balance)
     backup = call(cluster, follower, "backup", stale=True)
     cluster.kill(follower)
-    assert raft_cluster(Account, size=1, backup=backup).read(A, balance) == 7
+    new = raft_cluster(mock.Mock(side_effect=[Failing(), Account()]), size=0, check=False, backup=backup)
+    with pytest.raises(RaftError, match=r"MemoryError.*`backup`"):
+        new.start(A)
+    new.start(A)
+    assert new.read(A, balance) == 7
 
 
 # Dumps that differ
@@ -266,24 +390,18 @@ class Tags(State):
         self.groups = {"colors": set(dump)}
 
 
-class PickledTags(Tags):
-    def dump(self):
-        return pickle.dumps(self.groups)
+def test_simulated_cluster_accepts_a_dump_that_names_the_type_of_a_set(raft_cluster):
+    class Typed(Tags):
+        def dump(self):
+            return [type(self.groups["colors"]).__name__, *sorted(self.groups["colors"])]
 
-    def restore(self, dump):
-        self.groups = pickle.loads(dump)
+        def restore(self, dump):
+            super().restore(dump[1:])
 
-
-@pytest.mark.parametrize("kind", [Tags, PickledTags])
-def test_simulated_cluster_finds_a_dump_that_depends_on_the_order_of_a_set(kind):
-    def use(kind):
-        with closing(SimulatedCluster(kind)) as cluster:
-            for tag in ("red", "green", "blue"):
-                cluster.execute(A, tag)
-
-    with pytest.raises(Diverged, match="override `digest`"):
-        use(kind)
-    use(type("Corrected", (kind,), {"digest": lambda self: sorted(self.groups["colors"])}))
+    cluster = raft_cluster(Typed)
+    for tag in ("red", "green"):
+        cluster.execute(A, tag)
+    cluster.close()
 
 
 def test_error_names_the_digest_and_a_restart_with_one_is_the_remedy(raft_cluster):

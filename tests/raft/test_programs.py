@@ -147,6 +147,29 @@ def test_members_of_both_releases_serve_together_and_open_each_others_directorie
             members[address] = program(address, address, peers, other).start(options)
 
 
+def test_member_that_was_down_during_a_failure_and_an_upgrade_catches_up(program, release):
+    peers = addresses(3)
+    options = "checkpoint_seconds=0.2"
+    old = [program(at, at, peers, release) for at in peers]
+    short = "Counter.apply = lambda self, n, apply=Counter.apply: apply(self, n) if n else bytes(1 << 60)"
+    for member in old:
+        member.run(short)
+        member.start(options)
+    assert old[2].add(1) == 1
+    old[2].kill()
+    assert old[0].add(0).startswith("MemoryError")
+    index = old[0].ask("member._member._life.machine.applied_index")
+    for member in old[:2]:
+        wait_for(lambda at=member: at.ask("member._member._life.machine.saved_index") >= index, "a save")
+    for member in old[:2]:
+        member.kill()
+    new = [program(at, at, peers) for at in peers]
+    for member in new:
+        member.run(short)
+        member.start(options)
+    assert [member.add(1) for member in new] == [2, 3, 4]
+
+
 def test_member_of_the_previous_release_joins_and_gets_the_first_state(program, release):
     first, second = addresses(2)
     founder = program("first", first)
