@@ -18,13 +18,13 @@ import inspect
 import re
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from os import PathLike
 from pathlib import Path
 from typing import Any, Final, Generic, Self, TypeVar
 
 from raft import timeouts
-from raft.errors import ChangeRefused, ConfigError, DeadlineExceeded, NotLeader
+from raft.errors import ChangeRefused, ConfigError, DeadlineExceeded, Forked, NotLeader
 from raft.member.backup import Backup
 from raft.member.lifecycle import Environment, Lifecycle
 from raft.member.process import DaemonRuntime
@@ -32,7 +32,7 @@ from raft.member.state import State, changes_keys, decode, decode_error, encode
 from raft.storage.file_system import OsFileSystem
 from raft.transport.grpc_network import GrpcNetwork, Tls
 from raft.types import NO_NODE
-from raft.values import as_bytes
+from raft.values import Bytes, as_bytes
 
 __all__ = ["Environment", "Member", "S", "T"]
 
@@ -71,6 +71,8 @@ class Member(Generic[S]):
         peers = sorted(map(_checked, {address, *peers}))
         if join is not None and (_checked(join) == address or peers != [address]):
             raise ConfigError("`join` must be the address of another member, and excludes `peers`")
+        if not isinstance(backup, Bytes | None):
+            raise TypeError("`backup` must be the bytes that `backup()` has returned")
         if join is not None and backup is not None:
             raise ConfigError("`backup` begins a new cluster, and so excludes `join`")
         if not (election_seconds > 0 and checkpoint_seconds > 0):
@@ -99,7 +101,8 @@ class Member(Generic[S]):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.stop()
+        with suppress(Forked):  # a child leaves the block when it exits
+            await self.stop()
 
     async def start(self) -> None:
         """Open the directory and the port. This does not wait for other members to start, or for a leader."""
@@ -227,7 +230,7 @@ class Member(Generic[S]):
             "commit_index": status.commit if status else 0,
             "applied_index": machine.applied_index,
             "members": cluster.member_statuses() if status else {},
-            "problems": [*filter(None, [machine.divergence]), *cluster.obstacles("")],
+            "problems": [*filter(None, [machine.divergence, machine.save_problem]), *cluster.obstacles("")],
         }
 
     async def transfer_leadership(self, to: str | None = None, *, timeout: float | None = TIMEOUT) -> None:

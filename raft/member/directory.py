@@ -81,7 +81,7 @@ class Directory:
             return backup.checksum if backup else ""
         origin = (read_file(self.files, self.path / "origin") or b"").decode(errors="replace")
         if backup and backup.checksum != origin:
-            raise ConfigError(f"{self.path} did not begin from this `backup`, which needs an empty directory")
+            raise ConfigError(f"{self.path} did not begin from this `backup`; omit `backup` to restart the member")
         return origin
 
     def _check(self, address: str) -> None:
@@ -94,7 +94,8 @@ class Directory:
             if [*configuration.members()] != [identity.node_id]:  # other members would look for it at the old address
                 raise ConfigError(
                     f"{self.path} belongs to the member at {identity.address}, not to {address}; "
-                    f"to move it, {_ADVICE.format(identity.address)}"
+                    f"to move it, {_ADVICE.format(identity.address)}. If all addresses have changed, "
+                    "keep the directory: start it with the old address and `listen`, and call backup(stale=True)"
                 )
         identity.address = address
 

@@ -69,6 +69,7 @@ class Machine(FileStateMachine):
         self.hashes: dict[str, Hashes] = {}  # the attributes behind those digests that are of a dump of attributes
         self.digesting: asyncio.Task[None] | None = None  # runs the function that `State.digest` has returned
         self.save_error: Exception | None = None  # the latest failure at a save point
+        self.save_problem = ""  # describes it, until a later save point has a digest
         self.apply_command = state.apply  # `raft_cluster` wraps this
         self._has_warned_of_keys = False
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
@@ -264,6 +265,7 @@ class Machine(FileStateMachine):
 
     def _fail_save_point(self, index: Index, error: Exception) -> None:
         self.save_error = error
+        self.save_problem = f"`dump` or `digest` has failed: {error!r}"
         if not _is_of_the_machine(error):  # the program yields no digest, so waiting for one would never end
             self.end_doubt(index)
 
@@ -283,6 +285,7 @@ class Machine(FileStateMachine):
             logger.exception("the digest has failed, so the members cannot compare their states")
             self._fail_save_point(index, error)
             return
+        self.save_problem = ""
         self.digests = sorted((dict(self.digests) | {index: digest}).items())[-DIGESTS_MAX:]
         known = self.hashes | {digest: hashes}
         self.hashes = {one: known[one] for _, one in self.digests if known.get(one)}

@@ -14,6 +14,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar, final
 
+from raft.errors import Forked
 from raft.runtime import Runtime
 
 T = TypeVar("T")
@@ -25,6 +26,7 @@ process_id: Final = functools.cache(os.getpid)
 
 # For each running member, a function that tells whether a file descriptor is its lock or one of its sockets.
 _claims: Final[list[Callable[[int], bool]]] = []
+_inherited: Final[list[Callable[[int], bool]]] = []  # those of the members that ran when this process was forked
 
 
 @final
@@ -75,6 +77,8 @@ class DaemonRuntime(Runtime):
 @contextmanager
 def kept_from_children(lock: Path, address: str) -> Iterator[None]:
     """Make forked children close this lock file and the sockets at this address, so that a restart finds them free."""
+    if _inherited:  # gRPC would abort this process, or take the events of the parent's connections
+        raise Forked("this process was forked while a member ran, so it cannot start one; use the `spawn` start method")
     locked = lock.stat()
     host, _, port = address.rpartition(":")
     hosts = set[object]()
@@ -115,6 +119,7 @@ def _release_claims() -> None:
                 os.dup2(null, descriptor, inheritable=False)
     os.close(null)
     socket.setdefaulttimeout(timeout)
+    _inherited.extend(_claims)
     _claims.clear()
 
 

@@ -45,7 +45,8 @@ class SyncMember(Generic[S]):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.stop()
+        with suppress(Forked):  # a child leaves the block when it exits
+            self.stop()
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         if os.getpid() != self._process:

@@ -1,9 +1,13 @@
 """The gRPC network of raft/member: the transport, a unary call on the same port, and mutual TLS for both."""
 
 import logging
+import socket
+import weakref
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from ssl import CERT_REQUIRED, PROTOCOL_TLS_CLIENT, PROTOCOL_TLS_SERVER, MemoryBIO, SSLContext, SSLWantReadError
@@ -32,6 +36,10 @@ class Tls:
     ca: str | PathLike[str]  # every holder of a certificate from this CA is trusted as a member
 
 
+def _host_of(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
 def _load(tls: Tls, known: list[bytes], host: str) -> list[bytes]:
     """Return the CA, the key and the certificate, which are checked unless they are `known`. Raises ConfigError.
 
@@ -57,6 +65,18 @@ def _load(tls: Tls, known: list[bytes], host: str) -> list[bytes]:
     return pem
 
 
+def _bind(add_port: Callable[[str], int], address: str) -> int:
+    try:
+        return add_port(address)
+    except RuntimeError:  # gRPC names no cause, so find out whether it is the host rather than the port
+        try:
+            with socket.socket(socket.AF_INET6 if "[" in address else socket.AF_INET) as probe:
+                probe.bind((_host_of(address), 0))
+        except OSError as error:
+            raise OSError(error.errno, f"cannot listen on {address}: {error.strerror}") from None
+        raise
+
+
 @final
 class GrpcNetwork(Network):
     def __init__(self, tls: Tls | None, listen: str | None, new_runtime: Callable[[], Runtime] = Runtime) -> None:
@@ -67,7 +87,7 @@ class GrpcNetwork(Network):
         self._listen = listen
         self._new_runtime = new_runtime
         self._channels: dict[str, tuple[list[bytes], Any]] = {}  # by address, each with the files that it uses
-        self._outdated: list[Any] = []  # channels with earlier certificates, on which calls may still be running
+        self._calls = Counter[Any]()  # the number of running calls on each channel
         self._pem = _load(tls, [], "") if tls else []
         self._host = ""  # of the member's own address
         self._load_error = ""
@@ -85,7 +105,7 @@ class GrpcNetwork(Network):
         return self._pem
 
     def transport(self, cluster_id: int, node_id: NodeId, address: str, respond: Respond) -> Transport:
-        self._host = address.rpartition(":")[0].strip("[]")
+        self._host = _host_of(address)
 
         async def serve(request: bytes, context: Any) -> bytes:
             return await respond(request)
@@ -104,27 +124,34 @@ class GrpcNetwork(Network):
         if address not in self._channels:
             channel = self._channel(f"http://{address}", CHANNEL_OPTIONS)
             self._channels[address] = self._pem, channel
+        pem, channel = self._channels[address]
+        self._calls[channel] += 1
         try:
-            response: bytes = await self._channels[address][1].unary_unary(f"/{SERVICE}/Call")(request)
+            response: bytes = await channel.unary_unary(f"/{SERVICE}/Call")(request)
         except grpc.aio.AioRpcError as error:
-            if address in self._channels and self._channels[address][0] != self._current_pem():
-                self._outdated.append(self._channels.pop(address)[1])
+            if pem != self._current_pem() and self._channels.get(address) == (pem, channel):
+                del self._channels[address]
             raise ConnectionError(f"{error.details()}{'' if self._tls else ' (called without TLS)'}") from error
+        finally:
+            self._calls -= Counter([channel])
+            if not self._calls[channel] and self._channels.get(address) != (pem, channel):
+                await channel.close()  # it has earlier certificates, and would reconnect with them for ever
         return response
 
     async def close(self) -> None:
         while self._channels:
             await self._channels.popitem()[1][1].close()
-        while self._outdated:
-            await self._outdated.pop().close()
 
     def _server(self, arguments: Arguments) -> Any:
         server: Any = grpc.aio.server(options=arguments)
+        weak = weakref.proxy(server)  # a cycle would keep gRPC's threads after `stop`, and they break a forked child
+        add_port = partial(type(server).add_insecure_port, weak)
         if self._pem:
             # gRPC calls the function before each handshake.
             credentials = grpc.dynamic_ssl_server_credentials(self._server_files(), self._server_files, True)
-            # GrpcTransport binds every port with `add_insecure_port`, so replace that method to add TLS.
-            server.add_insecure_port = lambda address: server.add_secure_port(address, credentials)
+            add_port = partial(type(server).add_secure_port, weak, server_credentials=credentials)
+        # GrpcTransport binds every port with `add_insecure_port`, so replace that method to add TLS.
+        server.add_insecure_port = partial(_bind, add_port)
         return server
 
     def _server_files(self) -> Any:

@@ -1,11 +1,14 @@
 """raft.Member with real ports and directories: TLS, SyncMember, and incomplete or outdated directories."""
 
 import asyncio
+import errno
 import shutil
 import subprocess
 import sys
+import weakref
 from contextlib import AsyncExitStack
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -49,6 +52,8 @@ async def test_renewed_certificates_are_used_without_a_restart(tmp_path, caplog)
         await member.execute(1, timeout=60)
         with pytest.raises(DeadlineExceeded):
             await member.add(second, timeout=0.1)  # leaves a channel with the old certificate
+        _, channel = member._life._network._channels[second]
+        channel.close = mock.AsyncMock(wraps=channel.close)
         shutil.copy(files.other.cert, tls.certificate)
         while "previous certificates stay in use" not in caplog.text:
             with pytest.raises(DeadlineExceeded):
@@ -57,6 +62,18 @@ async def test_renewed_certificates_are_used_without_a_restart(tmp_path, caplog)
         shutil.copy(files.other_ca, tls.ca)
         async with Member(Account(), tmp_path / "b", second, join=first, tls=tls) as joined:
             assert await joined.execute(1, timeout=60) == 2
+            channel.close.assert_awaited()
+
+
+async def test_server_is_freed_without_the_garbage_collector_so_that_a_later_child_can_use_grpc():
+    server = weakref.ref(GrpcNetwork(None, None)._server([]))
+    assert server() is None
+
+
+async def test_address_of_another_machine_is_not_reported_as_in_use(tmp_path):
+    with pytest.raises(OSError, match="cannot listen on") as raised:
+        await Member(Account(), tmp_path, "192.0.2.1:7001").start()
+    assert raised.value.errno == errno.EADDRNOTAVAIL
 
 
 @pytest.mark.parametrize("renewed", ["ca", "pair", "host"])

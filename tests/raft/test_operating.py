@@ -143,12 +143,14 @@ def test_status_tells_which_survivor_to_back_up_and_the_new_cluster_repeats_no_t
 def test_backup_is_never_ignored(raft_cluster):
     cluster = raft_cluster(Account)
     backup = call(cluster, A, "backup")
-    with pytest.raises(ConfigError, match="needs an empty directory"):
+    with pytest.raises(ConfigError, match="omit `backup` to restart"):
         cluster.start(A, backup=backup)
     with pytest.raises(ConfigError, match="the peers have one"):
         cluster.start(D, backup=backup)
     with pytest.raises(ConfigError, match="excludes `join`"):
         cluster.start(D, backup=backup, join=B)
+    with pytest.raises(TypeError, match="`backup` must be"):
+        cluster.start(D, backup="a path")
     for damaged in (b"", backup[:-1], backup.replace(b"j{", b"j[")):
         with pytest.raises(Corrupt):
             cluster.start(D, backup=damaged)
@@ -446,6 +448,18 @@ def test_status_shows_the_lag_and_the_last_contact_at_every_member(raft_cluster)
         assert members[follower]["last_contact"] < 2 < members[down]["last_contact"]
         assert status["problems"] == [f"{down} is unreachable: no route"]
     assert call(raft_cluster(Account), A, "status")["role"] == "starting"
+
+
+def test_status_shows_a_failing_dump_until_it_works_again(raft_cluster):
+    cluster = raft_cluster(Account, size=1, checkpoint_seconds=1, check=False)
+    cluster.leader()
+    with mock.patch.object(Account, "dump", side_effect=ValueError("no")):
+        cluster.execute(A, 1)
+        cluster.sleep(3)
+        assert call(cluster, A, "status")["problems"] == ["`dump` or `digest` has failed: ValueError('no')"]
+    cluster.execute(A, 1)
+    cluster.sleep(3)
+    assert call(cluster, A, "status")["problems"] == []
 
 
 def test_watch_yields_each_changed_result_without_polling_until_the_member_stops(raft_cluster):

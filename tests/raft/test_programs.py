@@ -199,7 +199,9 @@ FORK = """
 reader, writer = os.pipe()
 if (child := os.fork()) == 0:
     errors = []
-    for call in (member.stop, member.leadership().__enter__, lambda: member._member.execute(1).send(None)):
+    member.__exit__()
+    own = SyncMember(Counter(), "child", address)
+    for call in (member.stop, member.leadership().__enter__, lambda: member._member.execute(1).send(None), own.start):
         try:
             call()
         except raft.Stopped as error:
@@ -217,7 +219,8 @@ def test_forked_child_cannot_call_the_member_and_holds_neither_its_lock_nor_its_
     parent.add(1)
     child, errors = parent.run(FORK)
     try:
-        assert ["after a fork" in error for error in errors] == [True] * 3
+        assert ["after a fork" in error for error in errors[:3]] == [True] * 3
+        assert "`spawn`" in errors[3]
         assert (parent.add(1), other.add(1)) == (2, 3)
         parent.kill()
         assert program(peers[0], peers[0], peers).start().add(1) == 4
