@@ -245,11 +245,11 @@ class Lifecycle:
                     await cluster.node.compact(previous)
 
     def _needs_comparison(self) -> bool:
-        """Return whether a doubt needs a save point: soon after a failure, and later at the usual interval."""
+        """Return whether a doubt needs a save point: at once after a lone failure, and later at the usual interval."""
         machine = self.machine
         if not machine.doubt or machine.divergence or len(self.outbox):
             return False
-        seconds = (self._runtime.clock() - machine.save_point_time) / 1e9
+        seconds = (self._runtime.clock() - machine.compared_at) / 1e9
         is_due = machine.save_point_index < machine.failed_index or seconds >= self._save_point_seconds
         turn = 1 if self.is_leader else 2  # if all members are in doubt, the leader's save point serves them all
         return is_due and seconds >= turn * machine.dump_bytes / SAVE_POINT_BYTES_PER_SECOND

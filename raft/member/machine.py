@@ -75,9 +75,10 @@ class Machine(FileStateMachine):
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
         self.doubt = ""  # why the state is in doubt
+        self._had_digests = True  # whether the last save point before the doubt had a digest
         self.failed_index = 0  # the latest entry at which the machine has failed
         self.expects_comparison = True  # false once waiting for one was in vain, and when the member stops
-        self.save_point_time = 0  # when the latest save point was applied, by the runtime's clock
+        self.compared_at = float("-inf")  # when a save point was last applied in doubt, by the runtime's clock
         self.changed = asyncio.Event()  # set when the state may have changed, or whether it may be served
         self.dump_bytes = 0
         # Maps each idempotency key to a record of the command's CRC, the key and the outcome.
@@ -100,7 +101,7 @@ class Machine(FileStateMachine):
             self.restore(backup.snapshot)
             await self.apply([entry for entry in backup.entries if entry.data != SAVE_POINT])
             if self.doubt:
-                raise RaftError(f"{self.doubt} of `backup`; remove the cause, and start again")
+                raise RaftError(f"{self.doubt} of `backup`; remove the cause, or let `apply` raise another error")
             # Only the state and the idempotency keys carry over.
             self.sessions = {}
             self.context = "{}"
@@ -153,6 +154,7 @@ class Machine(FileStateMachine):
     def _begin_doubt(self, index: Index, error: Exception) -> None:
         self.failed_index = index
         if not self.doubt:
+            self._had_digests = not self.save_problem
             self.doubt = f"`apply` has raised {type(error).__name__} at entry {index}"
             logger.error("%s; this member serves nothing until a majority has its state", self.doubt, exc_info=error)
 
@@ -231,7 +233,8 @@ class Machine(FileStateMachine):
     async def _save_point(self) -> None:
         """Hash and save the state. Every member does so at the same index, so the digests must be equal."""
         self.save_point_index = self._applied
-        self.save_point_time = self._runtime.clock()
+        if self.doubt:
+            self.compared_at = self._runtime.clock()
         if self.digesting is not None:
             await self.digesting
         try:
@@ -266,7 +269,7 @@ class Machine(FileStateMachine):
     def _fail_save_point(self, index: Index, error: Exception) -> None:
         self.save_error = error
         self.save_problem = f"`dump` or `digest` has failed: {error!r}"
-        if not _is_of_the_machine(error):  # the program yields no digest, so waiting for one would never end
+        if not self._had_digests:  # the program yields no digest, so waiting for one would never end
             self.end_doubt(index)
 
     def capture(self) -> tuple[bytes, Callable[[], tuple[str, Hashes]], bool]:

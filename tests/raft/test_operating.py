@@ -290,13 +290,35 @@ def test_majority_ends_its_doubt_without_the_third_member(raft_cluster, fault):
 
 @pytest.mark.parametrize("method", ["dump", "digest"])
 def test_member_without_a_digest_does_not_wait_for_one(raft_cluster, method):
-    cluster = raft_cluster(Failing, check=False)
+    cluster = raft_cluster(Failing, checkpoint_seconds=1, check=False)
     cluster.leader()
     for member in cluster.members.values():
         setattr(member._state, method, {"dump": lambda: 1 / 0, "digest": lambda: lambda: 1 / 0}[method])
+    cluster.execute(A, 0)
+    cluster.sleep(3)
     with pytest.raises(MemoryError):
         cluster.execute(A, 7)
     assert cluster.execute(B, 1) == 1
+
+
+def test_member_serves_nothing_if_the_failure_itself_has_broken_its_dump(raft_cluster):
+    cluster = raft_cluster(Account, checkpoint_seconds=1, check=False)
+    leader, short, _ = roles(cluster)
+    failing(cluster, [short], MemoryError())
+    cluster.members[short]._state.dump = lambda: 1 / 0 if cluster.members[short]._life.machine.failed_index else 0
+    cluster.execute(leader, 7)
+    cluster.sleep(10)
+    with pytest.raises(DeadlineExceeded, match="MemoryError"):
+        cluster.read(short, balance)
+
+
+@mock.patch("raft.member.lifecycle.SAVE_POINT_BYTES_PER_SECOND", 1)
+def test_lone_failure_is_decided_at_once_however_large_the_state(raft_cluster):
+    cluster = raft_cluster(Failing, checkpoint_seconds=1)
+    cluster.execute(A, 1)
+    cluster.sleep(3)
+    with pytest.raises(MemoryError):
+        cluster.execute(A, 7)
 
 
 def test_doubt_lasts_while_the_memory_does_not_suffice_for_a_dump(raft_cluster):
@@ -333,7 +355,8 @@ def test_stream_of_failures_stalls_neither_calls_nor_saves_and_respects_the_limi
     for total in range(1, 4):
         assert (cluster.execute(B, 1), cluster.read(C, balance)) == (total, total)
     assert all(member._life.machine.saved_index > 1 for member in cluster.members.values())
-    assert Large.dumps / len(cluster.members) <= 1 + (cluster.loop.time() - began) / 3
+    at_once = len(cluster.members)  # each member may ask for one save point after the first failure
+    assert Large.dumps / len(cluster.members) <= at_once + (cluster.loop.time() - began) / 3
 
 
 def test_member_whose_doubt_cannot_be_decided_keeps_up_and_stops_at_once(raft_cluster):
