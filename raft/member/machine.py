@@ -2,29 +2,36 @@
 
 Every member applies the whole log, so a caller gets its result from its own member. Results are also kept in the
 replicated state until their callers have them, because a member that catches up by a snapshot skips those entries.
+
+After a failure of the machine in `apply`, the state is *in doubt* until a majority has its digest at a later save
+point. Until then it is neither served nor saved, so that a restart applies the command again.
 """
 
 import asyncio
+import errno
 import json
 import logging
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, final
 
+from raft import timeouts
 from raft.config import MIB
 from raft.core.membership import decode_configuration
-from raft.errors import Diverged, UnknownFormat
+from raft.errors import Diverged, RaftError, UnknownFormat
 from raft.member.attributes import Attributes, Hashes, hashed
+from raft.member.backup import Backup
 from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, Outbox, record, records
 from raft.member.state import State, changes_keys, decode, encode, encode_error
 from raft.runtime import Runtime
-from raft.snapshot import SnapshotReader
+from raft.snapshot import MemorySnapshot, SnapshotReader
 from raft.state_machine import FileStateMachine
 from raft.storage.file_system import FileSystem
-from raft.types import NO_NODE, Entry, EntryKind, NodeId
+from raft.types import NO_NODE, Entry, EntryKind, Index, NodeId, Term
 
 logger = logging.getLogger("raft.member")
 
@@ -35,6 +42,14 @@ DIGESTS_MAX: Final = 8
 EXTRAS: Final = b"00 00"  # an earlier release that passes this record on, outdated, writes "0 0"
 NO_EXTRAS: Final = record(0, b"", b"{}")
 SLICE_NS: Final = 10_000_000  # applying yields to the event loop this often, so that heartbeats are not delayed
+COMPARISON_SECONDS: Final = 5  # how long applying waits at a save point for the end of a doubt
+_ERRNOS: Final = frozenset({errno.ENOMEM, errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE})
+
+
+def _is_of_the_machine(error: Exception) -> bool:
+    if isinstance(error, OSError):
+        return isinstance(error.errno, int) and error.errno in _ERRNOS
+    return isinstance(error, MemoryError)
 
 
 @dataclass(slots=True)
@@ -54,10 +69,17 @@ class Machine(FileStateMachine):
         self.hashes: dict[str, Hashes] = {}  # the attributes behind those digests that are of a dump of attributes
         self.digesting: asyncio.Task[None] | None = None  # runs the function that `State.digest` has returned
         self.save_error: Exception | None = None  # the latest failure at a save point
+        self.save_problem = ""  # describes it, until a later save point has a digest
         self.apply_command = state.apply  # `raft_cluster` wraps this
         self._has_warned_of_keys = False
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
+        self.doubt = ""  # why the state is in doubt
+        self._had_digests = True  # whether the last save point before the doubt had a digest
+        self.failed_index = 0  # the latest entry at which the machine has failed
+        self.expects_comparison = True  # false once waiting for one was in vain, and when the member stops
+        self.compared_at = float("-inf")  # when a save point was last applied in doubt, by the runtime's clock
+        self.changed = asyncio.Event()  # set when the state may have changed, or whether it may be served
         self.dump_bytes = 0
         # Maps each idempotency key to a record of the command's CRC, the key and the outcome.
         self._keyed: OrderedDict[bytes, bytes] = OrderedDict()
@@ -73,6 +95,32 @@ class Machine(FileStateMachine):
         super().__init__(path, state_bytes_max=STATE_BYTES_MAX, file_system=files)
         self.saved_index = self.save_point_index = self.applied_index
 
+    async def propose_first_state(self, backup: Backup | None) -> None:
+        """Hash the state with which this member would begin a cluster, as the save point of the first entry."""
+        if backup is not None:
+            self.restore(backup.snapshot)
+            await self.apply([entry for entry in backup.entries if entry.data != SAVE_POINT])
+            if self.doubt:
+                raise RaftError(f"{self.doubt} of `backup`; remove the cause, or let `apply` raise another error")
+            # Only the state and the idempotency keys carry over.
+            self.sessions = {}
+            self.context = "{}"
+            self.digests = []
+            self._applied = 0
+        with suppress(Exception):  # a digest need not work before the first command
+            digest, hashes = await self._runtime.run_aside(self.capture()[1])
+            self.digests = [(1, digest)]
+            self.hashes = {digest: hashes} if hashes else {}
+
+    async def begin(self, first: Entry | None) -> None:
+        """Save the first state as the effect of the `first` entry. Without one, the leader will send the state."""
+        if first is None:
+            self.digests = []
+        else:
+            await self.apply([first])
+            await self._runtime.run_aside(self._store, self.dump())
+            self.saved_index = self.save_point_index = first.index
+
     async def apply(self, entries: list[Entry]) -> None:
         clock = self._runtime.clock
         yield_at = clock() + SLICE_NS
@@ -86,7 +134,9 @@ class Machine(FileStateMachine):
                 for sequence, key, command in records(entry.data, BATCH.size):
                     if sequence >= session.floor and sequence not in session.outcomes:
                         session.outcomes[sequence], error = self._run_keyed(key, command) if key else self._run(command)
-                        if is_own:
+                        if error is not None and _is_of_the_machine(error):
+                            self._begin_doubt(entry.index, error)
+                        if is_own and not self.doubt:
                             self._outbox.resolve(sequence, session.outcomes[sequence] if error is None else error)
                     if clock() > yield_at:
                         # A snapshot taken during this pause includes only some of the entry's commands. The session
@@ -94,9 +144,36 @@ class Machine(FileStateMachine):
                         await asyncio.sleep(0)
                         yield_at = clock() + SLICE_NS
             self._applied = entry.index
-            self._term = entry.term
+            if entry.term != self._term:
+                self._term = entry.term
+                self._resolve_calls()
             if entry.data == SAVE_POINT:
                 await self._save_point()
+        self.changed.set()
+
+    def _begin_doubt(self, index: Index, error: Exception) -> None:
+        self.failed_index = index
+        if not self.doubt:
+            self._had_digests = not self.save_problem
+            self.doubt = f"`apply` has raised {type(error).__name__} at entry {index}"
+            logger.error("%s; this member serves nothing until a majority has its state", self.doubt, exc_info=error)
+
+    def end_doubt(self, save_point: Index) -> None:
+        self.expects_comparison = True
+        if self.doubt and save_point > self.failed_index:
+            self.doubt = ""
+            self._resolve_calls()
+
+    def _resolve_calls(self) -> None:
+        """Give the local callers every outcome that the state holds for them, unless the state is in doubt."""
+        self.changed.set()
+        if self.doubt:
+            return
+        session = self.sessions.get(self._outbox.node_id)
+        if session is not None and session.number == self._outbox.session:
+            for sequence, outcome in session.outcomes.items():
+                self._outbox.resolve(sequence, outcome)
+        self._outbox.refuse_bound(self._term)
 
     def _session(self, entry: Entry) -> Session | None:
         """Return the session of a batch, or None if its sender is not a member or has restarted since."""
@@ -156,22 +233,44 @@ class Machine(FileStateMachine):
     async def _save_point(self) -> None:
         """Hash and save the state. Every member does so at the same index, so the digests must be equal."""
         self.save_point_index = self._applied
+        if self.doubt:
+            self.compared_at = self._runtime.clock()
         if self.digesting is not None:
             await self.digesting
         try:
             dump, compute, is_slow = self.capture()
         except Exception as error:  # nothing is lost, since the log is kept
-            logger.exception("the state cannot be saved, so the log grows and no member can catch up by a snapshot")
-            self.save_error = error
+            logger.exception("the state cannot be saved, so the log grows")
+            self._fail_save_point(self._applied, error)
             return
+        is_slow = is_slow and not self.doubt
         if not is_slow:
             await self._add_digest(self._applied, compute)
-        await self._runtime.run_aside(self._store, self._with_sessions(dump))
-        self.saved_index = self._applied
+        await self._await_comparison()
+        state = self._with_sessions(dump)
+        if not self.doubt:
+            await self._runtime.run_aside(self._store, state)
+            self.saved_index = self._applied
         if self.dump_bytes > STATE_BYTES_MAX:
             logger.error("the state exceeds %d MiB, so no member can catch up by a snapshot", STATE_BYTES_MAX // MIB)
         if is_slow:
             self.digesting = asyncio.create_task(self._add_digest(self._applied, compute))
+
+    async def _await_comparison(self) -> None:
+        """Apply nothing while the digests are compared, or a series of failures would prolong a doubt without end."""
+        try:
+            async with timeouts.timeout(COMPARISON_SECONDS):
+                while self.doubt and self.expects_comparison and not self.divergence:
+                    self.changed.clear()
+                    await self.changed.wait()
+        except TimeoutError:
+            self.expects_comparison = False
+
+    def _fail_save_point(self, index: Index, error: Exception) -> None:
+        self.save_error = error
+        self.save_problem = f"`dump` or `digest` has failed: {error!r}"
+        if not self._had_digests:  # the program yields no digest, so waiting for one would never end
+            self.end_doubt(index)
 
     def capture(self) -> tuple[bytes, Callable[[], tuple[str, Hashes]], bool]:
         """Return the dump, a function that hashes the present state, and whether that function runs the user's code."""
@@ -187,8 +286,9 @@ class Machine(FileStateMachine):
             digest, hashes = await self._runtime.run_aside(compute)
         except Exception as error:
             logger.exception("the digest has failed, so the members cannot compare their states")
-            self.save_error = error
+            self._fail_save_point(index, error)
             return
+        self.save_problem = ""
         self.digests = sorted((dict(self.digests) | {index: digest}).items())[-DIGESTS_MAX:]
         known = self.hashes | {digest: hashes}
         self.hashes = {one: known[one] for _, one in self.digests if known.get(one)}
@@ -196,7 +296,18 @@ class Machine(FileStateMachine):
     async def take_snapshot(self) -> SnapshotReader:
         if self.divergence:
             raise Diverged(self.divergence)
-        return await super().take_snapshot()
+        return MemorySnapshot(*await self.latest_sound_state())
+
+    async def latest_sound_state(self) -> tuple[Index, Term, bytes]:
+        """Serialize the state, or read the saved one if it is in doubt or its dump fails, as a save point logs."""
+        if not self.doubt:
+            with suppress(Exception):
+                return self._applied, self._term, self.dump()
+        saved = await self._runtime.run_aside(self._read)
+        if saved is None:
+            raise RaftError("the state is in doubt or cannot be dumped, and it has never been saved")
+        index, term, _, state = saved
+        return index, term, state
 
     def dump(self) -> bytes:
         return self._with_sessions(encode(self._state.dump()))
@@ -225,11 +336,10 @@ class Machine(FileStateMachine):
         self._details_bytes = sum(map(len, self._details.values()))
         found: dict[str, Any] = json.loads(extras)
         self.hashes = found.get("hashes", {})
+        self.doubt = ""
         self._attributes.restore(decode(dump), found.get("layout"))
         self.sessions = {}
         for node_id, numbers, outcomes in sessions:
             number, floor = map(int, numbers.split())
             self.sessions[node_id] = Session(number, floor, {sequence: one for sequence, _, one in records(outcomes)})
-            if (node_id, number) == (self._outbox.node_id, self._outbox.session):
-                for sequence, outcome in self.sessions[node_id].outcomes.items():
-                    self._outbox.resolve(sequence, outcome)
+        self._resolve_calls()

@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, final
 
 from raft.errors import Diverged
 from raft.member import Environment, Member, S, T
+from raft.member.attributes import UNSTABLE_DUMP
 from raft.member.cluster import contradiction
 from raft.member.machine import Machine
 from raft.member.state import changes_keys
@@ -189,7 +190,7 @@ class SimulatedCluster(Generic[S]):
                 copy = Machine(state, machine._outbox, Path("/data/copy"), self._disks[address], machine._runtime)
                 copy.restore(machine.dump())
                 if contradiction(digests[address], copy.capture()[1]()):
-                    raise Diverged("`restore` does not bring back the state that `dump` has saved")
+                    raise Diverged(f"`restore` does not bring back the state that `dump` has saved; or {UNSTABLE_DUMP}")
                 if changes_keys(machine._state.dump()) and not changes_keys(state.dump()):
                     raise Diverged("JSON has turned a key into a string, and `restore` does not turn it back")
 

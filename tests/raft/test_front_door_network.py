@@ -1,11 +1,14 @@
 """raft.Member with real ports and directories: TLS, SyncMember, and incomplete or outdated directories."""
 
 import asyncio
+import errno
 import shutil
 import subprocess
 import sys
+import weakref
 from contextlib import AsyncExitStack
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -39,6 +42,70 @@ async def test_members_with_tls_serve_each_other_and_refuse_others(tmp_path):
                     await member.execute(1, timeout=0)
     with pytest.raises(ConfigError, match="cannot load"):
         Member(Account(), tmp_path, outsider, tls=Tls(tls.certificate, foreign.key, tls.ca))
+
+
+async def test_renewed_certificates_are_used_without_a_restart(tmp_path, caplog):
+    files = Certificates(tmp_path)
+    tls = Tls(files.server.cert, files.server.key, files.ca)
+    first, second = addresses(2)
+    async with Member(Account(), tmp_path / "a", first, tls=tls, election_seconds=0.2) as member:
+        await member.execute(1, timeout=60)
+        with pytest.raises(DeadlineExceeded):
+            await member.add(second, timeout=0.1)  # leaves a channel with the old certificate
+        _, channel = member._life._network._channels[second]
+        channel.close = mock.AsyncMock(wraps=channel.close)
+        shutil.copy(files.other.cert, tls.certificate)
+        while "previous certificates stay in use" not in caplog.text:
+            with pytest.raises(DeadlineExceeded):
+                await member.add(second, timeout=0.1)
+        shutil.copy(files.other.key, tls.key)
+        shutil.copy(files.other_ca, tls.ca)
+        async with Member(Account(), tmp_path / "b", second, join=first, tls=tls) as joined:
+            assert await joined.execute(1, timeout=60) == 2
+            channel.close.assert_awaited()
+
+
+async def test_server_is_freed_without_the_garbage_collector_so_that_a_later_child_can_use_grpc():
+    server = weakref.ref(GrpcNetwork(None, None)._server([]))
+    assert server() is None
+
+
+async def test_address_of_another_machine_is_not_reported_as_in_use(tmp_path):
+    with pytest.raises(OSError, match="cannot listen on") as raised:
+        await Member(Account(), tmp_path, "192.0.2.1:7001").start()
+    assert raised.value.errno == errno.EADDRNOTAVAIL
+
+
+@pytest.mark.parametrize("renewed", ["ca", "pair", "host"])
+async def test_renewed_files_that_do_not_fit_together_are_not_used(tmp_path, caplog, renewed):
+    files = Certificates(tmp_path)
+    tls = Tls(files.server.cert, files.server.key, shutil.copy(files.ca, tmp_path / "trusted.pem"))
+    unchanged = Tls(files.client.cert, files.client.key, files.ca)
+    first, second = addresses(2)
+    async with Member(Account(), tmp_path / "a", first, tls=tls, election_seconds=0.2):
+        if renewed == "ca":
+            shutil.copy(files.other_ca, tls.ca)
+        elif renewed == "pair":
+            files.other_authority.sign("server")
+        else:
+            files.authority.sign("server", names=())
+        async with Member(Account(), tmp_path / "b", second, join=first, tls=unchanged) as joined:
+            assert await joined.execute(1, timeout=60) == 1
+    assert "previous certificates stay in use" in caplog.text
+
+
+async def test_member_without_tls_names_it_as_a_cause(tmp_path):
+    files = Certificates(tmp_path)
+    first, second = addresses(2)
+    async with (
+        Member(Account(), tmp_path / "a", first, tls=Tls(files.server.cert, files.server.key, files.ca)),
+        Member(Account(), tmp_path / "b", second, join=first) as member,
+    ):
+        message = ""
+        while "TLS" not in message:
+            with pytest.raises(DeadlineExceeded) as raised:
+                await member.execute(1, timeout=0.05)
+            message = str(raised.value)
 
 
 @pytest.mark.parametrize(("lost", "error"), [("log", LostEntries), ("state", Corrupt), ("identity.json", Corrupt)])
