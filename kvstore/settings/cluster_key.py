@@ -37,7 +37,7 @@ class ClusterKeySettings:
     protocol: TlsProtocol
 
 
-def cluster_key_settings(values: Values) -> ClusterKeySettings | None:
+def cluster_key_settings(values: Values, has_data: bool) -> ClusterKeySettings | None:
     """Return None without --cluster-key. Raises SettingsError if another setting contradicts it."""
     file = values.path("cluster-key")
     hosts = values.listed("tls-san")
@@ -55,6 +55,8 @@ def cluster_key_settings(values: Values) -> ClusterKeySettings | None:
         if values.text(flag) != SETTINGS[flag].default:
             raise values.error(flag, "conflicts with --cluster-key, which provides all certificates; omit it")
     _check_urls(values, is_moving)
+    if is_moving and not has_data:  # a new cluster would serve without logins
+        raise values.error("moving-to-cluster-key", "only a member with data can move; omit it for a new one")
     return ClusterKeySettings(file, hosts, tls_protocol(values))
 
 

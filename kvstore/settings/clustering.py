@@ -105,7 +105,7 @@ def bootstrap_expect(values: Values, peers: PeerAddresses) -> int:
     return count
 
 
-def _has_data(data_dir: Path) -> bool:
+def has_data(data_dir: Path) -> bool:
     """Whether a member has been bootstrapped in this directory (server/data/directory.py)."""
     try:
         return json.loads((data_dir / "member.json").read_bytes())["bootstrapped"] is True
@@ -126,7 +126,7 @@ def initial_cluster(
         return ((name, peer_urls),)
 
     members = _parse_members(values, text)
-    if _has_data(data_dir):
+    if has_data(data_dir):
         members[name] = list(peer_urls)  # as in etcd, a member with data may have an outdated --initial-cluster
     if name not in members:
         raise values.error(

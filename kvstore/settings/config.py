@@ -18,7 +18,7 @@ from kvstore.common.memory_budget import LIMIT_MIN
 from kvstore.settings import parsers
 from kvstore.settings.audit import AuditSettings, audit_settings
 from kvstore.settings.cluster_key import ClusterKeySettings, cluster_key_settings
-from kvstore.settings.clustering import Discovery, bootstrap_expect, initial_cluster, peer_addresses
+from kvstore.settings.clustering import Discovery, bootstrap_expect, has_data, initial_cluster, peer_addresses
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX
 from kvstore.settings.listeners import check_advertised, check_listeners, listen_urls
 from kvstore.settings.sources import merge_sources
@@ -189,7 +189,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     election = _election_timeout(values, heartbeat)
     peers = peer_addresses(values)
     check_listeners(values)
-    cluster_key = cluster_key_settings(values)
+    cluster_key = cluster_key_settings(values, has_data(data_dir))
     client_tls = None if cluster_key else TlsFlags(CLIENT, values, notes).parse(data_dir)
     peer_tls = None if cluster_key else TlsFlags(PEER, values, notes).parse(data_dir)
 

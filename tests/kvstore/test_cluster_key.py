@@ -170,6 +170,11 @@ def test_plain_url_needs_the_setting_for_a_move(tmp_path: Path, flag: str, text:
     assert not resolve(settings | {flag: text, "moving-to-cluster-key": "true"}, {}).auth.is_required
 
 
+def test_new_member_cannot_claim_to_move(tmp_path: Path) -> None:
+    with pytest.raises(SettingsError, match=r"^--moving-to-cluster-key: only a member with data"):
+        resolve({"cluster-key": "k", "data-dir": str(tmp_path), "moving-to-cluster-key": "true"}, {})
+
+
 def test_move_needs_the_key_and_a_secure_peer_port() -> None:
     with pytest.raises(SettingsError, match=r"^--moving-to-cluster-key: --cluster-key is also required"):
         resolve({"moving-to-cluster-key": "true"}, {})
