@@ -209,11 +209,13 @@ if (child := os.fork()) == 0:
     os.write(writer, json.dumps(errors).encode())
     os.closerange(0, 3)
     signal.pause()
+os.close(writer)
 answer = child, json.loads(os.read(reader, 1000))
 """
 
 
-def test_forked_child_cannot_call_the_member_and_holds_neither_its_lock_nor_its_port(program):
+def test_forked_child_cannot_call_the_member_and_holds_neither_its_lock_nor_its_port(program, monkeypatch):
+    monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")  # as the README asks of a program that forks
     peers = addresses(2)
     parent, other = (program(at, at, peers).start() for at in peers)
     parent.add(1)
