@@ -1,7 +1,7 @@
 // A consumer and a worker in Go, on one connection with etcd's client. docs/reference/wire-conventions.md says how to
 // run it.
 //
-// For each message of the topic "shop.signups", it submits the task greet(name), runs that task as a worker, and signals the
+// For each message of the topic "signups", it submits the task greet(name), runs that task as a worker, and signals the
 // greeting to the workflow run that the message's header "run" names.
 package main
 
@@ -52,12 +52,20 @@ func main() {
 	}
 	tasks = pb.NewTasksClient(etcd.ActiveConnection())
 
-	group := &pb.Subscription{Name: "shop.greeter", Pattern: "shop.signups"}
+	group := &pb.Subscription{Name: named("greeter"), Pattern: named("signups")}
 	if _, err := call(context.Background(), tasks.SetSubscription, &pb.TaskSetSubscriptionRequest{Subscription: group, Keep: true}); err != nil {
 		log.Fatal(err)
 	}
-	go serve("kvstore/subscription/shop.greeter", consume)
-	serve("shop.greetings", greet)
+	go serve("kvstore/subscription/"+named("greeter"), consume)
+	serve(named("greetings"), greet)
+}
+
+// named puts the name of the team in front, such as "shop.signups" with TEAM=shop.
+func named(name string) string {
+	if team := os.Getenv("TEAM"); team != "" {
+		return team + "." + name
+	}
+	return name
 }
 
 // credentials loads a folder of `kvstore key credentials`, whose certificate is the login. Without one, TLS is off.
@@ -101,7 +109,7 @@ func consume(ctx context.Context, attempt *pb.TaskAttempt) (*pb.TaskCompleteRequ
 		return nil, err
 	}
 	// The id comes from the message, so a repeated attempt finds the task of the first one.
-	result, err := submitAndWait(ctx, &pb.Task{Id: "greet/" + attempt.Task.Id, Queue: "shop.greetings", Name: "greet", Payload: payload})
+	result, err := submitAndWait(ctx, &pb.Task{Id: "greet/" + attempt.Task.Id, Queue: named("greetings"), Name: "greet", Payload: payload})
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,6 @@
 // A consumer and a worker in Node.js, beside etcd's client etcd3. docs/reference/wire-conventions.md says how to run it.
 //
-// For each message of the topic "shop.signups", it submits the task greet(name), runs that task as a worker, and signals the
+// For each message of the topic "signups", it submits the task greet(name), runs that task as a worker, and signals the
 // greeting to the workflow run that the message's header "run" names.
 const { readFileSync } = require("node:fs");
 const path = require("node:path");
@@ -24,6 +24,8 @@ const { Tasks } = grpc.loadPackageDefinition(definitions).kvstore.v1;
 
 const endpoints = process.argv.slice(2);
 const grpcOptions = { "grpc.keepalive_time_ms": 10000, "grpc.keepalive_timeout_ms": 5000, "grpc.max_reconnect_backoff_ms": 1000 };
+// The names of a team begin with its own, such as "shop.signups" with TEAM=shop.
+const team = process.env.TEAM ? `${process.env.TEAM}.` : "";
 // CREDENTIALS names a folder of `kvstore key credentials`, whose certificate is the login. Without one, TLS is off.
 const folder = process.env.CREDENTIALS;
 const [rootCertificate, privateKey, certChain] = folder ? ["ca.crt", "tls.key", "tls.crt"].map((name) => readFileSync(path.join(folder, name))) : [];
@@ -35,8 +37,8 @@ const members = endpoints.map((endpoint) => new Tasks(endpoint, credentials, grp
 class InvalidInput extends Error {}
 
 async function main() {
-  await call("setSubscription", { subscription: { name: "shop.greeter", pattern: "shop.signups" }, keep: true });
-  await Promise.all([serve("kvstore/subscription/shop.greeter", consume), serve("shop.greetings", greet)]);
+  await call("setSubscription", { subscription: { name: `${team}greeter`, pattern: `${team}signups` }, keep: true });
+  await Promise.all([serve(`kvstore/subscription/${team}greeter`, consume), serve(`${team}greetings`, greet)]);
 }
 
 /** Runs the task greet(name). */
@@ -57,7 +59,7 @@ async function consume({ task, change }, signal) {
   if (!headers.run) throw new InvalidInput('the message has no header "run"');
   const payload = Buffer.from(JSON.stringify([[body.toString()], {}]));
   // The id comes from the message, so a repeated attempt finds the task of the first one.
-  const result = await submitAndWait({ id: `greet/${task.id}`, queue: "shop.greetings", name: "greet", payload }, signal);
+  const result = await submitAndWait({ id: `greet/${task.id}`, queue: `${team}greetings`, name: "greet", payload }, signal);
   // The signal commits with the acknowledgement, so it is sent exactly once.
   return { keysTxn: { success: [{ requestSignal: { id: headers.run, name: "greeted", data: result } }] } };
 }

@@ -87,7 +87,7 @@ async def test_example_signals_each_run_once_through_restarts(example: list[str]
                 new = {f"run-{len(names) + n}": f"Zoë\n{len(names) + n}" for n in range(RUNS_PER_ROUND)}
                 names.update(new)
                 await asyncio.gather(*[app.submit(workflow.using(id=run)) for run in new])
-                await asyncio.gather(*[client.publish("shop.signups", new[run], headers={"run": run}) for run in new])
+                await asyncio.gather(*[client.publish("signups", new[run], headers={"run": run}) for run in new])
 
             async def check_runs() -> None:
                 for run, name in names.items():
@@ -116,7 +116,7 @@ async def test_example_signals_each_run_once_through_restarts(example: list[str]
 
             with pytest.raises(TaskFailed, match="expected the task greet"):
                 await greet(app, b'["de", {}]')
-            await client.publish("shop.signups", b"\0{no envelope\nAnn")
+            await client.publish("signups", b"\0{no envelope\nAnn")
             (error,) = await until(lambda: dead_letters(app))
             assert 'no header "run"' in error
 
@@ -127,17 +127,15 @@ async def test_example_keeps_its_attempt_across_connections_and_stops_it_if_canc
     with Cluster(1, tmp_path / "cluster") as cluster:
         async with App(cluster.endpoints[0]) as app, Relay(cluster.members[0].target) as relay:
             tasks = app.client.tasks
-            await tasks.set_queue("shop.greetings", paused=True)  # so the handler of a message waits
+            await tasks.set_queue("greetings", paused=True)  # so the handler of a message waits
             run = await app.submit(app.workflow(name="welcome")(welcome))
 
             async def start_message(name: str) -> str:
                 """Return the message's id once its handler has submitted the greeting."""
-                await app.client.publish("shop.signups", name, headers={"run": run.id})
+                await app.client.publish("signups", name, headers={"run": run.id})
 
                 async def greetings() -> list[str]:
-                    return [
-                        one.id async for one in tasks.find_all(queue="shop.greetings") if name.encode() in one.payload
-                    ]
+                    return [one.id async for one in tasks.find_all(queue="greetings") if name.encode() in one.payload]
 
                 (greeting,) = await until(greetings)
                 return greeting.removeprefix("greet/")
@@ -154,7 +152,7 @@ async def test_example_keeps_its_attempt_across_connections_and_stops_it_if_canc
                 for link in closed:
                     link.close()
                 await until(lambda: count_work_streams(relay.links - closed) == 2)  # one for each queue
-                await tasks.set_queue("shop.greetings", paused=False)
+                await tasks.set_queue("greetings", paused=False)
                 await until(lambda: is_done(message))
                 assert (await tasks.get(message)).attempt == 1
 
@@ -164,6 +162,7 @@ async def test_example_runs_as_the_user_of_a_team(
 ) -> None:
     files = KeyFiles(tmp_path)
     ann = files.credentials("ann")
+    monkeypatch.setenv("TEAM", "shop")
     monkeypatch.setenv("CREDENTIALS", str(ann))
     with Cluster(1, tmp_path / "cluster", tls=files) as cluster:
         target = cluster.members[0].target
@@ -183,14 +182,14 @@ def count_work_streams(links: set[Link]) -> int:
 
 async def greet(app: App, payload: bytes) -> str:
     """Let the example run a task, and return the task's id."""
-    task = Task(id=os.urandom(8).hex(), queue="shop.greetings", name="greet", payload=payload)
+    task = Task(id=os.urandom(8).hex(), queue="greetings", name="greet", payload=payload)
     await app.client.tasks.submit([task])
     assert await app.handle(task.id).result(timeout=60) == "Hello, Ann"
     return task.id
 
 
 async def dead_letters(app: App) -> list[str]:
-    return [one.error async for one in app.client.dead_letters("shop.greeter")]
+    return [one.error async for one in app.client.dead_letters("greeter")]
 
 
 def test_generated_java_works_beside_jetcd(tmp_path: Path) -> None:
