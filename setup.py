@@ -68,10 +68,10 @@ MODULES: Final = {
     "kvstore/services/reads": "long_reads read_requests small_reads",
     "kvstore/services/tasks": "changes checks completions new_tasks old_levels service waiters workers write_requests",
     "kvstore/services/tasks/worker": "attempt_encoder connection outbox reports stream subscription_notices",
-    "kvstore/state": "applier checks command compares counters duplicate_keys expiry operations origins plain_puts "
-    "queue_commands receipts streams task_admission task_routing txn txn_encoding txn_execution txn_plan",
+    "kvstore/state": "applier checks command counters expiry operations origins plain_puts receipts task_admission "
+    "task_routing",
     "kvstore/state/apply": "batch_applier put_receipts request_applier run_applier run_parser shortcuts task_shortcuts",
-    "kvstore/state/tasks": "lifecycle rows task_store timer_rows",
+    "kvstore/state/tasks": "lifecycle rows task_store tasks timer_rows",
     "kvstore/state/tasks/admission": "quotas",
     "kvstore/state/tasks/commands": "appends attempts backoff cancellation configuration duplicates failures "
     "follow_ups receipts retries signals submission timeouts timers workers",
@@ -80,6 +80,7 @@ MODULES: Final = {
     "kvstore/state/tasks/tables": "consumer_groups finished journals",
     "kvstore/state/tasks/transitions": "creation group_members outcomes removal runs unique_keys",
     "kvstore/state/topics": "dispatch selection",
+    "kvstore/state/txn": "compares duplicate_keys encoding execution plan streams txn",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
 # Plain Python may extend the classes of these files, and abstract classes. Calls of their methods are a little slower.

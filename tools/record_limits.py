@@ -34,8 +34,8 @@ from kvstore.services.tasks import service as task_service
 from kvstore.services.topics import definitions, dispatch
 from kvstore.services.topics import messages as topic_messages
 from kvstore.settings.config import ServerConfig
-from kvstore.state import checks, cluster_time, queue_commands, quota_commands, receipts
-from kvstore.state.tasks import options, reads
+from kvstore.state import checks, cluster_time, quota_commands, receipts
+from kvstore.state.tasks import options, reads, tasks
 from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.commands import appends, duplicates, staging
 from kvstore.state.tasks.ledger import assignment
@@ -116,7 +116,7 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "tasks in a group | {}": [new_tasks.GROUP_MAX],
     "at most {} s apart": [staging.IDLE_SECONDS],
     "queues; workers; schedules | {}; {}; {}": [limits.QUEUES_ALL_MAX, limits.WORKERS_MAX, limits.SCHEDULES_MAX],
-    "{} per worker, {} per cluster": [task_checks.CAPACITY_MAX, queue_commands.RUNNING_MAX],
+    "{} per worker, {} per cluster": [task_checks.CAPACITY_MAX, tasks.RUNNING_MAX],
     "every queue may still run {}": [assignment.SHARE],
     "queues per worker | {}": [task_checks.QUEUES_MAX],
     "rate limit | {} to {} per second": [task_checks.RATE_MIN, task_checks.RATE_MAX],

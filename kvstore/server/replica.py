@@ -17,8 +17,8 @@ from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult
 from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import Op
-from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
+from kvstore.state.tasks.tasks import Tasks
 from raft.node import Node
 from raft.storage.base import LogStorage
 

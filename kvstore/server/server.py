@@ -83,8 +83,8 @@ from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster.members import OTHER_INSTANCE
 from kvstore.state.command import Op
-from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
+from kvstore.state.tasks.tasks import Tasks
 from raft.core.ports import Tracer
 from raft.errors import LostEntries, PeerRefused, Stopped
 from raft.fitness.rule import Condition, Fitness

@@ -37,7 +37,7 @@ from kvstore.services.writes import Writes
 from kvstore.state.checks import check_put, check_ttl
 from kvstore.state.command import Op
 from kvstore.state.expiry import first_with_ttl, time_to_live
-from kvstore.state.txn import read_txn
+from kvstore.state.txn.txn import read_txn
 
 TOPICS_MAX: Final = 1000  # names in one response
 

@@ -19,7 +19,7 @@ from kvstore.rpc.server.base import Call
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error
-from kvstore.state.txn import measure_txn
+from kvstore.state.txn.txn import measure_txn
 
 CHUNK: Final = 1024  # keys counted in one step
 TTL_AND_KEEP: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_ms or keep_ttl")

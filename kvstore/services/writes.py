@@ -30,7 +30,7 @@ from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.draining import only_progress
 from kvstore.state.space_cost import txn_cost
-from kvstore.state.txn import is_read_only
+from kvstore.state.txn.txn import is_read_only
 
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
 REQUEST_ID_LENGTH_MAX: Final = 128

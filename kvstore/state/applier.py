@@ -28,9 +28,9 @@ from kvstore.state.apply.request_applier import RequestApplier
 from kvstore.state.cluster.member_changes import apply_configuration
 from kvstore.state.command import UnknownRequest
 from kvstore.state.operations import Result
-from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
-from kvstore.state.txn import AppliedResult
+from kvstore.state.tasks.tasks import Tasks
+from kvstore.state.txn.txn import AppliedResult
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
 

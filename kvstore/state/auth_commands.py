@@ -9,7 +9,7 @@ from kvstore.auth.changes import AuthChanges, TokenChange
 from kvstore.errors import KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 # Handlers for the requests that change users and roles, keyed by the name of the Request field that they receive.
 MANAGEMENT_HANDLERS: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {

@@ -25,7 +25,7 @@ from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     RangeRequest,
 )
-from kvstore.state.duplicate_keys import check_no_duplicate_keys
+from kvstore.state.txn.duplicate_keys import check_no_duplicate_keys
 
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds, as in etcd
 # Maximum number of operations per request, including nested ones. A large --max-txn-ops raises this limit.

@@ -26,7 +26,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import HistoryCommand, HistoryState
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.state.kept_prefixes import KEPT_OPS, apply_kept
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 _LEVEL_TOPIC_LIMITS: Final = schema.LEVEL_TRANSACTIONS
 

@@ -15,7 +15,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import LeaseCheckpoints, Request
 from kvstore.pb.rpc_pb2 import LeaseGrantResponse
 from kvstore.state.checks import LEASE_TTL_MAX
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 _IDENTITY: Final = Struct(">QQQQ")  # the member, boot, sequence and attempt that are hashed into a lease id
 

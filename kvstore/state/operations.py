@@ -14,11 +14,11 @@ from kvstore.state.cluster import alarms, features, member_changes, versions
 from kvstore.state.command import UnknownRequest
 from kvstore.state.expiry import delete_expired
 from kvstore.state.leases import apply_checkpoint, apply_grant
-from kvstore.state.queue_commands import Tasks
 from kvstore.state.quota_commands import apply_quota
 from kvstore.state.task_routing import apply_task_request
 from kvstore.state.tasks.commands.txns import run_signals
-from kvstore.state.txn import AppliedResult, single, txn
+from kvstore.state.tasks.tasks import Tasks
+from kvstore.state.txn.txn import AppliedResult, single, txn
 
 Result: TypeAlias = AppliedResult | KvError
 

@@ -2,7 +2,7 @@
 
     prefix "app/" may hold 100 keys; delete keys, or raise the quota
 
-txn_quotas.py checks txns against these limits, and tasks/admission/quotas.py checks queues. A prefix's *backlog* is
+txn/quotas.py checks txns against these limits, and tasks/admission/quotas.py checks queues. A prefix's *backlog* is
 its unfinished tasks, unread messages and dead letters.
 """
 

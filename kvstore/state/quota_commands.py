@@ -29,7 +29,7 @@ from kvstore.pb.quota_pb2 import (
 from kvstore.state.cluster.limits import apply_limits
 from kvstore.state.kept_prefixes import limits_conflict
 from kvstore.state.prefix_quotas import prefix_bounds
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 EVERYONE: Final = "*"  # the user name under which the default quota is set
 QUOTAS_MAX: Final = 1000  # maximum number of prefix quotas, and separately of user quotas

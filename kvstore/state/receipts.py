@@ -27,7 +27,7 @@ from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED, RETENTION_MS
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.receipts import GENERATION_BYTES, ReceiptRows
 from kvstore.mvcc.store import MvccStore
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 DIGEST_BYTES: Final = 8
 # Stands in for the generation in an idempotency tag if the idempotency key has no timestamp.

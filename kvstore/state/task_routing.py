@@ -19,7 +19,6 @@ from kvstore.pb.tasks_pb2 import (
     TaskCommand,
 )
 from kvstore.state.command import UnknownRequest
-from kvstore.state.queue_commands import Tasks
 from kvstore.state.task_admission import admit
 from kvstore.state.tasks.admission.commands import MEMBER_COMMANDS
 from kvstore.state.tasks.admission.ids import resolve_names
@@ -37,9 +36,10 @@ from kvstore.state.tasks.commands import (
     workers,
 )
 from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.tasks import Tasks
 from kvstore.state.topics import dispatch, gaps
 from kvstore.state.topics.subscriptions import add_dead_letter, check_consumer, delete_subscription, set_subscription
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 
 async def apply_task_request(

@@ -23,11 +23,11 @@ from kvstore.server.rest import Changes, Rest
 from kvstore.server.tasks.schedule_runs import HasRoom, ScheduleRuns, SkippedRuns
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
-from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks.commands.timers import deletes_dead_letter
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables import schedules
+from kvstore.state.tasks.tasks import Tasks
 from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due

@@ -19,7 +19,7 @@ from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error
 from kvstore.services.reads.read_requests import Query, Read, check_read, record_latency
-from kvstore.state.txn import read_txn
+from kvstore.state.txn.txn import read_txn
 
 LONG_READS_MAX: Final = 64  # concurrent long reads; each holds a view and its response in memory
 # How long a read waits for memory. This is long enough for stalled clients to be dropped and their memory freed.

@@ -29,9 +29,9 @@ from kvstore.server.rest import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
-from kvstore.state.queue_commands import TaskEvents
 from kvstore.state.tasks.reads import read_task
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tasks import TaskEvents
 
 log = structlog.get_logger(__name__)
 

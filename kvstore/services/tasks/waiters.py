@@ -15,8 +15,8 @@ from kvstore.pb.tasks_pb2 import TaskState
 from kvstore.rpc.server.base import Call
 from kvstore.server.auth import Login
 from kvstore.server.server import KvServer
-from kvstore.state.queue_commands import TaskEvents
 from kvstore.state.tasks.reads import NO_TASK, read_status
+from kvstore.state.tasks.tasks import TaskEvents
 
 FINISHED_STATES: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 

@@ -22,7 +22,7 @@ from kvstore.services.tasks.worker.attempt_encoder import AttemptEncoder
 from kvstore.services.tasks.worker.cleanup import WorkerCleanup
 from kvstore.services.tasks.worker.connection import WorkerConnection
 from kvstore.services.tasks.worker.stream import WorkerStream
-from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.tasks.tasks import TaskEvents
 
 MESSAGE_BYTES: Final = 1 << 20  # the size limit of a response; sending pauses while this much is unread
 

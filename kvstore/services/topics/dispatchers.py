@@ -11,7 +11,7 @@ from kvstore.server.background import Background
 from kvstore.server.rest import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.topics.dispatch import Dispatcher, DispatcherRegistry
-from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.tasks.tasks import TaskEvents
 from kvstore.state.topics.gaps import row_after
 
 log = structlog.get_logger(__name__)

@@ -28,11 +28,11 @@ from kvstore.state.draining import is_exempt_from_nospace
 from kvstore.state.leases import leases_to_revoke
 from kvstore.state.operations import Result, apply_operation, txn_in
 from kvstore.state.origins import encode_origin
-from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
 from kvstore.state.tasks.admission.permissions import refuse_command
 from kvstore.state.tasks.commands import attempts, workers
-from kvstore.state.txn import AppliedResult
+from kvstore.state.tasks.tasks import Tasks
+from kvstore.state.txn.txn import AppliedResult
 
 # The task commands that select an existing task or schedule by its id or name.
 _COMMANDS_BY_NAME: Final = ("cancel", "retry", "set_schedule", "delete_schedule")

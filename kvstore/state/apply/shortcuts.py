@@ -36,13 +36,13 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.state.apply.task_shortcuts import try_complete, try_submit
 from kvstore.state.checks import check_op
-from kvstore.state.compares import holds_for_key, holds_for_missing_key
 from kvstore.state.counters import increment
-from kvstore.state.duplicate_keys import written_key
-from kvstore.state.queue_commands import Tasks
-from kvstore.state.txn import AppliedResult
-from kvstore.state.txn_encoding import RESPONSE_DELETE, RESPONSE_PUT, SUCCEEDED, nested_header
-from kvstore.state.txn_execution import put_key
+from kvstore.state.tasks.tasks import Tasks
+from kvstore.state.txn.compares import holds_for_key, holds_for_missing_key
+from kvstore.state.txn.duplicate_keys import written_key
+from kvstore.state.txn.encoding import RESPONSE_DELETE, RESPONSE_PUT, SUCCEEDED, nested_header
+from kvstore.state.txn.execution import put_key
+from kvstore.state.txn.txn import AppliedResult
 
 _DELETED_ONE: Final = b"\x10\x01"  # DeleteRangeResponse.deleted = 1
 _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on another member

@@ -19,7 +19,7 @@ from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.admission.quotas import exceeded_limit
 from kvstore.state.tasks.commands import appends, attempts
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 _IDS_TAG: Final = b"\x12"  # the protobuf tag of TaskSubmitResponse.ids
 

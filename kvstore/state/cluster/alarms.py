@@ -19,7 +19,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmType
 from kvstore.state.space_cost import task_cost, txn_cost
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 Raised = frozenset[int]  # the types of all active alarms
 

@@ -11,7 +11,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.state.command import UnknownRequest
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 
 def apply_feature_level(group: WriteGroup, request: FeatureLevel) -> AppliedResult:

@@ -35,7 +35,7 @@ from kvstore.state.cluster.members import (
     save_first_members,
 )
 from kvstore.state.command import UnknownRequest
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 
 def apply_publish(group: WriteGroup, publish: MemberPublish) -> AppliedResult | KvError:

@@ -16,7 +16,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import ClusterVersion
 from kvstore.pb.rpc_pb2 import DowngradeRequest, DowngradeResponse
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 _VERSION_ROW: Final = schema.CLUSTER + b"version"
 _TARGET_ROW: Final = schema.CLUSTER + b"downgrade"

@@ -1,5 +1,6 @@
 """The replicated state of task queues, workflow runs and schedules.
 
+tasks.py       what the applier and the services hold: takes the changes through a commit, and reports them
 admission/     whether a command may be applied
 commands/      what each command does
 lifecycle.py   creating and finishing a task

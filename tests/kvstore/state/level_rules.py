@@ -19,16 +19,17 @@ from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand, MemberPublish
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import CANCELLED, FAILED, RUNNING, WAITING, LedgerTotals, Task, TaskCommand
-from kvstore.state import net_writes, queue_commands
 from kvstore.state.cluster.member_changes import TIMELINE
 from kvstore.state.cluster.members import ClusterTable, Member
 from kvstore.state.receipts import OPAQUE
+from kvstore.state.tasks import tasks as task_state
 from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.commands import timers
 from kvstore.state.tasks.commands.indexing import has_index, needs_step
 from kvstore.state.tasks.timer_rows import SECOND
 from kvstore.state.tasks.totals import bump_tokens
+from kvstore.state.txn import net_writes
 from tests.kvstore.state.auth_support import permission, setup
 from tests.kvstore.state.task_support import WORKER, ack, feed_of_two, group, put
 from tests.kvstore.state.workflows.support import Runs, signal, then
@@ -234,7 +235,7 @@ async def quota_limits_the_result_of_a_message(runs):
 
 
 @from_level(1)
-@patch.object(queue_commands, "STARTS_MAX", 1)
+@patch.object(task_state, "STARTS_MAX", 1)
 async def starts_of_an_entry_are_limited(runs):
     await runs.submit(task(), task("b"))
     return runs.state_of("b") != RUNNING

@@ -15,7 +15,7 @@ from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest, KeysTxnResponse
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import AlarmRequest
 from kvstore.state.checks import BAD_STREAM, check_txn
-from kvstore.state.streams import TOO_COSTLY, number_appends
+from kvstore.state.txn.streams import TOO_COSTLY, number_appends
 from tests.kvstore.state.support import State
 from tests.support.seed import seeds
 

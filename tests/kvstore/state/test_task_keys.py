@@ -11,7 +11,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, DONE, FAILED, WAITING, Task, TaskCommand
-from kvstore.state import queue_commands
+from kvstore.state.tasks import tasks as task_state
 from kvstore.state.tasks.commands import key_limits
 from kvstore.state.tasks.ledger import queue_state
 from kvstore.state.tasks.ledger.storage import all_rows
@@ -177,7 +177,7 @@ async def test_a_suspended_run_counts_for_its_key_and_is_not_replaced(keyed: Clu
 async def test_a_change_of_the_limit_takes_bounded_steps(keyed: Cluster, monkeypatch) -> None:
     await keyed.submit(*[task for key in "abcdefg" for task in tasks_of(key, 2)])
     await keyed.work(7)
-    monkeypatch.setattr(queue_commands, "STARTS_MAX", 4)
+    monkeypatch.setattr(task_state, "STARTS_MAX", 4)
     monkeypatch.setattr(key_limits, "STEP_MAX", 3)
     ledger = keyed.state.applier.tasks.ledger
     await set_limit(keyed, 1)

@@ -7,9 +7,9 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TasksDue
-from kvstore.state import queue_commands as tasks
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import UnknownRequest
+from kvstore.state.tasks import tasks
 from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.reads import list_tasks, read_options
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows

@@ -14,11 +14,11 @@ from kvstore.mvcc.history.changes import change_of
 from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt
-from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks.commands.failures import describe_refusals, would_go_to_others
 from kvstore.state.tasks.commands.losses import is_suspect
 from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
+from kvstore.state.tasks.tasks import Tasks
 from raft.varint import varint
 
 _ATTEMPT_TAG: Final = b"\x12"  # the protobuf tag of TaskWorkResponse.attempts

@@ -34,7 +34,7 @@ from kvstore.state.tasks.reads import TASKS, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.timer_rows import MILLISECOND
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 STALE_ATTEMPT: Final = KvError(

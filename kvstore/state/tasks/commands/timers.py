@@ -45,7 +45,7 @@ from kvstore.state.tasks.tables.journals import has_successor
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_number, timer_time
 from kvstore.state.tasks.transitions.outcomes import rewrite_outcome
 from kvstore.state.tasks.transitions.removal import begin_deleting_journal, delete_journal_batch
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn.txn import AppliedResult
 
 KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
 # Maximum bytes of payloads and results to read and write while firing the timers of one request. The remaining timers

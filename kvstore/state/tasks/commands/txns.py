@@ -22,7 +22,7 @@ from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskCompleteResponse
 from kvstore.state.tasks.admission.quotas import admit_tasks
 from kvstore.state.tasks.commands import signals
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.txn import AppliedResult, TxnOutcome, txn
+from kvstore.state.txn.txn import AppliedResult, TxnOutcome, txn
 
 # These fields have the same numbers in TaskSubmitResponse and TaskCompleteResponse.
 _TXN_TAG: Final = b"\x22"  # field 4

@@ -7,7 +7,7 @@ import pytest
 from kvstore.common import levels
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskJournalResponse
-from kvstore.state import queue_commands
+from kvstore.state.tasks import tasks as task_state
 from kvstore.state.tasks.commands.failures import describe_refusals
 
 
@@ -86,7 +86,7 @@ async def test_backlog_does_not_keep_a_refused_task_from_the_limit_of_its_queue(
 
 @pytest.mark.parametrize("event", ["expires", "changes its queues", "gets room"])
 async def test_long_line_is_worked_off_in_several_entries(runs, monkeypatch, event):
-    monkeypatch.setattr(queue_commands, "STARTS_MAX", 2)
+    monkeypatch.setattr(task_state, "STARTS_MAX", 2)
     await refused(runs, "abcde")
     if event == "expires":
         await runs.must(LeaseRevoke(ids=[6]))

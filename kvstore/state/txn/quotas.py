@@ -15,8 +15,8 @@ from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
 from kvstore.mvcc.reads.meter import Allowance
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.state.draining import acknowledges_message
-from kvstore.state.net_writes import NetWrites, net_writes
 from kvstore.state.prefix_quotas import Growth, backlog_limit, is_backlog_full, refusal
+from kvstore.state.txn.net_writes import NetWrites, net_writes
 
 _CHUNK: Final = 256
 

@@ -2,7 +2,7 @@
 
 The applier commits several log entries at once, as a *write group*. For each group it calls:
 
-    begin_entry            before each entry, whose commands task_routing.py then applies
+    begin_entry            before each entry, whose commands ../task_routing.py then applies
     flush                  to get the changed rows
     announce_assignments   if workers may get their new tasks before the commit
     committed              once the rows are in the store

@@ -17,10 +17,10 @@ from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
-from kvstore.state import txn_quotas
 from kvstore.state.checks import single_key
-from kvstore.state.compares import choose_path
 from kvstore.state.counters import new_values
+from kvstore.state.txn import quotas
+from kvstore.state.txn.compares import choose_path
 
 _OPEN_END: Final = b"\0"  # the range_end that means "all keys from `key` on"
 
@@ -76,7 +76,7 @@ async def check_writes(
     may_increment = len(ops) > 0 and isinstance(ops[0], KeysOp)
     counters = new_values(group, ops) if may_increment else {}
     if group.quotas is not None:
-        await txn_quotas.check_txn(group, ops, counters, cost.compares, completed_queue)
+        await quotas.check_txn(group, ops, counters, cost.compares, completed_queue)
 
 
 def check_against_state(reader: Reader, ops: list[AnyOp]) -> None:

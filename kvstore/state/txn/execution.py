@@ -24,8 +24,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from kvstore.state.counters import increment
 from kvstore.state.expiry import expire, time_to_live
-from kvstore.state.streams import NumberedAppend
-from kvstore.state.txn_encoding import (
+from kvstore.state.txn.encoding import (
     RESPONSE_APPEND,
     RESPONSE_DELETE,
     RESPONSE_EXPIRE,
@@ -39,6 +38,7 @@ from kvstore.state.txn_encoding import (
     append_response,
     delete_response,
 )
+from kvstore.state.txn.streams import NumberedAppend
 
 
 def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:

@@ -25,10 +25,9 @@ from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.state.checks import check_op, check_txn
-from kvstore.state.duplicate_keys import written_key
-from kvstore.state.streams import NumberedAppend, number_appends, with_puts
-from kvstore.state.txn_execution import Execution
-from kvstore.state.txn_plan import (
+from kvstore.state.txn.duplicate_keys import written_key
+from kvstore.state.txn.execution import Execution
+from kvstore.state.txn.plan import (
     charge_put,
     check_against_state,
     check_writes,
@@ -36,6 +35,7 @@ from kvstore.state.txn_plan import (
     plan_path,
     refuse_revision,
 )
+from kvstore.state.txn.streams import NumberedAppend, number_appends, with_puts
 
 _CHUNK: Final = 256  # keys that are read at once
 

@@ -19,8 +19,8 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
 from kvstore.pb.keys_pb2 import AppendRequest, KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.state.duplicate_keys import written_key
-from kvstore.state.net_writes import KeyIntervals
+from kvstore.state.txn.duplicate_keys import written_key
+from kvstore.state.txn.net_writes import KeyIntervals
 
 TOO_COSTLY: Final = errors.not_applied("appends examine or create more keys than one log entry may")
 
