@@ -7,6 +7,12 @@ better. Four further rows use each checkout's own Python client and worker:
 - submit-1: a submission to a queue that has no worker
 - task-1, task-20: a submission and the wait for its result, one or 20 at a time
 - workflow-1: the same for a workflow of ten steps
+
+Each build is compared with the same build of OTHER, which is a checkout or a copy from `git archive`. A compiled build
+is in its checkout's build/compiled, and is built first if it is missing or out of date.
+
+In a job of `make evidence`, each ratio is a figure: {"row": "go-put-1: rate, /s", "build": "compiled", "ratio": 1.02}.
+The row has the measurement's name before the colon, and the build is "plain" or "compiled".
 """
 
 import argparse
@@ -19,7 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.__main__ import event_loop
-from bench.builds import BUILDS, OWN_BUILD, ROOT, update_compiled
+from bench.builds import BUILDS, OWN_BUILD, ROOT, builds_of, update_compiled
 from bench.measure import Effort, Scene
 from bench.rows import MEASURES, ROWS, STAGES, Stage
 from bench.runner import staged
@@ -58,13 +64,13 @@ async def prepared(running: AsyncExitStack, scene: Scene, name: str) -> Turn:
     return turn
 
 
-async def run_stage(stage: Stage, names: Sequence[str], options: argparse.Namespace) -> None:
+async def run_stage(stage: Stage, names: Sequence[str], build: str, options: argparse.Namespace) -> None:
     effort = Effort(seconds=options.seconds, warm_up=options.seconds / 5, keys=options.keys, seed=5000)
     if options.round_trip_ms:
         stage = replace(stage, delays_ms=(options.round_trip_ms / 2,) * stage.size)
     flags = [f"--failpoints=walBeforeSync=sleep({options.fsync_ms})"] if options.fsync_ms else []
-    sides = {ETCD: ROOT} if options.other == ETCD else {"other": Path(options.other)}
-    sides |= BUILDS if options.build == "both" else {options.build: BUILDS[options.build]}
+    sides = {ETCD: ROOT} if options.other == ETCD else {f"other, {build}": builds_of(Path(options.other))[build]}
+    sides[build] = BUILDS[build]
     async with AsyncExitStack() as clusters:
         scenes = {
             side: await clusters.enter_async_context(staged(stage, ETCD if side == ETCD else OURS, code, effort, flags))
@@ -73,7 +79,7 @@ async def run_stage(stage: Stage, names: Sequence[str], options: argparse.Namesp
         for name in names:
             async with AsyncExitStack() as programs:
                 turns = {side: await prepared(programs, scene, name) for side, scene in scenes.items()}
-                await compare(turns, options.turns)
+                await compare(turns, options.turns, build=build)
 
 
 def selected(name: str) -> list[str]:
@@ -88,14 +94,15 @@ async def run(options: argparse.Namespace) -> None:
     for name in chain.from_iterable(map(selected, options.row.split(","))):
         stages.setdefault("calls" if name in CALLS else MEASURES[name].stage, []).append(name)
     for stage, names in stages.items():
-        await run_stage(STAGES.get(stage, Stage()), names, options)
+        for build in BUILDS if options.build == "both" else [options.build]:
+            await run_stage(STAGES.get(stage, Stage()), names, build, options)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.against", description=__doc__)
     parser.add_argument("other", help="a checkout, or `etcd` for the program in the variable ETCD")
     parser.add_argument("--row", default="put-1,put-50,get-lin-50", help=f"measurements, or {', '.join(CALLS)}")
-    parser.add_argument("--build", choices=[*BUILDS, "both"], default=OWN_BUILD, help="the build of this checkout")
+    parser.add_argument("--build", choices=[*BUILDS, "both"], default=OWN_BUILD, help="the build of both checkouts")
     parser.add_argument("--turns", type=int, default=32)
     parser.add_argument("--seconds", type=float, default=0.2, help="the length of a turn")
     parser.add_argument("--keys", type=int, default=Effort.keys, help="go-kubernetes has a hundredth as many objects")
@@ -108,6 +115,8 @@ def main() -> None:
         parser.error(f"there is no measurement {min(unknown)}; there are: {', '.join([*MEASURES, *CALLS])}")
     if options.build != "plain":
         update_compiled()
+        if options.other != ETCD:
+            update_compiled(Path(options.other))
     event_loop()(run(options))
 
 

@@ -1,23 +1,39 @@
 """The two builds of kvstore. A process runs the build in its working directory, from which `python -m` imports."""
 
 import filecmp
+import os
 import subprocess
+import sys
+import tempfile
 from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parent.parent
 # A benchmark may also be started in build/compiled, a copy of the checkout which the next build deletes.
 CHECKOUT: Final = ROOT.parents[1] if ROOT.match("build/compiled") else ROOT
-BUILDS: Final = {"plain": CHECKOUT, "compiled": CHECKOUT / "build/compiled"}
 OWN_BUILD: Final = "plain" if ROOT == CHECKOUT else "compiled"
 
 
-def update_compiled() -> None:
-    """Run `make build`, which takes minutes, unless build/compiled already has the checkout's code."""
-    if OWN_BUILD == "compiled":
+def builds_of(checkout: Path) -> dict[str, Path]:
+    return {"plain": checkout, "compiled": checkout / "build/compiled"}
+
+
+BUILDS: Final = builds_of(CHECKOUT)
+
+
+def update_compiled(checkout: Path = CHECKOUT) -> None:
+    """Compile the checkout as `make build` does, which takes minutes, unless its build/compiled is current.
+
+    The checkout may be a copy from `git archive`, since it is compiled by this Python and needs no repository.
+    """
+    copy = builds_of(checkout)["compiled"]
+    if copy == ROOT or is_current(copy, checkout):
         return
-    if not is_current(BUILDS["compiled"], CHECKOUT):
-        subprocess.run(["make", "build"], cwd=CHECKOUT, check=True)
+    # The build asks git which files are not ignored, and an empty repository can tell that.
+    with tempfile.TemporaryDirectory() as repository:
+        environment = os.environ | {"GIT_DIR": repository, "GIT_WORK_TREE": "."}
+        for command in (["git", "init", "--quiet"], [sys.executable, "-m", "tools.build_compiled"]):
+            subprocess.run(command, cwd=checkout, env=environment, check=True)
 
 
 def is_current(copy: Path, checkout: Path) -> bool:

@@ -85,7 +85,7 @@ async def alternate(sides: Mapping[str, Turn], turns: int) -> dict[str, list[Num
     return figures
 
 
-async def compare(sides: dict[str, Turn], turns: int) -> None:
+async def compare(sides: dict[str, Turn], turns: int, **labels: str) -> None:
     """Print a table for each side but the first. A ratio is the median, over all turns, of that side by the first."""
     (baseline, first), *others = (await alternate(sides, turns)).items()
     for title, second in others:
@@ -93,5 +93,5 @@ async def compare(sides: dict[str, Turn], turns: int) -> None:
         for name in first[0]:
             medians = " | ".join(f"{statistics.median([one[name] for one in side]):,.1f}" for side in (first, second))
             ratio = Ratio.of([b[name] / a[name] for a, b in zip(first, second, strict=True)])
-            note(row=name, ratio=round(ratio.value, 4))
+            note(row=name, **labels, ratio=round(ratio.value, 4))
             print(f"| {name} | {medians} | {ratio.value:.2f} | {ratio.bounds} |", flush=True)

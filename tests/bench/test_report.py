@@ -159,6 +159,18 @@ def test_compiled_copy_is_current_only_with_the_same_sources_and_the_released_wh
         (tmp_path / name).write_text("same")
 
 
+@pytest.mark.slow
+def test_copy_without_a_repository_is_compiled_from_its_own_files(tmp_path: Path) -> None:
+    (tmp_path / "tools").mkdir()
+    (tmp_path / "tools/__init__.py").touch()
+    real = (builds.ROOT / "tools/build_compiled.py").read_text()
+    (tmp_path / "tools/build_compiled.py").write_text(real.replace("main(*sys.argv[1:])", "copy_checkout(COPY)"))
+    (tmp_path / ".gitignore").write_text("ignored")
+    (tmp_path / "ignored").touch()
+    builds.update_compiled(tmp_path)
+    assert {path.name for path in builds.builds_of(tmp_path)["compiled"].iterdir()} == {".gitignore", "tools"}
+
+
 def test_table_shows_an_external_tools_own_verdict() -> None:
     row = Row("check-perf-l", "check perf l", "check-perf-l")
     found = results("etcd", "check-perf-l", {"rate": 8000.0, "passed": True})
