@@ -60,7 +60,7 @@ MODULES: Final = {
     "tls_identity uploads",
     "kvstore/rpc/server/fast_path": "bidi_streams caller unary_calls",
     "kvstore/rpc/wire": "deadlines framing metadata session",
-    "kvstore/server": "keep_alives lease_loader lease_renewals lease_schedule lease_wheel leases lessor",
+    "kvstore/server/leases": "keep_alives leases lessor loader renewals schedule wheel",
     "kvstore/server/members": "traffic",
     "kvstore/server/requests": "batcher entry_clock forwarded_requests headers idempotency_tags linger own_requests "
     "proposal reads",

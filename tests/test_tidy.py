@@ -96,7 +96,7 @@ BANS = [
             "kvstore/debug/",  # prints Raft logs
             "kvstore/common/failpoints.py",  # reuses raft's failpoint mechanism, not its log
         ),
-        allowed=("raft.varint",),
+        allowed=("raft.varint", "raft.fitness.rule"),  # an encoding, and the types that say how fit a member is
     ),
     Ban("kvstore/", banned("raft.pb", "raft.codec"), "the wire format of the peers is raft's own"),
     Ban(
@@ -107,12 +107,12 @@ BANS = [
     ),
     *(
         Ban(
-            f"kvstore/server/{name}.py",
+            f"kvstore/server/leases/{name}.py",
             banned("asyncio", "time", "random", "grpc", "kvstore.state", "kvstore.server"),
             "the lessor is told the time, and says what is due",
-            allowed=("kvstore.server.lease_schedule", "kvstore.server.lease_wheel"),
+            allowed=("kvstore.server.leases.schedule", "kvstore.server.leases.wheel"),
         )
-        for name in ("lessor", "lease_schedule", "lease_wheel")
+        for name in ("lessor", "schedule", "wheel")
     ),
     Ban(
         "kvstore/auth/",
@@ -415,7 +415,7 @@ BAD = [
     (bans, "kvstore/services/kv.py", "import raft"),
     (bans, "kvstore/services/kv.py", "import grpc"),
     (bans, "kvstore/state/applier.py", "import time"),
-    (bans, "kvstore/server/lessor.py", "import time"),
+    (bans, "kvstore/server/leases/lessor.py", "import time"),
     (layers, "kvstore/state/applier.py", "from kvstore.server.server import KvServer"),
     (layers, "kvstore/client/kv.py", "def f():\n    from kvstore import mvcc"),
     (layers, "kvstore/unlisted.py", ""),

@@ -17,8 +17,9 @@ from kvstore.mvcc.history import kept
 from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.http1 import Http1Limits
-from kvstore.server import lease_shares, open_streams, passwords
+from kvstore.server import open_streams, passwords
 from kvstore.server.data import backups
+from kvstore.server.leases import shares as lease_shares
 from kvstore.server.maintenance import alarms
 from kvstore.server.members.changes import learner_joins
 from kvstore.server.space import history_pruning

@@ -23,8 +23,8 @@ from starlette.routing import Route
 from kvstore.common import timeouts
 from kvstore.errors import LOGINS_OFF, KvError
 from kvstore.server.audit.record import STREAM
-from kvstore.server.fitness import Condition
 from kvstore.server.maintenance.alarms import name_of
+from raft.fitness.rule import Condition
 
 if TYPE_CHECKING:
     from kvstore.server.server import KvServer

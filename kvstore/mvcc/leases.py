@@ -4,7 +4,7 @@
     binding    k ID KEY      -> empty; it counts only while the key's KeyValue names the lease
     stale      m ended/ ID   -> the revision of a big revoke, or 0 if only bindings are left to remove
 
-Expiry times are not part of the replicated state: the leader tracks them (server/lessor.py).
+Expiry times are not part of the replicated state: the leader tracks them (server/leases/lessor.py).
 
 A *small* revoke deletes its keys and bindings at once. With a million keys, that would block the event loop for
 seconds. So a *big* revoke or delete leaves *stale* rows behind. `store.ended` lists the *stale leases*, which have such

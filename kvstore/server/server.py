@@ -39,7 +39,7 @@ from kvstore.server.data.rollback import RollbackGuard
 from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.leadership import Leadership
-from kvstore.server.leases import Leases
+from kvstore.server.leases.leases import Leases
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.corruption import CorruptionMonitor
 from kvstore.server.maintenance.defragment import Defragmenter
@@ -58,6 +58,7 @@ from kvstore.server.members.peers import Peers
 from kvstore.server.members.rejections import LOST_DATA
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.node_settings import node_config
+from kvstore.server.periodic import Changes, seconds_to_beat
 from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.requests.batcher import Batcher, MemberState
 from kvstore.server.requests.forwarded_requests import ForwardedRequests
@@ -66,7 +67,6 @@ from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.own_requests import OwnRequests
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
-from kvstore.server.rest import Changes, seconds_to_beat
 from kvstore.server.sinks import Sinks
 from kvstore.server.space import runner
 from kvstore.server.space.agreement import LimitAgreement

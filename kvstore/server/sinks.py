@@ -10,10 +10,10 @@ from typing import Protocol, final
 from kvstore.common.failpoints import fail
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.watch import WatchHub
-from kvstore.server.leases import Leases
+from kvstore.server.leases.leases import Leases
+from kvstore.server.periodic import Changes
 from kvstore.server.replica import Replica
 from kvstore.server.requests.batcher import Batcher
-from kvstore.server.rest import Changes
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.server.space.quota import Quota
 from kvstore.server.state_machine import Housekeeper

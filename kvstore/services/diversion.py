@@ -35,9 +35,9 @@ from kvstore.pb import POOL
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.rpc.server.base import Caller
 from kvstore.rpc.server.rate_limits import Sender
-from kvstore.server.fitness import Condition, Fitness
 from kvstore.server.server import KvServer
 from kvstore.services.kv import MAX_STALENESS, is_serializable
+from raft.fitness.rule import Condition, Fitness
 
 # Keys of a caller's metadata.
 REQUIRE_LEADER: Final = "hasleader"

@@ -25,7 +25,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
-from kvstore.server.lease_shares import LeaseShares
+from kvstore.server.leases.shares import LeaseShares
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer

@@ -20,7 +20,7 @@ from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc.server.base import Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import HELD_BYTES_MAX, LOGGED_OUT, Login
-from kvstore.server.rest import seconds_to_beat
+from kvstore.server.periodic import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
 

@@ -38,6 +38,7 @@ RENAMES = {
         ".enforce()": ".drop_messages()",
         ".server.history.prune()": ".server.space.prune_history()",
     },
+    "kvstore/server/periodic.py": {"kvstore.server.fitness import": "raft.fitness.rule import"},
     "kvstore/server/waiting_room.py": {
         "        self.user_quotas = ": (
             "        from kvstore.server.waiting_room import Runtime, make_waiting_room\n"

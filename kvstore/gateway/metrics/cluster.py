@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from prometheus_client.metrics_core import Metric
 
 from kvstore.gateway.metrics.families import counter, counters, gauge, gauges, histograms, short_counters
-from kvstore.server.fitness import Condition
 from kvstore.server.server import KvServer
+from raft.fitness.rule import Condition
 
 
 def raft_metrics(server: KvServer) -> Iterable[Metric]:

@@ -17,8 +17,8 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.ttls import NEVER, deadline_row, split_deadline
 from kvstore.pb.keys_pb2 import KeysExpiry
+from kvstore.server.periodic import Changes, Pause
 from kvstore.server.replica import Replica
-from kvstore.server.rest import Changes, Rest
 from kvstore.state.command import Op
 from kvstore.state.expiry import EXPIRED_KEYS_MAX
 
@@ -78,7 +78,7 @@ class KeyExpiry:
         self._replica = replica
         self._store = replica.store
         self._knows_time = knows_time
-        self._rest = Rest(changes)
+        self._pause = Pause(changes)
         self._load = _Load(replica)
         self._ttls_created = 0  # the store's count of created TTLs, as of the last proposal
 
@@ -102,9 +102,9 @@ class KeyExpiry:
             if wait <= 0:
                 await self._delete_due()
             if wait == math.inf:
-                await self._rest.wait(WAIT_MAX, math.inf)
+                await self._pause.wait(WAIT_MAX, math.inf)
             elif wait > DISTANT:
-                await self._rest.wait(WAIT_MAX, QUIET_WAIT)
+                await self._pause.wait(WAIT_MAX, QUIET_WAIT)
             else:
                 await asyncio.sleep(min(max(wait, WAIT_MIN), WAIT_MAX))
 

@@ -17,8 +17,8 @@ from kvstore.server.members.leader_priority import LeaderPriority
 from kvstore.server.members.member_views import query_members
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
+from kvstore.server.periodic import seconds_to_beat
 from kvstore.server.replica import Replica
-from kvstore.server.rest import seconds_to_beat
 from kvstore.state.cluster.alarms import read_alarms
 from kvstore.state.cluster.members import Member
 from raft.types import NO_NODE, NodeId

@@ -33,9 +33,9 @@ from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import ADVANCE_TIME, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.members.wall_clocks import WallClocks
+from kvstore.server.periodic import Changes, Pause
 from kvstore.server.replica import Replica
 from kvstore.server.requests.entry_clock import SKEW_MAX_NS, EntryClock, Nanoseconds
-from kvstore.server.rest import Changes, Rest
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
@@ -208,7 +208,7 @@ class Clocks:
     # Following the wall clocks
 
     async def run(self, changes: Changes) -> None:
-        rest = Rest(changes)
+        pause = Pause(changes)
         read_at = 0.0
         try:
             while True:
@@ -216,7 +216,7 @@ class Clocks:
                     read_at = self._replica.now() + READ_INTERVAL_SECONDS - TICK_SECONDS / 2  # the nearest tick
                     self._wall_clocks.read_voters_in_background()
                 if self._knows_time:
-                    await rest.wait(TICK_SECONDS, QUIET_TICK_SECONDS)
+                    await pause.wait(TICK_SECONDS, QUIET_TICK_SECONDS)
                 else:
                     await asyncio.sleep(STARTING_TICK_SECONDS)
                 self._tick()

@@ -8,8 +8,8 @@ from typing import Final
 import structlog
 
 from kvstore.errors import KvError
+from kvstore.server.periodic import Changes, Pause
 from kvstore.server.replica import INTERRUPTIONS, Replica
-from kvstore.server.rest import Changes, Rest
 
 log = structlog.get_logger(__name__)
 
@@ -27,7 +27,7 @@ class Job:
     # The minimum time between two steps.
     pause_seconds: float = 0
     # After a step that made no progress, the pause grows to `rest_factor` times the step's duration. Unless `wakeup` is
-    # set, the job also waits for the next beat of `idle_seconds` (server/rest.py).
+    # set, the job also waits for the next beat of `idle_seconds` (server/periodic.py).
     rest_factor: float = 0
     idle_seconds: float = 0
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
@@ -35,7 +35,7 @@ class Job:
 
 async def run(replica: Replica, job: Job, changes: Changes) -> None:
     """Run the job until this call is cancelled. A failure that repeats is logged once."""
-    rest = Rest(changes, job.wakeup)
+    pause = Pause(changes, job.wakeup)
     last_failure = ""
     while True:
         start = replica.now()
@@ -55,5 +55,5 @@ async def run(replica: Replica, job: Job, changes: Changes) -> None:
         rest_seconds = min(job.rest_factor * (replica.now() - start), REST_SECONDS_MAX)
         pause_ends_at = replica.now() + max(job.pause_seconds, rest_seconds)
         if job.idle_seconds:
-            await rest.wait(job.idle_seconds, max(job.idle_seconds, QUIET_SECONDS))
+            await pause.wait(job.idle_seconds, max(job.idle_seconds, QUIET_SECONDS))
         await asyncio.sleep(max(pause_ends_at - replica.now(), 0))

@@ -15,8 +15,8 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import ScheduleTime, TimeCommand
 from kvstore.pb.tasks_pb2 import TaskSchedule
+from kvstore.server.periodic import seconds_to_beat
 from kvstore.server.replica import Replica
-from kvstore.server.rest import seconds_to_beat
 from kvstore.server.tasks.cron import next_time
 from kvstore.server.tasks.timers import POLL_SECONDS, SCHEDULE_BUDGET_SECONDS
 from kvstore.state.command import Op

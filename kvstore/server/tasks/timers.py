@@ -17,9 +17,9 @@ import structlog
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
+from kvstore.server.periodic import Changes, Pause
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
-from kvstore.server.rest import Changes, Rest
 from kvstore.server.tasks.schedule_runs import HasRoom, ScheduleRuns, SkippedRuns
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
@@ -94,7 +94,7 @@ class TaskClock:
         self._replica = replica
         self._knows_time = knows_time
         self._tasks = tasks
-        self._rest = Rest(changes)
+        self._pause = Pause(changes)
         self._is_busy = False  # no poll runs while a proposal is in flight, or in the pause after a failure
         self._run_timeouts = _RunTimeouts()
         self._log_dead_letters_at = -math.inf
@@ -103,7 +103,7 @@ class TaskClock:
     async def run(self) -> None:
         quiet_seconds = POLL_SECONDS
         while True:
-            await self._rest.wait(POLL_SECONDS, quiet_seconds)
+            await self._pause.wait(POLL_SECONDS, quiet_seconds)
             quiet_seconds = self._poll()
 
     def _poll(self) -> float:

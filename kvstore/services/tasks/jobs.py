@@ -24,8 +24,8 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
 from kvstore.server.audit.record import recording
+from kvstore.server.periodic import seconds_to_beat
 from kvstore.server.requests.proposal import Answer
-from kvstore.server.rest import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op

@@ -17,8 +17,7 @@ from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import Login
 from kvstore.server.background import Background
-from kvstore.server.fitness import Condition
-from kvstore.server.rest import seconds_to_beat
+from kvstore.server.periodic import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error, parsed
 from kvstore.services.permissions import check, check_unchanged
@@ -41,6 +40,7 @@ from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, PRUNED, no_journal, q
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.journals import read_entries, read_head
 from kvstore.state.tasks.timer_rows import MILLISECOND
+from raft.fitness.rule import Condition
 
 WAITING_MAX: Final = 20_000  # maximum number of calls that wait for a task to finish
 WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again

@@ -8,7 +8,7 @@ import structlog
 from kvstore.errors import KvError
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.background import Background
-from kvstore.server.rest import seconds_to_beat
+from kvstore.server.periodic import seconds_to_beat
 from kvstore.server.server import KvServer
 from kvstore.services.topics.dispatch import Dispatcher, DispatcherRegistry
 from kvstore.state.tasks.tasks import TaskEvents

@@ -6,9 +6,9 @@ import pytest
 
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc.leases import LeaseChange, LeaseRow
-from kvstore.server.lease_schedule import RATE, REVOKES_MAX, VISITS_MAX
-from kvstore.server.lease_wheel import SLOT_SECONDS
-from kvstore.server.lessor import CHECKPOINTED, GONE, REVOKING, Lessor
+from kvstore.server.leases.lessor import CHECKPOINTED, GONE, REVOKING, Lessor
+from kvstore.server.leases.schedule import RATE, REVOKES_MAX, VISITS_MAX
+from kvstore.server.leases.wheel import SLOT_SECONDS
 
 START = 1000.0  # a monotonic clock may start at any number
 EXTEND = 1.0  # a new leader extends leases by one election timeout

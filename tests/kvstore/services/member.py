@@ -18,7 +18,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.rpc import make_server
 from kvstore.server.auth import Auth
-from kvstore.server.leases import Leases
+from kvstore.server.leases.leases import Leases
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.members.clocks import Clocks

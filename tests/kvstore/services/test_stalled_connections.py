@@ -12,7 +12,7 @@ from kvstore.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_channel
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
-from kvstore.server.fitness import Condition, Fitness
+from raft.fitness.rule import Condition, Fitness
 from tests.kvstore.gateway.json_client import begin, post
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused

@@ -25,7 +25,7 @@ _KNOBS: Final = {
     "kvstore.mvcc.deletes.BIG_DELETE": 1,
     "kvstore.mvcc.deletes._CHUNK": 1,
     "kvstore.mvcc.group.deletion_writer.FILE_KEYS_MIN": 1,
-    "kvstore.server.lease_schedule.SILENCE_SECONDS_MIN": 0.0,  # short leases get checkpoints, as long ones do
+    "kvstore.server.leases.schedule.SILENCE_SECONDS_MIN": 0.0,  # short leases get checkpoints, as long ones do
 }
 
 

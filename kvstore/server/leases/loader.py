@@ -9,7 +9,7 @@ from typing import final
 
 from kvstore.mvcc.leases import LeaseChange, read_leases
 from kvstore.mvcc.store import ReadView
-from kvstore.server.lessor import Lessor
+from kvstore.server.leases.lessor import Lessor
 from kvstore.server.replica import Replica
 
 

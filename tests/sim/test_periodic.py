@@ -1,4 +1,4 @@
-"""Resting jobs miss no change, and do their work as punctually as if they polled. All times are simulated."""
+"""Periodic jobs miss no change, and do their work as punctually as if they polled. All times are simulated."""
 
 import asyncio
 import math
@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.rest import Changes, Rest
+from kvstore.server.periodic import Changes, Pause
 from kvstore.state.tasks.ledger.assignment import Ledger
 from raft.testing.loop import SimLoop
 from tests.sim.costs.cluster import Cluster, simulate
@@ -29,10 +29,10 @@ def test_step_follows_a_change(changed_at: float, quiet_interval: float, next_st
     changes = Changes()
 
     async def job() -> None:
-        rest = Rest(changes)
-        await rest.wait(1, quiet_interval)
+        pause = Pause(changes)
+        await pause.wait(1, quiet_interval)
         await asyncio.sleep(0.4)
-        await rest.wait(1, quiet_interval)
+        await pause.wait(1, quiet_interval)
 
     loop.call_at(changed_at, changes.notify)
     loop.run_until_complete(job())

@@ -9,7 +9,7 @@ import asyncio
 from typing import Final, final
 
 from kvstore.errors import LEADER_CHANGED
-from kvstore.server.lessor import Lessor
+from kvstore.server.leases.lessor import Lessor
 from kvstore.server.replica import Replica
 from kvstore.state.applier import COMMAND
 from kvstore.state.command import decode_batch_unchecked

@@ -18,9 +18,9 @@ from kvstore.common import failpoints, timeouts
 from kvstore.errors import LEADER_CHANGED, STOPPED, TIMEOUT, KvError
 from kvstore.pb.command_pb2 import LeaseCheckpoints
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint
-from kvstore.server.lease_loader import LeaseLoader
-from kvstore.server.lease_lookahead import LeaseLookahead
-from kvstore.server.lessor import CHECKPOINTED, REVOKING, Lessor
+from kvstore.server.leases.lessor import CHECKPOINTED, REVOKING, Lessor
+from kvstore.server.leases.loader import LeaseLoader
+from kvstore.server.leases.lookahead import LeaseLookahead
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result

@@ -4,8 +4,6 @@ On the leader, the lessor says which leases have expired, and which need a *chec
 in the log, so that a new leader does not restart the full TTL. Both are proposed like any other request, with many
 leases in one proposal and one proposal of each kind in flight. A proposal carries the term, so that a deposed leader
 revokes nothing (kvstore/state/leases.py).
-
-lease_loader.py fills the table, and keep_alives.py serves the keep-alives.
 """
 
 import asyncio
@@ -19,20 +17,20 @@ from kvstore.errors import LEADER_CHANGED, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, 
 from kvstore.mvcc.leases import LeaseChange, keys_of
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
-from kvstore.server.keep_alives import RETRY_SECONDS, TRANSIENT, KeepAlives
-from kvstore.server.lease_loader import LeaseLoader
-from kvstore.server.lease_renewals import Renewed, Renewer
-from kvstore.server.lease_wheel import SLOT_SECONDS
-from kvstore.server.lessor import Lessor
+from kvstore.server.leases.keep_alives import RETRY_SECONDS, TRANSIENT, KeepAlives
+from kvstore.server.leases.lessor import Lessor
+from kvstore.server.leases.loader import LeaseLoader
+from kvstore.server.leases.renewals import Renewed, Renewer
+from kvstore.server.leases.wheel import SLOT_SECONDS
 from kvstore.server.members.leader_calls import TIME_TO_LIVE, LeaderCalls
+from kvstore.server.periodic import seconds_to_beat
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
-from kvstore.server.rest import seconds_to_beat
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 
-log = structlog.get_logger(__name__)
+log = structlog.get_logger("kvstore.server.leases")
 
 NO_LEASE: Final = -1  # the TTL that etcd returns for a lease that does not exist
 # After these errors, a proposal has certainly not reached the log.

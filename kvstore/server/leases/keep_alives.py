@@ -1,6 +1,6 @@
 """Queues the keep-alives of leases, and serves them in batches.
 
-The leader renews a whole batch after one read round (lease_renewals.py). A follower forwards a whole batch in one call
+The leader renews a whole batch after one read round (renewals.py). A follower forwards a whole batch in one call
 to the leader, where it joins the leader's queue. All keep-alives that arrive meanwhile form the next batch.
 
 A batch takes as long as its slowest lease, so each member has two queues. Every keep-alive passes the *prompt* queue,
@@ -29,8 +29,8 @@ from kvstore.errors import (
 )
 from kvstore.pb.peer_pb2 import KeepAliveLeasesRequest, KeepAliveLeasesResponse
 from kvstore.rpc.server.base import UNEXPECTED
-from kvstore.server.lease_renewals import NEEDS_LOG, KeepAlive, Renewed, Renewer
-from kvstore.server.lessor import Lessor
+from kvstore.server.leases.lessor import Lessor
+from kvstore.server.leases.renewals import NEEDS_LOG, KeepAlive, Renewed, Renewer
 from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES, LeaderCalls
 from kvstore.server.replica import Replica
 from kvstore.server.requests.linger import BatchLinger

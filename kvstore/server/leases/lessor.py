@@ -11,7 +11,7 @@ even after its TTL has passed. While the proposal is in flight, a keep-alive has
       demote          back to the plain table; proposals in flight are dropped
 
 A *checkpoint* records a lease's remaining TTL in the log, for the next leader. The first keep-alive after a checkpoint
-must clear it through the log before it is acknowledged. lease_schedule.py decides when each lease is due.
+must clear it through the log before it is acknowledged. schedule.py decides when each lease is due.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,8 +20,8 @@ from typing import Final, final
 from kvstore.common.histogram import Histogram
 from kvstore.errors import LEADER_CHANGED, KvError
 from kvstore.mvcc.leases import LeaseChange, LeaseRow
-from kvstore.server.lease_schedule import LeaseSchedule
-from kvstore.server.lease_wheel import Lease
+from kvstore.server.leases.schedule import LeaseSchedule
+from kvstore.server.leases.wheel import Lease
 
 RETRY_SECONDS: Final = 3.0  # the delay before a failed revocation is proposed again
 BYTES_PER_LEASE: Final = 200  # measured; includes the object, its fields, and its table and timer wheel entries

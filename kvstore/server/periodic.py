@@ -1,4 +1,4 @@
-"""Lets periodic jobs rest. Waking an idle process costs more than most jobs do, so they run together, and seldom.
+"""Paces periodic jobs. Waking an idle process costs more than most jobs do, so they run together, and seldom.
 
 A *beat* of an interval is a multiple of it on the event loop's clock. Jobs that run every 0.25, 0.5 and 1 s on their
 beats wake the process four times a second in all.
@@ -20,10 +20,10 @@ def seconds_to_beat(interval: float) -> float:
 
 @final
 class Changes:
-    """Tells the resting jobs that entries were applied, a snapshot was installed, or the leadership has changed."""
+    """Tells the paused jobs that entries were applied, a snapshot was installed, or the leadership has changed."""
 
     def __init__(self) -> None:
-        self.unaware: list[Rest] = []  # the jobs that have seen no change since their last step began
+        self.unaware: list[Pause] = []  # the jobs that have seen no change since their last step began
 
     def notify(self) -> None:
         while self.unaware:
@@ -31,7 +31,7 @@ class Changes:
 
 
 @final
-class Rest:
+class Pause:
     """The pause between the steps of one job. A change during a step counts as one during the following pause."""
 
     def __init__(self, changes: Changes | None, wakeup: asyncio.Event | None = None) -> None:

@@ -13,7 +13,7 @@ from collections import deque
 from math import ceil
 from typing import Final, final
 
-from kvstore.server.lease_wheel import SLOT_SECONDS, Lease, TimerWheel
+from kvstore.server.leases.wheel import SLOT_SECONDS, Lease, TimerWheel
 
 REVISIT_SECONDS_MAX: Final = 60.0  # between two checks of a lease; bounds how long a revoked lease stays in the wheel
 RATE: Final = 1000  # leases revoked per second, as in etcd

@@ -10,7 +10,7 @@ from typing import Final, final
 
 from kvstore.errors import KvError, quota_exceeded
 from kvstore.pb.rpc_pb2 import LeaseGrantResponse
-from kvstore.server.lessor import Lessor
+from kvstore.server.leases.lessor import Lessor
 from kvstore.state.applier import Result
 
 SHARE_PARTS: Final = 100  # a user's share is 1/SHARE_PARTS of the limit
