@@ -37,7 +37,7 @@ from kvstore.client.watch_hub import WatchHub
 
 if TYPE_CHECKING:
     from kvstore.client.auth import AuthCalls
-    from kvstore.client.blocking.direct_gets import DirectGets
+    from kvstore.client.sync.direct_gets import DirectGets
     from kvstore.client.tasks import TaskCalls
 
 # A connection is probed after this much silence. A broken connection must be replaced well within 10 seconds, which is

@@ -12,12 +12,12 @@ from kvstore.client.lazy import load_submodule
 # The modules that have moved since version 0.2, by their former names.
 CURRENT_NAMES: Final = {
     "kvstore.client.attempts": "kvstore.client.calls.attempts",
-    "kvstore.client.background_loop": "kvstore.client.blocking.background_loop",
+    "kvstore.client.blocking": "kvstore.client.background_loop",
     "kvstore.client.call_context": "kvstore.client.calls.context",
     "kvstore.client.claims": "kvstore.client.recipes.lock_queue",
     "kvstore.client.completions": "kvstore.client.tasks.completions",
     "kvstore.client.credentials": "kvstore.client.calls.credentials",
-    "kvstore.client.direct_gets": "kvstore.client.blocking.direct_gets",
+    "kvstore.client.direct_gets": "kvstore.client.sync.direct_gets",
     "kvstore.client.election": "kvstore.client.recipes.election",
     "kvstore.client.endpoints": "kvstore.client.calls.endpoints",
     "kvstore.client.erasure": "kvstore.client.history.erasure",
@@ -29,7 +29,7 @@ CURRENT_NAMES: Final = {
     "kvstore.client.keyed_write": "kvstore.client.calls.keyed_write",
     "kvstore.client.lock": "kvstore.client.recipes.lock",
     "kvstore.client.lock_queue": "kvstore.client.recipes.lock_queue",
-    "kvstore.client.parking": "kvstore.client.blocking.parking",
+    "kvstore.client.parking": "kvstore.client.background_loop",
     "kvstore.client.session": "kvstore.client.recipes.session",
     "kvstore.client.subscriber": "kvstore.client.topics.ordered.subscriber",
     "kvstore.client.subscription_attempts": "kvstore.client.topics.ordered.attempts",

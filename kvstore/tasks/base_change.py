@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack
 
 from kvstore.client import Client
 from kvstore.client import txn as ops
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.client.calls.idempotency import NO_LIMITS, Limits
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import RequestTooLarge

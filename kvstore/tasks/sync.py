@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from copy import copy
 from typing import Any, Generic, ParamSpec, Self, TypeVar, final
 
-from kvstore.client.blocking import Blocking, blocking
+from kvstore.client.sync.wrappers import Blocking, blocking
 from kvstore.client.durations import Duration
 from kvstore.client.fixed_settings import FixedSettings
 from kvstore.pb.tasks_pb2 import Task

@@ -19,7 +19,7 @@ from kvstore.cli.local_cluster import (
     check_ports,
     exit_message,
 )
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.common import timeouts
 from kvstore.testing.network import Network
 from kvstore.testing.stores import Address

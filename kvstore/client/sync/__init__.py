@@ -9,7 +9,8 @@
 
 Threads and forked processes can share one client. Each process opens its own connections.
 
-Each class of this package wraps an asyncio object, which lives on a background event loop (../blocking/).
+Each class of this package wraps an asyncio object, which lives on a background event loop
+(../background_loop.py). wrappers.py makes the blocking methods, and direct_gets.py is a shortcut past that loop.
 """
 
 # Importing `preload` loads the lazily imported modules now, because a later import could deadlock a forked child.

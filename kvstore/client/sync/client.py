@@ -15,9 +15,10 @@ from time import monotonic
 from typing import Any, Self
 
 from kvstore.client.auth import AuthCalls
-from kvstore.client.blocking import Blocking, LoopThread, blocking, loop_thread
-from kvstore.client.blocking.direct_gets import DirectGets
-from kvstore.client.blocking.wrappers import (
+from kvstore.client.background_loop import LoopThread, loop_thread
+from kvstore.client.sync.wrappers import Blocking, blocking
+from kvstore.client.sync.direct_gets import DirectGets
+from kvstore.client.sync.wrappers import (
     blocking_wrapping_result,
     iterating,
     with_shortcut,

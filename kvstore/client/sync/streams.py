@@ -11,8 +11,8 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
-from kvstore.client.blocking import blocking
-from kvstore.client.blocking.wrappers import BlockingContext
+from kvstore.client.sync.wrappers import blocking
+from kvstore.client.sync.wrappers import BlockingContext
 from kvstore.client.consumer import Consumer
 from kvstore.client.errors import WatchCanceled
 from kvstore.client.subscription import Subscription

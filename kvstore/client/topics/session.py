@@ -1,6 +1,6 @@
 """The session of a consumer or an ordered subscriber. It survives outages, and handlers that block the event loop.
 
-The lease is normally renewed on the handler's loop. A watchdog on the process's background loop (blocking/) pings the
+The lease is normally renewed on the handler's loop. A watchdog on the process's background loop pings the
 handler's loop, and renews the lease over a connection of its own while that loop does not respond.
 
 If the loop is blocked or the lease may have expired, the watchdog also sets `needs_pause`. The consumer checks that
@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Final, Self, final
 
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError
 from kvstore.client.keep_alive import KeepAlive

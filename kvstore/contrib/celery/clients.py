@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from celery._state import get_current_worker_task
 
 from kvstore.client import Client
-from kvstore.client.blocking import LoopThread, loop_thread
+from kvstore.client.background_loop import LoopThread, loop_thread
 from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, Unavailable
 from kvstore.client.logs import Logger

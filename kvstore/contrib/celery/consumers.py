@@ -14,7 +14,7 @@ from typing import Any
 from kombu.message import Message
 
 from kvstore.client import Client
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.client.logs import Logger
 from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery.connection import Connection

@@ -7,7 +7,7 @@ import asyncio
 import math
 from typing import Final, final
 
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 
 PULSE_SECONDS: Final = 0.3
 

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias, cast
 from celery import exceptions
 
 from kvstore.client import Client, txn
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.client.errors import ClientError, Compacted
 from kvstore.client.types import GetResult, KeyValue, TxnResult
 from kvstore.common import timeouts

@@ -16,7 +16,7 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError, RequestTooLarge
 from kvstore.contrib.django import records

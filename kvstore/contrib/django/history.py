@@ -13,7 +13,7 @@ from dataclasses import asdict, replace
 from typing import Final, cast, final
 
 from kvstore.client import txn
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.client.errors import ClientError
 from kvstore.client.logs import Logger
 from kvstore.client.tasks.django_errors import django_prefix

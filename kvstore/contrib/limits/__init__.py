@@ -37,7 +37,7 @@ from limits.aio import storage as aio
 from limits.errors import ConfigurationError
 
 from kvstore.client import Client, ClientError
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.contrib.limits.counters import SlidingWindow, read_counters
 from kvstore.contrib.limits.moving import MovingWindow
 from kvstore.contrib.limits.uris import read_settings

@@ -11,13 +11,13 @@ from types import ModuleType
 
 import pytest
 
-from kvstore.client.blocking import loop_thread
-from kvstore.client.blocking.background_loop import new_loop
+from kvstore.client.background_loop import loop_thread
+from kvstore.client.background_loop import new_loop
 from kvstore.client.calls.idempotency import KeySource
 
 FORK_AFTER_A_LOOKUP = """
 import asyncio, os, socket, sys
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 from kvstore.rpc.address import connect
 
 listener = socket.create_server(("127.0.0.1", 0))

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from kvstore.client import blocking
+from kvstore.client import background_loop
 
 
 def test_caller_interrupted_just_after_its_call_completes_does_not_wait_again(monkeypatch):
@@ -23,13 +23,13 @@ def test_caller_interrupted_just_after_its_call_completes_does_not_wait_again(mo
             self._lock.acquire(timeout=timeout)
             raise KeyboardInterrupt
 
-    class Handover(blocking._Handover):
+    class Handover(background_loop._Handover):
         def __init__(self, call):
             super().__init__(call)
             self.ended = Interrupted()
 
-    monkeypatch.setattr(blocking, "_Handover", Handover)
-    thread = blocking.LoopThread()
+    monkeypatch.setattr(background_loop, "_Handover", Handover)
+    thread = background_loop.LoopThread()
     with pytest.raises(KeyboardInterrupt):
         thread.call(int)
     thread.loop.call_soon_threadsafe(thread.loop.stop)

@@ -30,7 +30,7 @@ next(unfinished)
 SLOW_EXIT = """
 import atexit, ctypes, os, sys, threading, time
 from kvstore.client import SyncClient
-from kvstore.client.blocking import loop_thread
+from kvstore.client.background_loop import loop_thread
 
 libc = ctypes.CDLL(None)
 libc["__cxa_atexit"](libc.usleep, ctypes.c_void_p(600_000), None)

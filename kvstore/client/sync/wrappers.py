@@ -1,31 +1,103 @@
-"""Blocking forms of context managers, iterators, and methods that return further asynchronous objects.
+"""Makes blocking forms of asynchronous objects and their methods, so that each call has one implementation.
 
     class SyncWatch(BlockingContext[Watch]): ...               # `with` instead of `async with`
 
     class SyncClient(Blocking[Client]):
+        put = blocking(Client.put)                             # runs the coroutine, and waits for its result
         history = iterating(Client.history)                    # `for` instead of `async for`
         watch = wrapping_result(Client.watch, SyncWatch)       # returns a SyncWatch instead of a Watch
 
 In each wrapper, `self._reach()` returns the background loop's thread and the asynchronous object, called the *target*.
+
+In a forked child, targets that have a factory are recreated. The inherited ones are kept alive, because closing them
+would disturb the parent.
 """
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
+from functools import wraps
+from inspect import signature
 from types import TracebackType
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
-from kvstore.client.blocking import Blocking, LoopThread, loop_thread, named_like
+from kvstore.client.background_loop import LoopThread, ProcessState, loop_thread
 from kvstore.client.logs import caller_context
 
 A = TypeVar("A")  # the asynchronous object
 P = ParamSpec("P")  # the parameters of its method
 R = TypeVar("R")  # the result of that method
 S = TypeVar("S")  # the blocking form of that result
+A_co = TypeVar("A_co", covariant=True)
+F = TypeVar("F", bound=Callable[..., Any])
 C_co = TypeVar("C_co", bound=AbstractAsyncContextManager[Any], covariant=True)
 
 READ_AHEAD_MAX: Final = 100
+
+
+class Blocking(Generic[A_co]):
+    """Base class of blocking wrappers around an object that lives on the background loop."""
+
+    # `make` recreates `target` in a forked child. Without `make`, only the parent process can use this wrapper.
+    def __init__(self, target: A_co, make: Callable[[], A_co] | None = None) -> None:
+        self._forks = ProcessState.forks
+        self._target = target
+        self._make = make
+
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether the wrapped object was created by a parent process, before a fork."""
+        return self._forks != ProcessState.forks
+
+    def _reach(self) -> tuple[LoopThread, A_co]:
+        """Return the background loop and the wrapped object. A forked child first recreates the object."""
+        if self._is_inherited:
+            if self._make is None:
+                raise RuntimeError(
+                    f"cannot use the parent's {type(self).__name__} in a forked process; create a new one"
+                )
+            with ProcessState.lock:
+                if self._is_inherited:
+                    ProcessState.inherited.append(self._target)
+                    self._target = self._make()
+                    self._forks = ProcessState.forks
+        return ProcessState.thread or loop_thread(), self._target
+
+    @property
+    def _loop_thread(self) -> LoopThread:
+        thread, _ = self._reach()
+        return thread
+
+    @property
+    def _fork_safe_target(self) -> A_co:
+        """The wrapped object, recreated first if this process has inherited it. `_target` skips that check."""
+        _, target = self._reach()
+        return target
+
+
+def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Blocking[A], P], R]:
+    """Wrap a coroutine method so that it blocks until the result is available."""
+
+    @named_like(method)
+    def wrapper(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        thread, target = self._reach()
+        return thread.run(method(target, *args, **kwargs))
+
+    return wrapper
+
+
+def named_like(method: Callable[..., Any], return_type: Any = None) -> Callable[[F], F]:
+    """Copy the name, signature and docstring of `method` to the decorated function."""
+
+    def decorate(function: F) -> F:
+        wraps(method)(function)
+        if return_type is not None:
+            function.__signature__ = signature(method).replace(return_annotation=return_type)  # type: ignore[attr-defined]
+        function.__doc__ = (method.__doc__ or "").replace("async with", "with").replace("async for", "for")
+        return function
+
+    return decorate
 
 
 class BlockingContext(Blocking[C_co]):
