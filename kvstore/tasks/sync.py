@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from copy import copy
 from typing import Any, Generic, ParamSpec, Self, TypeVar, final
 
-from kvstore.client.sync.wrappers import Blocking, blocking
 from kvstore.client.durations import Duration
 from kvstore.client.fixed_settings import FixedSettings
+from kvstore.client.sync.wrappers import Blocking, blocking
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.app import App, Handle, Transaction
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction

@@ -1,8 +1,7 @@
 """`SyncClient.auth` and `SyncClient.tasks`. `blocking` turns a coroutine method into one that waits for the result."""
 
 from kvstore.client.auth import AuthCalls
-from kvstore.client.sync.wrappers import Blocking, blocking
-from kvstore.client.sync.wrappers import iterating
+from kvstore.client.sync.wrappers import Blocking, blocking, iterating
 from kvstore.client.tasks import TaskCalls
 
 

@@ -16,14 +16,6 @@ from typing import Any, Self
 
 from kvstore.client.auth import AuthCalls
 from kvstore.client.background_loop import LoopThread, loop_thread
-from kvstore.client.sync.wrappers import Blocking, blocking
-from kvstore.client.sync.direct_gets import DirectGets
-from kvstore.client.sync.wrappers import (
-    blocking_wrapping_result,
-    iterating,
-    with_shortcut,
-    wrapping_result,
-)
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration
 from kvstore.client.fixed_settings import FixedSettings
@@ -31,9 +23,18 @@ from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS
 from kvstore.client.recipes.lock import LOCK_TTL
 from kvstore.client.recipes.session import SESSION_TTL, Session
 from kvstore.client.sync.call_groups import SyncAuthCalls, SyncTaskCalls
+from kvstore.client.sync.direct_gets import DirectGets
 from kvstore.client.sync.history import SyncDifferences, SyncPastKeys
 from kvstore.client.sync.leases import SyncElection, SyncKeepAlive, SyncLock, SyncSession
 from kvstore.client.sync.streams import SyncConsumer, SyncSubscription, SyncWatch
+from kvstore.client.sync.wrappers import (
+    Blocking,
+    blocking,
+    blocking_wrapping_result,
+    iterating,
+    with_shortcut,
+    wrapping_result,
+)
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.types import Bytes, GetResult
 from kvstore.common.client_urls import default_endpoints

@@ -9,8 +9,7 @@ import threading
 import time
 from typing import Any, Final, final
 
-from kvstore.client.background_loop import LoopThread
-from kvstore.client.background_loop import has_greenlets
+from kvstore.client.background_loop import LoopThread, has_greenlets
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import slow_seconds

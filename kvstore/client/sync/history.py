@@ -8,9 +8,8 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 from collections.abc import Iterator
 from typing import Generic, TypeVar
 
-from kvstore.client.sync.wrappers import Blocking
-from kvstore.client.sync.wrappers import iterate
 from kvstore.client.history import Difference, Differences, Past, PastKeys
+from kvstore.client.sync.wrappers import Blocking, iterate
 from kvstore.client.types import KeyValue
 
 T = TypeVar("T")

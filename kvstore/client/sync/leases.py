@@ -9,12 +9,11 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 from collections.abc import Iterator
 from typing import Any, Generic, Protocol, TypeVar
 
-from kvstore.client.sync.wrappers import blocking
-from kvstore.client.sync.wrappers import BlockingContext, iterate, iterating
 from kvstore.client.lease import KeepAlive
 from kvstore.client.recipes.election import Election
 from kvstore.client.recipes.lock import Lock
 from kvstore.client.recipes.session import Session
+from kvstore.client.sync.wrappers import BlockingContext, blocking, iterate, iterating
 from kvstore.client.types import Header, LeaseKept
 from kvstore.common import timeouts
 

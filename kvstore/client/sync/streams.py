@@ -11,11 +11,10 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
-from kvstore.client.sync.wrappers import blocking
-from kvstore.client.sync.wrappers import BlockingContext
 from kvstore.client.consumer import Consumer
 from kvstore.client.errors import WatchCanceled
 from kvstore.client.subscription import Subscription
+from kvstore.client.sync.wrappers import BlockingContext, blocking
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.types import Change, Event, Message, WatchResponse
 from kvstore.client.watch import Watch

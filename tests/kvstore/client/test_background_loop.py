@@ -11,8 +11,7 @@ from types import ModuleType
 
 import pytest
 
-from kvstore.client.background_loop import loop_thread
-from kvstore.client.background_loop import new_loop
+from kvstore.client.background_loop import loop_thread, new_loop
 from kvstore.client.calls.idempotency import KeySource
 
 FORK_AFTER_A_LOOKUP = """

@@ -11,8 +11,8 @@ import pytest
 
 from kvstore import errors as table
 from kvstore.client import SyncClient, errors
-from kvstore.client.sync import direct_gets
 from kvstore.client.calls import hedge
+from kvstore.client.sync import direct_gets
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ChannelTls, default_front
 from kvstore.rpc.client.direct import DirectConnection
