@@ -43,9 +43,9 @@ MODULES: Final = {
     "kvstore/auth": "changes ranges requests table tokens",
     "kvstore/common": "histogram key_ranges transactions",
     "kvstore/mvcc": "deletes encoding engine_reader events latest live meta_rows reader receipts scans schema store "
-    "store_options transaction ttls view",
+    "store_options ttls view",
     "kvstore/mvcc/group": "bulk_rows deletion_writer event_collector history_batch key_scan key_writer latest_changes "
-    "reader ttl_overlay ttl_records",
+    "reader ttl_overlay ttl_records write_group",
     "kvstore/mvcc/history": "ttl_records",
     "kvstore/mvcc/history/records": "bounds by_time gaps lookup",
     "kvstore/mvcc/reads": "count_cache counts creation_order index_source lookahead page_counts past positions range "

@@ -22,8 +22,8 @@ from bench.load import Operation
 from bench.measure import MIB, Effort, Scene, closed, restart
 from bench.messages import POOL, PUT, RANGE, VALUE_BYTES, Keys, field
 from bench.report import commit, markdown
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.server.data.folders import StateFolders
 from kvstore.state.origins import encode_author, encode_plain_origin, encode_record
 from tests.support.figures import note_row

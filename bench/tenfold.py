@@ -17,8 +17,8 @@ from bench.measure import MIB, Effort, Scene, closed
 from bench.messages import POOL, STEP, VALUE_BYTES, Keys
 from bench.rows import GET, PUT
 from bench.turns import Numbers, compare
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.server.data.folders import StateFolders
 from kvstore.state.origins import encode_author, encode_plain_origin, encode_record
 

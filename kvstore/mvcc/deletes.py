@@ -17,9 +17,9 @@ from typing import Final, final
 from kvstore.mvcc.encoding import leases_of
 from kvstore.mvcc.group.deletion_writer import DeletionWriter
 from kvstore.mvcc.group.key_scan import Chunk, KeyScan
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.transaction import WriteGroup
 
 # A delete or revoke counts as big if it would bring its write group above this many keys or bytes.
 BIG_DELETE: Final = 10_000  # keys

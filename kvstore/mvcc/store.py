@@ -3,7 +3,7 @@
     store = MvccStore.open(path)
     store.get_unexpired(b"key")     short reads use the store itself
     store.view()                    long reads use a view, which later writes do not change
-    store.commit(batch, state)      makes the changes of some log entries visible (transaction.py)
+    store.commit(batch, state)      makes the changes of some log entries visible (group/write_group.py)
     store.swap(other)               installs a snapshot
 
 The database may hold rows of revisions above `current_revision`: parts of a big delete that is under way, or what a

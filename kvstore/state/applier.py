@@ -20,9 +20,9 @@ from typing import Final, Protocol, final
 from kvstore.auth.changes import TokenChange
 from kvstore.common.failpoints import fail_async
 from kvstore.mvcc.events import RevisionEvents
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.leases import LeaseChange
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.state.apply.batch_applier import BatchApplier
 from kvstore.state.apply.request_applier import RequestApplier
 from kvstore.state.cluster.member_changes import apply_configuration

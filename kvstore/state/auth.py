@@ -18,8 +18,8 @@ from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.leases import lease_of
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.state.auth_commands import MANAGEMENT_HANDLERS
 from kvstore.state.tasks.admission.permissions import refuse_controlling_worker

@@ -7,7 +7,7 @@ from kvstore import errors
 from kvstore.auth import manage
 from kvstore.auth.changes import AuthChanges, TokenChange
 from kvstore.errors import KvError
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.state.txn.txn import AppliedResult
 

@@ -7,8 +7,8 @@ from typing import Final
 from kvstore import errors
 from kvstore.common.transactions import AnyOp
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import Reader
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.ttls import MILLISECOND, NEVER
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp
 from kvstore.pb.kv_pb2 import KeyValue

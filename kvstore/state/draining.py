@@ -22,8 +22,8 @@ from kvstore.common.offsets import decode_offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, all_ops
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.quotas import QuotaTable
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import Subscription

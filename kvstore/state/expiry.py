@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import Reader
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.ttls import MILLISECOND, NEVER, deadline_in, deadline_keys, ttl_rows
 from kvstore.pb.history_pb2 import TtlChange
 from kvstore.pb.keys_pb2 import ExpireRequest, KeysExpiry

@@ -19,10 +19,10 @@ from typing import Final
 
 from kvstore.common import levels
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.store import history_state
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import HistoryCommand, HistoryState
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.state.kept_prefixes import KEPT_OPS, apply_kept

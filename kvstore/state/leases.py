@@ -11,7 +11,7 @@ from struct import Struct
 from typing import Final
 
 from kvstore import errors
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.command_pb2 import LeaseCheckpoints, Request
 from kvstore.pb.rpc_pb2 import LeaseGrantResponse
 from kvstore.state.checks import LEASE_TTL_MAX

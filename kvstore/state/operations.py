@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 from kvstore import errors
 from kvstore.common.transactions import AnyTxn, has_signals, txn_of
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.state import history_retention
 from kvstore.state.auth_commands import AUTH_OPS, apply_auth

@@ -12,8 +12,8 @@ from kvstore import errors
 from kvstore.common.offsets import offset_key
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.quotas import QuotaChanges
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.state.draining import OFFSET_BYTES_MAX
 

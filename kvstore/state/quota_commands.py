@@ -13,10 +13,10 @@ from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.common.topics import check_name, topic_key
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
 from kvstore.mvcc.store import history_state
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.quota_pb2 import (
     PrefixQuota,
     QuotaCommand,

@@ -5,8 +5,8 @@ an old log must replay with the rules under which it was written.
 """
 
 from kvstore.auth.table import Identity
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_ISOLATION, LEVEL_TASK_INDEX
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     TaskCommand,
 )

@@ -11,8 +11,8 @@ different versions must compute the same hashes.
 
 from kvstore.auth.table import Identity
 from kvstore.errors import KvError
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_AGREED_LIMITS, LEVEL_DELIVERY, LEVEL_TASK_INDEX
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.tasks_pb2 import (
     TaskCancelResponse,

@@ -1,1 +1,1 @@
-"""The parts of a WriteGroup (../transaction.py), and those with which ../deletes.py changes one."""
+"""WriteGroup (write_group.py), its parts, and those with which ../deletes.py changes one."""

@@ -16,8 +16,8 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_events
 from kvstore.mvcc.engine.table_file import TableFile
 from kvstore.mvcc.group.bulk_rows import event_row_list, version_row_list
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.transaction import WriteGroup
 from raft.varint import varint
 
 # Minimum number of deletions for a separate table file. For fewer, its flush and fsyncs cost more than it saves.

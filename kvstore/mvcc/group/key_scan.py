@@ -12,9 +12,9 @@ from itertools import islice
 from typing import Final, final
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.latest import StaleLeases, StoredScan
 from kvstore.mvcc.scans import CHUNK_BYTES, LARGE, large_kv
-from kvstore.mvcc.transaction import WriteGroup
 
 _KEY_AT: Final = 1  # the row of a live key is named by one byte for its kind, and then the key
 

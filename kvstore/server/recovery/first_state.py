@@ -16,8 +16,8 @@ from typing import Final
 from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.data.restore import RestoreError

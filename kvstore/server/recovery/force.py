@@ -18,8 +18,8 @@ from typing import NamedTuple
 import structlog
 
 from kvstore.common.fsync import sync_directory
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import MvccStore, StoreError
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.server.audit.record import operator, recording
 from kvstore.server.data.folders import FolderError, StateFolders
 from kvstore.server.data.identity import Identity, read_identity, write_identity

@@ -14,9 +14,9 @@ from typing import Final, final
 
 from kvstore import errors
 from kvstore.common.transactions import all_ops
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_WRITES
 from kvstore.mvcc.store import READ_AHEAD
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.state.apply.request_applier import EntryContext, RequestApplier
 from kvstore.state.apply.run_applier import RunApplier, runs_to_apply

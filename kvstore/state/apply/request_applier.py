@@ -16,9 +16,9 @@ from kvstore.auth.table import Identity
 from kvstore.common.transactions import AnyTxn
 from kvstore.errors import KvError
 from kvstore.mvcc.deletes import revoke
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_WRITES
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.state import auth
 from kvstore.state.apply import shortcuts

@@ -11,10 +11,10 @@ history which request has created it.
 from typing import Final, final
 
 from kvstore.auth.table import AuthTable
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_WRITES
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import READ_AHEAD
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.state.apply.put_receipts import names_if_all_new, remember_puts, user_tags_of
 from kvstore.state.apply.request_applier import EntryContext, RequestApplier

@@ -28,8 +28,8 @@ from kvstore.common.transactions import AnyPut
 from kvstore.errors import KvError
 from kvstore.mvcc.encoding import RESPONSES_TAG, field
 from kvstore.mvcc.entry_cost import SHARE_BYTES
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.reader import NOTHING_EXPIRED
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.kv_pb2 import KeyValue

@@ -11,8 +11,8 @@ from google.protobuf.message import Message
 
 from kvstore.auth.table import NOBODY, Identity
 from kvstore.mvcc.encoding import field
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
 from kvstore.state.task_admission import admit
 from kvstore.state.tasks.admission.ids import id_in_queue

@@ -15,7 +15,7 @@ from kvstore.common.reserved import WORKER_LEASE
 from kvstore.common.transactions import AnyTxn
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmType
 from kvstore.state.space_cost import task_cost, txn_cost

@@ -8,7 +8,7 @@ effect only from the entry that raises the level, which is proposed once every m
 """
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.state.command import UnknownRequest
 from kvstore.state.txn.txn import AppliedResult

@@ -6,7 +6,7 @@ Voters propose their settings (server/space/agreement.py). Only an operator's re
 """
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.quota_pb2 import ClusterLimits
 
 

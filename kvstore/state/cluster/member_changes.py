@@ -17,7 +17,7 @@ from dataclasses import replace
 from kvstore import errors
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import Invitation, MemberChange, MemberPublish, TimelineChange
 from kvstore.state.cluster.members import (

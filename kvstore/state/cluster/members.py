@@ -16,8 +16,8 @@ from typing import Final
 
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import HistoryState
 

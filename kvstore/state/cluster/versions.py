@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from kvstore import errors
 from kvstore.mvcc import schema
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.command_pb2 import ClusterVersion
 from kvstore.pb.rpc_pb2 import DowngradeRequest, DowngradeResponse
 from kvstore.state.txn.txn import AppliedResult

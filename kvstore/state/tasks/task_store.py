@@ -11,8 +11,8 @@ Beside the rows of the ledger and of the other tables, a task has these:
 from typing import Final
 
 from kvstore.common import levels
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_ISOLATION, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import TASKS, read_options, read_unsuccessful_end

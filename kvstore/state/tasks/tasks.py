@@ -23,9 +23,9 @@ The work of one log entry on tasks is bounded:
 from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_ISOLATION
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     Delivery,
     TaskJournalResponse,

@@ -5,7 +5,7 @@ connects creates a missing subscription, but does not replace the settings of an
 """
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetSubscriptionRequest
 from kvstore.state.tasks.commands.clearing import begin_clearing
 from kvstore.state.tasks.ledger.assignment import Ledger

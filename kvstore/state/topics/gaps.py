@@ -28,9 +28,9 @@ from kvstore.common import levels
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import END_OF_REVISION
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.store import Reader, history_state
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, TaskCancelRequest, TasksChecked
 from kvstore.state.tasks.admission.ids import id_in_queue

@@ -10,8 +10,8 @@ subscriber by deleting its lock key, so that it can commit nothing until it has 
 from typing import Final
 
 from kvstore.common.offsets import END_OF_REVISION, attempts_key, encode_offset, offset_key
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_TRANSACTIONS
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetSubscriptionRequest, TaskSetSubscriptionResponse
 from kvstore.state import prefix_quotas

@@ -16,8 +16,8 @@ from typing import Final
 from kvstore.common.offsets import lock_prefix
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_DELIVERY
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     FAILED,
     Subscription,

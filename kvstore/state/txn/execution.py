@@ -13,11 +13,11 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import delete_keys
 from kvstore.mvcc.encoding import KVS_TAG, field, key_of, range_response
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.reads.range import range_, range_point
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import Reader
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.ttls import MILLISECOND, NEVER
 from kvstore.pb.keys_pb2 import AppendResponse, KeysOp, KeysPutRequest
 from kvstore.pb.kv_pb2 import KeyValue

@@ -13,9 +13,9 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.transactions import AnyOp, AnyPut
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.mvcc.reader import NOTHING_EXPIRED
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.state.draining import OFFSET_BYTES_MAX, is_progress

@@ -14,8 +14,8 @@ from kvstore import errors
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.errors import KvError
 from kvstore.mvcc.entry_cost import EntryCost
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import Reader
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.state.checks import single_key
 from kvstore.state.counters import new_values

@@ -11,9 +11,9 @@ from typing import Final
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.transactions import AnyOp
 from kvstore.mvcc import schema
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
 from kvstore.mvcc.reads.meter import Allowance
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.state.draining import acknowledges_message
 from kvstore.state.prefix_quotas import Growth, backlog_limit, is_backlog_full, refusal
 from kvstore.state.txn.net_writes import NetWrites, net_writes

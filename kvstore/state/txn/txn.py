@@ -17,13 +17,13 @@ from kvstore.common.transactions import AnyOp, AnyTxn, appends_in
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.entry_cost import EntryCost
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.latest import StoredScan
 from kvstore.mvcc.overlay import add_interval
 from kvstore.mvcc.reader import NOTHING_EXPIRED
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import Reader
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.state.checks import check_op, check_txn
 from kvstore.state.txn.duplicate_keys import written_key
 from kvstore.state.txn.execution import Execution

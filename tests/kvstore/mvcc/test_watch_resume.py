@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import MvccStore, StoreOptions
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.mvcc.watching import Client, Watched

@@ -18,10 +18,10 @@ from pathlib import Path
 from google.protobuf.message import Message
 from rocksdict import WriteBatch
 
-from kvstore.mvcc import deletes, transaction
+from kvstore.mvcc import deletes
 from kvstore.mvcc.engine import Engine, table_file
 from kvstore.mvcc.engine.table_file import TableFile
-from kvstore.mvcc.group import deletion_writer
+from kvstore.mvcc.group import deletion_writer, write_group
 from kvstore.mvcc.history import pruning
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.pb import rpc_pb2 as pb
@@ -102,7 +102,7 @@ def die_at_write(point: int) -> None:
 async def delete(path: Path, point: int) -> None:
     deletes.BIG_DELETE = 100  # type: ignore[misc]
     deletes._CHUNK = 16  # type: ignore[misc]
-    transaction.SPILL_BYTES = 2000  # type: ignore[misc]
+    write_group.SPILL_BYTES = 2000  # type: ignore[misc]
     state = State(path)
     entries = delete_entries()
     await state.feed(entries[:6])

@@ -6,7 +6,8 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes, transaction
+from kvstore.mvcc import deletes
+from kvstore.mvcc.group import write_group
 from kvstore.mvcc.reads.range import range_, range_small
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, StoreOptions
@@ -213,7 +214,7 @@ async def test_readers_never_see_half_of_a_big_delete(
     tmp_path: Path, in_txn: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", 100)
-    monkeypatch.setattr(transaction, "SPILL_BYTES", 1000)
+    monkeypatch.setattr(write_group, "SPILL_BYTES", 1000)
     monkeypatch.setattr(deletes, "_CHUNK", 32)
     ticks = iter(range(10**9))
     state = State(tmp_path / "s", options=StoreOptions(clock=lambda: next(ticks), slice_ns=1))

@@ -14,9 +14,9 @@ from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
 from kvstore.mvcc import deletes, entry_cost, schema
 from kvstore.mvcc.entry_cost import COMPARES_TOO_COSTLY, COPIES_TOO_COSTLY
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.store import MvccStore, StoreOptions
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.state.applier import AppliedResult

@@ -17,9 +17,9 @@ from typing import Final
 
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import rate_limited
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_TASK_INDEX
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskFailRequest
 from kvstore.state.prefix_quotas import RETRY_MS, Limit, backlog_limit, shown_prefix
 from kvstore.state.tasks.ledger.index import TASK_BYTES

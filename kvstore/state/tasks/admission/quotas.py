@@ -7,8 +7,8 @@ prune are above `max_finished_bytes`. It never refuses work that is under way, s
 from collections.abc import Sequence
 
 from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.quotas import QuotaChanges
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.pb.tasks_pb2 import Task, TaskSchedule
 from kvstore.state.prefix_quotas import Limit, backlog_limit, refusal

@@ -15,8 +15,8 @@ from typing import Final
 from kvstore import errors
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_RUN_STATUS, LEVEL_TASK_INDEX
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     Checkpoint,
     Delivery,

@@ -13,8 +13,8 @@ from typing import Final
 from kvstore import errors
 from kvstore.auth.table import Identity
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_ISOLATION, LEVEL_RUN_STATUS
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     DONE,
     Delivery,

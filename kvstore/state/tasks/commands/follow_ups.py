@@ -3,8 +3,8 @@
 They are checked before the request's txn writes anything, and created after it.
 """
 
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import TaskCompleteRequest
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.admission.ids import qualify_taken_ids

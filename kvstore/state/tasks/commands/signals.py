@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from kvstore.auth.table import Identity
 from kvstore.common.transactions import TASKS_MAX, AnyOp, signals_in
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
 from kvstore.state.tasks.admission import level7_quotas

@@ -18,8 +18,8 @@ from hashlib import blake2b
 from typing import Final
 
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import StagedGroup, Task, TaskSubmitRequest, TaskSubmitResponse
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.admission.quotas import admit_tasks

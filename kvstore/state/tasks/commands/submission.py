@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from kvstore.common import levels
 from kvstore.common.transactions import txn_of
 from kvstore.errors import KvError
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest, TaskSubmitResponse
 from kvstore.state.draining import advanced_subscription
 from kvstore.state.tasks.admission import level7_quotas

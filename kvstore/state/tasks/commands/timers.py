@@ -16,8 +16,8 @@ outdated timer is recognised when it fires.
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_ISOLATION, LEVEL_TASK_INDEX
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.tasks_pb2 import FAILED, TasksDue
 from kvstore.state import cluster_time

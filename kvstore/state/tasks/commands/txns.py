@@ -17,7 +17,7 @@ from typing import Final
 from kvstore.common.transactions import AnyOp, AnyTxn, txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.encoding import field
-from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
 from kvstore.state.tasks.admission.quotas import admit_tasks
 from kvstore.state.tasks.commands import signals

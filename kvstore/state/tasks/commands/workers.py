@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from kvstore import errors
 from kvstore.auth.table import Identity
 from kvstore.common import levels
+from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
-from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import TaskBeat, TasksStart, TaskWorkRequest
 from kvstore.state.tasks.commands.losses import end_lost_attempt
 from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
