@@ -35,8 +35,8 @@ PLAIN_BUILD: Final = "build/plain"
 # Not here: the classes that programs implement or extend freely, such as LogStorage, SegmentedStorage, ProposalQueue
 # and those of raft/public.py. A compiled class takes no new attributes, and a weak reference to one is not safe.
 MODULES: Final = {
-    "raft": "apply changes codec commit_notifier compaction failpoints messages node packed proposal_routing "
-    "ready round_trip thrifty_replication ticker types varint waiters",
+    "raft": "apply changes codec commit_notifier compaction failpoints messages node packed ready round_trip "
+    "thrifty_replication ticker types varint waiters",
     "raft/core": "election follower_commit following log membership progress quorum raw_node reads replication roles "
     "snapshots state step transfer",
     "raft/storage": "cache directory disk_log file_system record recovery segment",
@@ -44,14 +44,14 @@ MODULES: Final = {
     "kvstore/common": "histogram key_ranges transactions",
     "kvstore/mvcc": "deletes encoding engine_reader events latest live meta_rows reader receipts scans schema store "
     "store_options ttls view",
-    "kvstore/mvcc/group": "bulk_rows deletion_writer event_collector history_batch key_scan key_writer latest_changes "
-    "reader ttl_overlay ttl_records write_group",
+    "kvstore/mvcc/group": "deletion_writer history_batch key_scan key_writer latest_changes reader ttl_overlay "
+    "ttl_records write_group",
     "kvstore/mvcc/history": "ttl_records",
     "kvstore/mvcc/history/records": "bounds by_time gaps lookup",
     "kvstore/mvcc/reads": "count_cache counts creation_order index_source lookahead page_counts past positions range "
     "range_options range_result range_source rewinding search small_range sorting sources version_heap versions",
-    "kvstore/mvcc/watch": "catch_up encoding fan_out hub index recent_events registry responses slice_reader "
-    "stored_events stream watcher",
+    "kvstore/mvcc/watch": "catch_up encoding hub index recent_events registry slice_reader stored_events stream "
+    "watcher",
     "kvstore/rpc/client": "nghttp2 probe response_reader response_stream sending session stream unary_response",
     "kvstore/rpc/http2": "connection fields flood_limit frames headers hpack huffman key_header outbox payloads "
     "streams",

@@ -3,7 +3,7 @@
 One iteration of the loop:
 
     feed    received messages -> due ticks (ticker.py) -> membership changes (changes.py) ->
-            one batch of proposals (proposal_routing.py) -> one read round
+            one batch of proposals -> one read round
     handle  send Ready.messages (commit_notifier.py) -> resolve confirmed reads -> save (one write, one fsync) ->
             RawNode.saved -> send messages_after_save
 
@@ -44,12 +44,11 @@ from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode, Status
 from raft.core.state import Raft
 from raft.core.transfer import step_down_unless_transferring
-from raft.errors import LostEntries, Stopped, TooManyProposals
+from raft.errors import LostEntries, ProposalDropped, Stopped, TooManyProposals
 from raft.failpoints import fail_async
 from raft.fitness.monitor import BLOCKING_SECONDS, FitnessMonitor
 from raft.fitness.rule import Fitness
 from raft.messages import Forward, Heartbeat, HeartbeatResponse, Message, ReadIndex
-from raft.proposal_routing import ProposalRouter
 from raft.proposals import ProposalQueue, ProposalSource
 from raft.ready import Ready
 from raft.receiving import SnapshotInstaller
@@ -113,7 +112,6 @@ class Node(Copyable):
         # With `check_fitness`, called with each verdict: five times per period (fitness/rule.py).
         self.on_fitness: list[Callable[[Fitness], None]] = self._monitor.listeners
         self._applier = Applier(state_machine, config.thrift_seconds, self._monitor.applies, self._turns)
-        self._router = ProposalRouter(config, self._proposals, transport, self._applier, self.wake)
         self._unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
         self._unsaved_since = 0  # the last tick at which `_unsaved` was None
         self._inbox: list[Message] = []
@@ -453,7 +451,7 @@ class Node(Copyable):
             # What makes a leader unfit can also make its transfer fail. The others then elect a leader without it.
             step_down_unless_transferring(r)
         self._changes.propose(raw)
-        self._router.route(raw, ticker.count)
+        self._feed_proposals(raw)
         wants_probe = r.heartbeat_due and not self._round_trip.is_measuring
         if wants_probe or self._wants_read_round():
             context = raw.read_index()
@@ -482,6 +480,33 @@ class Node(Copyable):
                 raw.step(message)
         if raw.raft.lost_index:
             raise LostEntries(f"the leader counts on entry {raw.raft.lost_index}, the log ends at {raw.last_index}")
+
+    def _feed_proposals(self, raw: RawNode) -> None:
+        """Append one batch of proposals if this node is the leader, or else forward it to the leader, without retries.
+
+        Proposals stay in the source while no leader is reachable or the local state machine is behind.
+        """
+        leading = raw.role is Role.LEADER
+        leader_id = raw.leader_id
+        if leader_id == NO_NODE or self._applier.queue.bytes_ahead >= self._config.core.apply_bytes_max:
+            return
+        if not leading and leader_id not in self._transport.connected():
+            return
+        data = self._proposals.take(self._config.proposal_bytes_max, leading)
+        if not data:
+            return
+        if leading:
+            try:
+                raw.propose(data)
+            except ProposalDropped as error:
+                # Do not wake the driver: a retry can succeed only after a message or a tick, which wake it anyway.
+                self._proposals.returned(data, error)
+                return
+        else:
+            raw.forward(data)
+            self._applier.awaited_until = self._ticker.count + 1
+        if self._proposals.has_more:
+            self.wake()  # the next iteration takes the rest
 
     def _feed_snapshot(self, raw: RawNode) -> bool:
         """Pass a received snapshot to the core once all committed entries are applied. Return True if it did."""

@@ -15,7 +15,7 @@ from typing import Final, final
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_events
 from kvstore.mvcc.engine.table_file import TableFile
-from kvstore.mvcc.group.bulk_rows import event_row_list, version_row_list
+from kvstore.mvcc.group.history_batch import event_row_list, version_row_list
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.slices import Budget
 from raft.varint import varint

@@ -15,7 +15,6 @@ from typing import Final
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, key_value, leases_of, put_event
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
-from kvstore.mvcc.group.event_collector import DISABLED_COLLECTOR, EventCollector
 from kvstore.mvcc.group.history_batch import HistoryBatch
 from kvstore.mvcc.group.reader import UncommittedReader
 from kvstore.mvcc.group.ttl_records import TtlRecordWriter
@@ -28,6 +27,7 @@ from kvstore.mvcc.ttls import MILLISECOND, deadline_in
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
 
+EVENTS_BYTES_MAX: Final = 32 << 20  # if the events are larger, watchers read them from the store instead
 _FIRST_VERSION: Final = 1
 _NO_LEASE: Final = 0
 
@@ -54,20 +54,27 @@ class KeyWriter(UncommittedReader):
         self.ttl_records = TtlRecordWriter(store)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None if no prefix has a quota
         self._live_bytes = store.live.keys  # the size of all that exists now, as the storage quota counts it
-        self.events: list[RevisionEvents] = []  # for watchers
-        self._collector = EventCollector(self.events) if emit_events else DISABLED_COLLECTOR
+        self.events: list[RevisionEvents] = []  # so that watchers get them without a read of the store
+        self._emits_events = emit_events
+        self._event_bytes = 0
 
         # The current request.
         self.user = ""
         self._has_big_delete = False
+        self._request_events: list[AppliedEvent] = []
+        self._kvs_before_request: dict[bytes, bytes | None] = {}  # of the keys in `_request_events`
 
     def end_request(self) -> bool:
         """Group all changes since the last call into one revision. Return whether there were any."""
         if not self.request_changes:
             return False
         self.current_revision += 1
-        if self._collector.is_enabled:
-            self._collector.end_request(self.current_revision, self._has_big_delete)
+        if self._emits_events:
+            # The events of a big delete are not collected, so its revision is marked as only stored.
+            events = [] if self._has_big_delete else self._request_events
+            self.events.append(RevisionEvents(self.current_revision, events, self._has_big_delete))
+            self._request_events = []
+            self._kvs_before_request = {}
         self.request_changes = 0
         self._has_big_delete = False
         self.revision_varint = self._next_revision_varint
@@ -106,8 +113,8 @@ class KeyWriter(UncommittedReader):
             self.latest.large_event_rows[key] = row
         self.latest.set(key, kv)
 
-        if self._collector.is_enabled:
-            self._collector.add(key, event, is_delete=False, prev=prev)
+        if self._emits_events:
+            self._add_event(key, event, is_delete=False, prev=prev)
         self.request_changes = sub + 1
 
     def put_plain(self, key: bytes, value: bytes, parsed: KeyValue | None = None) -> int:
@@ -152,12 +159,14 @@ class KeyWriter(UncommittedReader):
         else:
             self.latest.set(key, kv)
 
-        if self._collector.is_enabled:
+        if self._emits_events:
             # A single event needs no collecting. False means that it is not a deletion.
             self.events.append(RevisionEvents(revision, [AppliedEvent(key, event, False, prev)]))
             # The size of the log entries bounds that of new values, so only large previous values need counting.
             if prev is not None and len(prev) >= self.latest.large_bytes:
-                self._collector.count_bytes(len(prev))
+                self._event_bytes += len(prev)
+                if self._event_bytes > EVENTS_BYTES_MAX:
+                    self._drop_events()
 
         # Finish the revision, as in `end_request`.
         self.current_revision = revision
@@ -200,8 +209,8 @@ class KeyWriter(UncommittedReader):
         lease = lease_of(prev)
         if lease:
             self.leases.unbind(lease, key)
-        if self._collector.is_enabled:
-            self._collector.add(key, event, is_delete=True, prev=prev)
+        if self._emits_events:
+            self._add_event(key, event, is_delete=True, prev=prev)
 
     def delete_many(self, keys: list[bytes], kvs: list[bytes]) -> None:
         """Like `delete` for each key, but faster."""
@@ -215,9 +224,9 @@ class KeyWriter(UncommittedReader):
             for key, kv in zip(keys, kvs, strict=True):
                 if lease := lease_of(kv):
                     self.leases.unbind(lease, key)
-        if self._collector.is_enabled:
+        if self._emits_events:
             for position, key in enumerate(keys):
-                self._collector.add(key, events[position], is_delete=True, prev=kvs[position])
+                self._add_event(key, events[position], is_delete=True, prev=kvs[position])
 
     def delete_expired(self, keys: list[bytes]) -> bool:
         """Delete those of the keys that have expired, before a request puts them. Returns whether there were any.
@@ -265,3 +274,20 @@ class KeyWriter(UncommittedReader):
         # A revoke without keys creates no revision, so use `latest_revision` and not the next one. The next revision
         # could attach keys to a new lease with the same ID, and those keys must stay visible.
         self.ended = self.ended | {lease: self.latest_revision}  # a copy, since the store shares the old dict
+
+    # Events for watchers
+
+    def _add_event(self, key: bytes, event: bytes, is_delete: bool, prev: bytes | None) -> None:
+        # A delete event's prev_kv comes from the previous revision, even if this request has already put the key.
+        before = self._kvs_before_request.setdefault(key, prev)
+        self._request_events.append(AppliedEvent(key, event, is_delete, before if is_delete else prev))
+        self._event_bytes += len(event) + len(prev or b"")
+        if self._event_bytes > EVENTS_BYTES_MAX:
+            self._drop_events()
+
+    def _drop_events(self) -> None:
+        """Drop all events, and collect no more."""
+        self._emits_events = False
+        self.events.clear()
+        self._request_events = []
+        self._kvs_before_request = {}

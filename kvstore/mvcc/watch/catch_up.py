@@ -16,10 +16,10 @@ from typing import Final, final
 from kvstore.errors import RESPONSE_MEMORY_FULL, KvError
 from kvstore.mvcc.history.records import is_complete_after
 from kvstore.mvcc.reads.meter import Meter
+from kvstore.mvcc.watch.encoding import EventResponses, Slice
 from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.mvcc.watch.recent_events import RecentEvents
 from kvstore.mvcc.watch.registry import WatcherRegistry
-from kvstore.mvcc.watch.responses import EventResponses, Slice
 from kvstore.mvcc.watch.stored_events import StoredEvents
 from kvstore.mvcc.watch.watcher import StreamState, Watcher
 
@@ -103,7 +103,8 @@ class CatchUp:
             return
 
         if missed.revisions:
-            responses = EventResponses(missed.revisions, watcher.variant, self._limits, registry.header)
+            bytes_max = self._limits.response_bytes_max
+            responses = EventResponses(missed.revisions, watcher.variant, bytes_max, registry.header)
             self.sent_events += responses.event_count
             watcher.stream.queue(watcher, responses.messages)
             watcher.stream.flush()

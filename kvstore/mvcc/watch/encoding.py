@@ -7,7 +7,7 @@ cancel_reason 6, fragment 7, events 11; Event.prev_kv is 3.
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple, final
 
 from kvstore.mvcc.encoding import field, split_by_size
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
@@ -35,6 +35,34 @@ _ENVELOPE_BYTES: Final = 96  # an upper bound for the size of the header, the wa
 
 Header = Callable[[int], bytes]  # revision -> the encoded field 1
 Encoded = tuple[int, list[bytes]]  # a revision and its events, each as an encoded field
+
+
+class Slice(NamedTuple):
+    """What a watcher that is behind gets in one round: its events of a run of whole revisions."""
+
+    revisions: list[Encoded]
+    last_revision: int  # the last revision that was searched, which need not have an event for the watcher
+
+    @property
+    def size(self) -> int:
+        size = 0
+        for _, events in self.revisions:
+            size += sum(map(len, events))
+        return size
+
+    def has_events_before(self, end_revision: int) -> bool:
+        return any(events for revision, events in self.revisions if revision < end_revision)
+
+
+@final
+class EventResponses:
+    """Encoded WatchResponses without a watch id. Watchers with the same options (`variant`) can share them."""
+
+    __slots__ = ("event_count", "messages")
+
+    def __init__(self, revisions: list[Encoded], variant: int, bytes_max: int, header: Header) -> None:
+        self.messages = event_responses(revisions, variant, bytes_max, header)
+        self.event_count = sum([len(events) for _, events in revisions])
 
 
 def variant_of(request: WatchCreateRequest) -> int:

@@ -1,14 +1,15 @@
 """The watch hub: delivers every event to the watchers of its key, once and in order.
 
     apply --notify(batch)--> synced watchers: each gets its events of the batch in one response
-                                 |  if its stream has too many bytes queued, or the batch concerns too many watchers
+                                 |  if its stream has too many bytes queued, the batch concerns too many watchers,
+                                 |  or the member's memory for responses is exhausted
                                  v
     create in the past ----> unsynced watchers: they catch up in slices, from memory (the newest revisions)
                                  |              or from the store
                                  v
                              synced again, once nothing is missing
 
-A watcher is synced if it has every event up to `hub.revision`. FanOut serves the synced watchers, CatchUp serves the
+A watcher is synced if it has every event up to `hub.revision`. The hub serves the synced watchers, CatchUp serves the
 others, and WatcherRegistry knows which is which. A slow client only delays itself; apply never waits.
 
 Responses go to a sink, and the caller passes the time in: the hub knows neither connections nor a clock.
@@ -17,17 +18,18 @@ Responses go to a sink, and the caller passes the time in: the hub knows neither
 from collections.abc import Callable
 from typing import final
 
+from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.catch_up import CatchUp
-from kvstore.mvcc.watch.fan_out import FanOut
+from kvstore.mvcc.watch.index import Group
 from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.mvcc.watch.recent_events import RecentEvents
 from kvstore.mvcc.watch.registry import WatcherRegistry
 from kvstore.mvcc.watch.stored_events import StoredEvents
 from kvstore.mvcc.watch.stream import WatchStream
-from kvstore.mvcc.watch.watcher import WatchSink
+from kvstore.mvcc.watch.watcher import StreamState, Watcher, WatchSink
 
 
 @final
@@ -43,9 +45,13 @@ class WatchHub:
         self._recent_events = RecentEvents(store, limits)
         self._stored_events = StoredEvents(store, limits)
         self._registry = WatcherRegistry(store, header, self._stored_events, self._wake_owner)
-        self._fan_out = FanOut(self._registry, limits)
         self._catch_up = CatchUp(self._registry, limits, self._recent_events, self._stored_events)
         self.starved = self._catch_up.starved  # the streams that wait for memory
+
+        self._sent_events = 0  # the total over all synced watchers
+        self._batch_deliveries = 0  # the number of responses that the current batch has caused
+        self._unflushed_streams: dict[StreamState, None] = {}  # an ordered set
+        self._unflushed_bytes = 0  # the size of their large responses, which the memory budget does not count yet
 
         self._next_report_at = 0.0  # no stream has a periodic progress report due before this time
         self._reported_compaction = store.compact_revision
@@ -60,7 +66,7 @@ class WatchHub:
 
     @property
     def sent_events(self) -> int:
-        return self._fan_out.sent_events + self._catch_up.sent_events
+        return self._sent_events + self._catch_up.sent_events
 
     @property
     def watcher_count(self) -> int:
@@ -91,13 +97,13 @@ class WatchHub:
             return
 
         unsent: list[RevisionEvents] = []
-        self._fan_out.batch_deliveries = 0
+        self._batch_deliveries = 0
         for revision_events in batch:
             assert revision_events.revision > self._registry.revision, (
                 f"revision {revision_events.revision} after {self._registry.revision}"
             )
             if revision_events.stored:  # a big delete, whose events must be read from the store
-                self._fan_out.send(unsent)
+                self._send_to_synced(unsent)
                 unsent = []
                 self._registry.mark_unsynced_if_needing(revision_events.revision, revision_events.revision)
             else:
@@ -105,7 +111,68 @@ class WatchHub:
             self._registry.revision = revision_events.revision
             self._recent_events.add(revision_events)
         self._recent_events.trim()
-        self._fan_out.send(unsent)
+        self._send_to_synced(unsent)
+
+    def _send_to_synced(self, batch: list[RevisionEvents]) -> None:
+        """Send new events to the synced watchers. Those with the same range and options share one encoding."""
+        for group, revisions in self._events_by_group(batch).items():
+            self._queue_for_group(group, revisions)
+        for stream in self._unflushed_streams:
+            stream.flush()
+        self._unflushed_streams = {}
+        self._unflushed_bytes = 0
+
+    def _events_by_group(self, batch: list[RevisionEvents]) -> dict[Group[Watcher], list[RevisionEvents]]:
+        """Return the part of the batch that concerns each group."""
+        by_group: dict[Group[Watcher], list[RevisionEvents]] = {}
+        for revision_events in batch:
+            for event in revision_events.events:
+                for group in self._registry.index.find(event.key):
+                    revisions = by_group.setdefault(group, [])
+                    if not revisions or revisions[-1].revision != revision_events.revision:
+                        revisions.append(RevisionEvents(revision_events.revision, []))
+                    revisions[-1].events.append(event)
+        return by_group
+
+    def _queue_for_group(self, group: Group[Watcher], batch: list[RevisionEvents]) -> None:
+        first_revision = batch[0].revision
+        shared: dict[int, wire.EventResponses] = {}  # by variant
+        for watcher in list(group.watchers):
+            if watcher.next_revision > first_revision:  # it needs only a part of the batch, so it cannot share
+                requested = [events for events in batch if events.revision >= watcher.next_revision]
+                responses = self._encode(requested, watcher.variant)
+            else:
+                if watcher.variant not in shared:
+                    shared[watcher.variant] = self._encode(batch, watcher.variant)
+                responses = shared[watcher.variant]
+
+            if not responses.messages:
+                continue  # its filters exclude all of these events
+            if not self._try_queue(watcher, responses):
+                self._registry.mark_unsynced(watcher, max(first_revision, watcher.next_revision))
+
+    def _encode(self, batch: list[RevisionEvents], variant: int) -> wire.EventResponses:
+        encoded = wire.encode_revisions(self.store, batch, variant)
+        return wire.EventResponses(encoded, variant, self.limits.response_bytes_max, self._registry.header)
+
+    def _try_queue(self, watcher: Watcher, responses: wire.EventResponses) -> bool:
+        """Queue the responses on the watcher's stream. Returns False if a limit forbids that."""
+        if watcher.stream.is_over_budget or self._batch_deliveries >= self.limits.deliveries_max:
+            return False
+
+        messages = responses.messages
+        size = len(messages[0]) if len(messages) == 1 else sum(map(len, messages))  # one message is the usual case
+        if size > SMALL_BYTES:
+            memory_budget = self.store.responses
+            if not memory_budget.has_room(self._unflushed_bytes + size):
+                return False
+            self._unflushed_bytes += size
+
+        self._batch_deliveries += len(messages)
+        self._sent_events += responses.event_count
+        self._unflushed_streams[watcher.stream] = None
+        watcher.stream.queue(watcher, messages)
+        return True
 
     def reload(self) -> None:
         """Resynchronise after the store has advanced without a `notify` for each revision."""

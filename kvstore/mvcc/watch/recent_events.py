@@ -13,7 +13,6 @@ from kvstore.mvcc.events import AppliedEvent, RevisionEvents
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.limits import WatchLimits
-from kvstore.mvcc.watch.responses import Slice
 from kvstore.mvcc.watch.watcher import Watcher
 
 _revision = attrgetter("revision")
@@ -57,7 +56,7 @@ class RecentEvents:
         self._recent_events = 0
         self.first_revision = revision + 1
 
-    def read(self, watcher: Watcher, up_to: int) -> Slice:
+    def read(self, watcher: Watcher, up_to: int) -> wire.Slice:
         """Return the watcher's next slice of events. `up_to` is the buffer's newest revision."""
         low, high = watcher.bounds
         encoded: list[wire.Encoded] = []
@@ -75,10 +74,10 @@ class RecentEvents:
 
             if size >= self._limits.catch_up_bytes:
                 last_revision, _ = encoded[-1]
-                return Slice(encoded, last_revision)
+                return wire.Slice(encoded, last_revision)
             encoded.append((revision_events.revision, events))
             size += sum(map(len, events))
-        return Slice(encoded, up_to)
+        return wire.Slice(encoded, up_to)
 
 
 def _without_prev(change: AppliedEvent) -> AppliedEvent:

@@ -23,7 +23,6 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.view import ReadView
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.limits import WatchLimits
-from kvstore.mvcc.watch.responses import Slice
 from kvstore.mvcc.watch.watcher import Watcher
 from kvstore.pb.kv_pb2 import KeyValue
 
@@ -80,7 +79,7 @@ class SliceReader:
             self._event_bytes += len(event)
         return []
 
-    async def encode(self, last_revision: int) -> Slice:
+    async def encode(self, last_revision: int) -> wire.Slice:
         """Return the collected events as a slice. It ends before `last_revision` if previous values fill it."""
         budget = self._store.budget()
         encoded: list[wire.Encoded] = []
@@ -92,8 +91,8 @@ class SliceReader:
                 fields = await self._encode_plain(revision, revision_events.events, budget)
             encoded.append((revision, fields))
             if self._prev_bytes >= self._limits.catch_up_bytes:
-                return Slice(encoded, revision)
-        return Slice(encoded, last_revision)
+                return wire.Slice(encoded, revision)
+        return wire.Slice(encoded, last_revision)
 
     async def _encode_plain(self, revision: int, changes: list[AppliedEvent], budget: Budget) -> list[bytes]:
         fields: list[bytes] = []

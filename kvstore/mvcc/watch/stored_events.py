@@ -12,8 +12,8 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.reads.search import EventSearch
 from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.watch.encoding import Slice
 from kvstore.mvcc.watch.limits import WatchLimits
-from kvstore.mvcc.watch.responses import Slice
 from kvstore.mvcc.watch.slice_reader import SliceReader
 from kvstore.mvcc.watch.watcher import Watcher
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, range_response
-from kvstore.mvcc.group.bulk_rows import event_row_list, version_row_list
+from kvstore.mvcc.group.history_batch import event_row_list, version_row_list
 from kvstore.mvcc.reads.range import response_parts
 from kvstore.mvcc.reads.range_result import RangeResult
 from kvstore.mvcc.slices import Budget
