@@ -160,7 +160,7 @@ fuzz: $(DEV_READY) build/atheris ## fuzz each parser for MINUTES (TARGET="hpack 
 
 suite: $(call chosen,suite,$(WHAT)) ## test with an outside program, such as WHAT=chart
 
-bench: $(call chosen,bench,$(or $(WHAT),rows)) ## compare with etcd (ROW=put-50); other benchmarks with WHAT=name
+bench: $(call chosen,bench,$(or $(WHAT),rows)) ## compare with etcd (ROW=go-put-50); others with WHAT=name
 
 ##@ Ship
 
@@ -249,54 +249,20 @@ windows: build/windows/.ready ## suite: the client on a Windows build of Python 
 
 # -- make bench WHAT=name (bench/README.md)
 
-bench-rows: $(DEV_READY) ## bench: (default) the manual's rows for the plain build, beside etcd (ETCD=PROGRAM; ROW=put-50,... or readme; ARGS=--quick)
+bench-rows: $(DEV_READY) ## bench: (default) the manual's rows for the plain build, beside etcd (ETCD=PROGRAM; ROW=go-put-50,... or readme; ARGS=--quick)
 	ETCD="$(ETCD)" $(BIN)/python -m bench --row "$(ROW)" $(ARGS)
 bench-compiled: $(DEV_READY) ## bench: the same rows for the compiled build, which is built if it is out of date
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row "$(ROW)" $(ARGS)
 bench-both: $(DEV_READY) ## bench: the same rows for both builds, in turns
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build both --row "$(ROW)" $(ARGS)
-bench-objects: $(DEV_READY) ## bench: 150,000 pods on one compiled member, beside etcd; 45 minutes (ARGS=--no-history)
-	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row objects- $(ARGS)
-bench-growth: $(DEV_READY) ## bench: puts/s and p99 by the number of keys, members and connections, beside etcd (ARGS=--quick)
-	ETCD="$(ETCD)" $(BIN)/python -m bench.growth $(ARGS)
-bench-aged: $(DEV_READY) ## bench: the CPU time of each kind of read in a fresh store and in aged ones, beside etcd (ETCD=PROGRAM)
-	ETCD="$(ETCD)" $(BIN)/python -m bench.aged $(ARGS)
 bench-large: $(DEV_READY) ## bench: one member with 30 GB of data and 2 GiB of memory (ARGS="--gigabytes 15")
 	$(BIN)/python -m bench.large $(ARGS)
-bench-failover: $(DEV_READY) ## bench: how long writes stop when the leader changes, beside etcd (ARGS="--rounds 20")
-	ETCD="$(ETCD)" $(BIN)/python -m bench.failover $(ARGS)
-bench-backup: $(DEV_READY) ## bench: backup and restore of 2 GB, beside etcd (ETCD=PROGRAM; ARGS="--gigabytes 0.2 --values text")
-	ETCD="$(ETCD)" $(BIN)/python -m bench.backup $(ARGS)
-bench-catch-up: $(DEV_READY) ## bench: a new member copies 1.5 GB, beside etcd (ARGS="--gigabytes 0.3")
-	$(BIN)/python -m bench.catching_up $(ARGS)
-bench-backlog: $(DEV_READY) ## bench: the cost of a million waiting tasks to puts and to task assignment (ARGS=--quick)
-	$(BIN)/python -m bench.backlog $(ARGS)
-bench-task-keys: $(DEV_READY) ## bench: CPU time and memory with 100,000 keys, or tasks that wait for their key
-	$(BIN)/python -m bench.task_keys $(ARGS)
-bench-events: $(DEV_READY) ## bench: appends, loads, replay, memory and a restart with a million kept events, beside 100,000
-	$(BIN)/python -m bench.events $(ARGS)
-bench-workflows: $(DEV_READY) ## bench: workflows beside DBOS, Absurd and Temporal; sleeping runs; replay (TEMPORAL=PROGRAM; ARGS=--quick)
-	$(BIN)/python -m bench.workflows $(ARGS)
-bench-celery: $(DEV_READY) ## bench: a Celery worker on Redis and on kvstore (ARGS=memory: beside 100,000 countdowns)
-	$(BIN)/uv run --no-project --python $(BIN)/python --with redis==8.2.1 python -m bench.celery $(ARGS)
-bench-keeping: $(DEV_READY) ## bench: the cost of a long history and 10,000 idle subscriptions to puts (ARGS=--quick)
-	$(BIN)/python -m bench.keeping $(ARGS)
-bench-shipping: $(DEV_READY) ## bench: the cost of log shipping to put-50 (ARGS=--every-member)
-	$(BIN)/python -m bench.shipping $(ARGS)
-bench-exactly-once: $(DEV_READY) ## bench: the cost of idempotency keys to put-50 (ARGS=speed) and in memory (ARGS=memory)
-	$(BIN)/python -m bench.exactly_once $(or $(ARGS),speed)
-bench-python: $(DEV_READY) ## bench: Client and SyncClient beside the etcd clients on PyPI (ARGS=keys: with and without idempotency keys)
-	$(BIN)/python -m bench.python_clients $(or $(ARGS),others)
 bench-fairness: $(DEV_READY) ## bench: a quiet user's p99 and lease beside a flooding user (ARGS="--calls 4000 --seconds 5")
 	$(BIN)/python -m bench.fairness $(ARGS)
 bench-library: $(DEV_READY) ## bench: raft.Member beside PySyncObj: commands per second, failover, and lost commands
 	$(BIN)/python -m bench.library $(ARGS)
-bench-cluster-key: $(DEV_READY) ## bench: user-put-50 with a cluster key, beside certificates from files (ARGS="--turns 20")
-	$(BIN)/python -m bench.cluster_key $(ARGS)
-bench-audit: $(DEV_READY) ## bench: the cost of the audit stream to put-50
-	$(BIN)/python -m bench.audit $(ARGS)
-first-hour: $(DEV_READY) ## bench: a new user's steps from a wheel: the web UI with 100,000 keys, the pytest fixtures (Chromium)
-	$(BIN)/python -m bench.first_hour $(ARGS)
+bench-audit: $(DEV_READY) ## bench: the cost of the audit stream to puts
+	$(BIN)/python -m bench.audit
 
 # -- make more
 

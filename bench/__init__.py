@@ -6,13 +6,8 @@ Profiles of some rows indicate where to look for speed:
   compiled modules and RocksDB.
 - go-kubernetes: Python takes the largest share, followed by RocksDB, the kernel, copying and allocating.
 - topics-group-10: A message takes less CPU time in the client than with NATS, and more in the servers.
-- go-big-delete: Every member reads each key and writes two rows for it, and later writes wait for that.
-- put-1000, put-1m: Three members apply each put on two cores, which they share with RocksDB's threads and the
-  generator. The leader's event loop often waits for the disk, a follower or a core.
-- value-64k: The p99 is high because the log's fdatasync waits while the store writes a file to the same disk.
 - rss-idle: The largest parts are Python with asyncio and OpenSSL, RocksDB, and grpcio, of which only the types are
   used. The libraries for cryptography, HTTP/1.1, metrics, bcrypt and gRPC reflection are loaded on first use.
-- check-perf-l: The members are not saturated. The tool probably starts its puts late.
 
 Tuning the platform gains little. Running the members under SCHED_BATCH gives 0 to 7 %, and huge pages for the heap
 nothing. A single malloc arena saves 0.1 MB, and bytecode without column numbers 0.4 MB. The disk is not the limit of

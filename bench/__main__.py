@@ -1,6 +1,6 @@
 """`make bench`: measures the rows of docs/reference/benchmarks.md, for our members and for the other system's.
 
-Results and plots go to build/bench.
+Results go to build/bench.
 """
 
 import argparse
@@ -15,17 +15,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from bench import plots, report
+from bench import report
 from bench.builds import BUILDS, OWN_BUILD, update_compiled
 from bench.clusters import etcd_release
 from bench.measure import QUICK
 from bench.progress import Progress
 from bench.publish import FULL, note_results, read_run
 from bench.report import Result
-from bench.rows import ROWS, STAGES, Row, Stage, chosen
+from bench.rows import PUBLISHED, STAGES, Row, Stage, chosen
 from bench.runner import Runner, wanted
 
-PEERS = sorted({peer for row in ROWS for peer in row.peers})
+PEERS = sorted({row.peer for row in PUBLISHED if row.peer})
 MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
 
 
@@ -37,7 +37,6 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, help=f"rounds with new servers; {Stage.rounds} for most rows")
     parser.add_argument("--turns", type=int, help=f"turns of each system in a round; {Stage.turns} for most rows")
     parser.add_argument("--seconds", type=float, help=f"the length of a turn; {Stage.seconds:g} for most rows")
-    parser.add_argument("--no-history", action="store_true", help="in the objects rows, keep no history, like etcd")
     parser.add_argument("--only", choices=["kvstore", *PEERS], help="measure this system only")
     parser.add_argument("--first-round", type=int, default=1, help="its number decides the order of the systems")
     parser.add_argument("--show", type=Path, metavar="FILE", help="report on a results file without measuring")
@@ -59,7 +58,7 @@ def arguments() -> argparse.Namespace:
 def main() -> int:
     options = arguments()
     try:
-        rows = ROWS if (options.list or options.show) and not options.row else chosen(options.row)
+        rows = chosen(options.row)
     except ValueError as error:
         print(error, file=sys.stderr)
         return 2
@@ -97,7 +96,7 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
     if "compiled" in options.builds:
         update_compiled()
     print(f"{commit} on {MACHINE}{release and ', etcd '}{release}; results go to {path}", flush=True)
-    effort = replace(QUICK if options.quick else FULL, history=not options.no_history)
+    effort = QUICK if options.quick else FULL
     progress = Progress()
 
     def keep(turns: list[Result]) -> None:
@@ -107,9 +106,7 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
         report.append(results[-len(turns) :], path.stem)
 
     async def measure() -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        cancel_on_sigterm()
         await Runner(effort, keep, progress).run(needed, _stages(options), options.first_round - 1)
 
     try:
@@ -122,6 +119,13 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
     return results, True
 
 
+def cancel_on_sigterm() -> None:
+    """Let SIGTERM cancel the current task, so that it stops its members, which have their own process sessions."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+
+
 def event_loop() -> Any:
     """Return `uvloop.run` if uvloop is installed, and `asyncio.run` otherwise."""
     with contextlib.suppress(ImportError):
@@ -132,17 +136,14 @@ def event_loop() -> Any:
 
 
 def conclude(results: list[Result], rows: list[Row]) -> None:
-    """Print the table and the refusals, and draw the plots."""
+    """Print the table and the refusals."""
     if not rows:
         return
     print(f"\n{report.table(results, rows)}\n")
-    lines = [report.line(results, row, build) for row in rows for build in report.builds(results)]
     if (keys := results[-1].get("effort", vars(FULL))["keys"]) != FULL.keys:
         print(f"The stores had only {keys / FULL.keys:.0%} of the keys that the rows name.")
     for text in report.refused(results):
         print(f"refused: {text}", file=sys.stderr)
-    for path in [*plots.ratios(lines), *plots.latencies(results, rows)]:
-        print(f"plot: {path}")
 
 
 if __name__ == "__main__":

@@ -1,26 +1,32 @@
-"""`make bench WHAT=audit`: what the audit stream, with its default policy, costs put-50."""
+"""`make bench WHAT=audit`: the row go-put-50 with the audit stream's default policy, in turns with no audit stream."""
 
-import argparse
 import tempfile
+from functools import partial
 from pathlib import Path
+from typing import Final
 
+from bench import go_client
 from bench.__main__ import event_loop
-from bench.shipping import measure
-from bench.turns import TURN, TURNS
+from bench.clusters import cluster
+from bench.measure import Effort, Scene
+from bench.turns import Numbers, compare
+
+TURNS: Final = 200
+EFFORT: Final = Effort(seconds=0.2, warm_up=0.05)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--turns", type=int, default=TURNS)
-    parser.add_argument("--seconds", type=float, default=TURN["seconds"], help="the length of a turn")
-    options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        path = Path(folder) / "audit.jsonl"
-        event_loop()(measure(f"--audit-log={path}", options.turns, options.seconds, "audited"))
-        with path.open() as lines:
-            if not any("KV/Put" in line for line in lines):
-                raise SystemExit("no put was audited, so the comparison means nothing")
+async def turn(scene: Scene) -> Numbers:
+    return {"puts/s": (await go_client.load(scene, "put", 50))["rate"]}
+
+
+async def measure(log: Path) -> None:
+    async with cluster("kvstore") as without, cluster("kvstore", flags=[f"--audit-log={log}"]) as audited:
+        sides = {"without": Scene(*without, EFFORT), "audited": Scene(*audited, EFFORT)}
+        await compare({name: partial(turn, scene) for name, scene in sides.items()}, TURNS)
 
 
 if __name__ == "__main__":
-    main()
+    with tempfile.NamedTemporaryFile(prefix="bench-") as log:
+        event_loop()(measure(Path(log.name)))
+        if not any(b"KV/Put" in line for line in log):
+            raise SystemExit("no put was audited, so the comparison means nothing")

@@ -302,20 +302,18 @@ def cpu_seconds(pids: list[int]) -> float:
 
 
 @contextlib.asynccontextmanager
-async def cluster(
-    system: str, *, delays_ms: Sequence[float] = (), **options: Any
-) -> AsyncIterator[tuple[Members, int]]:
+async def cluster(system: str, *, round_trip_ms: float = 0, **options: Any) -> AsyncIterator[tuple[Members, int]]:
     """Yield a new, settled cluster and its leader's number. Afterwards, remove its processes and files.
 
-    With `delays_ms`, each member is behind a proxy with its delay (delays.py), and the first member is the leader.
+    With `round_trip_ms`, each member is behind a proxy that delays it (delays.py), and the first member is the leader.
     The other options are those of Members.
     """
     with tempfile.TemporaryDirectory(prefix="bench-") as folder, contextlib.ExitStack() as proxies:
-        members = Members(system, Path(folder), proxied=bool(delays_ms), **options)
-        if delays_ms:
-            proxies.enter_context(proxy(members.peer_urls, members.listen_peer_urls, delays_ms))
+        members = Members(system, Path(folder), proxied=bool(round_trip_ms), **options)
+        if round_trip_ms:
+            proxies.enter_context(proxy(members.peer_urls, members.listen_peer_urls, round_trip_ms / 2))
         try:
             leader = await members.start()
-            yield members, await members.elect(0) if delays_ms else leader
+            yield members, await members.elect(0) if round_trip_ms else leader
         finally:
             await members.close()

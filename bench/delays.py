@@ -24,11 +24,11 @@ def go_program() -> Path:
 
 
 @contextlib.contextmanager
-def proxy(advertised: Sequence[str], listening: Sequence[str], delays_ms: Sequence[float]) -> Iterator[None]:
+def proxy(advertised: Sequence[str], listening: Sequence[str], delay_ms: float) -> Iterator[None]:
     """Pass the connections to each advertised URL on to the URL at which that member listens."""
     routes = [
-        {"Listen": urlsplit(outer).netloc, "Target": urlsplit(inner).netloc, "Seconds": delay / 1000}
-        for outer, inner, delay in zip(advertised, listening, delays_ms, strict=True)
+        {"Listen": urlsplit(outer).netloc, "Target": urlsplit(inner).netloc, "Seconds": delay_ms / 1000}
+        for outer, inner in zip(advertised, listening, strict=True)
     ]
     command = [str(go_program()), json.dumps({"Workload": "delay", "Routes": routes})]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True):

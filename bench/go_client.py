@@ -8,11 +8,8 @@ from bench import measure
 from bench.delays import go_program
 from bench.external import run
 from bench.measure import Numbers, RefusedError, Scene
-from kvstore.client import Client
 
 SECONDS_MAX: Final = 3600.0
-CALLERS: Final = 100  # of the workloads that imitate Kubernetes
-SETTLE_SECONDS: Final = 20.0  # for the work that follows the last compaction, before the disk is measured
 
 
 async def load(
@@ -42,20 +39,7 @@ async def load(
 
 
 async def filled_store(scene: Scene, share: float) -> Numbers:
-    """Create a fraction of `effort.keys` in transactions, and then measure memory, disk space and a restart."""
+    """Create a fraction of `effort.keys` in transactions, and then measure memory and a restart."""
     await measure.seed(scene, 100)  # the restart measurement reads one of these keys
-    numbers = await load(scene, "fill", 1, share)
-    sizes = await measure.sizes(scene)
-    return {**numbers, **await measure.restart(scene), **sizes}
-
-
-async def large_store(scene: Scene) -> Numbers:
-    """Updates and lists 150,000 pods, and then measures the member's memory, disk space and restart."""
-    await measure.seed(scene, 100)  # the restart measurement reads one of these keys
-    if not scene.effort.history and scene.members.system == "kvstore":
-        async with Client(scene.members.urls) as client:
-            await client.set_history_retention(size=0)
-    numbers = await load(scene, "objects", CALLERS, 0.15, Updates=scene.effort.updates)
-    await asyncio.sleep(min(SETTLE_SECONDS, numbers["seconds"]))
-    sizes = await measure.sizes(scene)
-    return {**numbers, **await measure.restart(scene), **sizes}
+    await load(scene, "fill", 1, share)
+    return await measure.idle(scene) | await measure.restart(scene)

@@ -131,15 +131,14 @@ class Connection(asyncio.Protocol):
         if not self._lost.done():
             self._lost.set_result(None)
 
-    def call(self, path: str, message: bytes, done: Done, header: bytes = b"") -> None:
-        """Start a unary call. `header` is an extra header, already encoded."""
+    def call(self, path: str, message: bytes, done: Done) -> None:
+        """Start a unary call."""
         if self._lost.done():
             self._loop.call_soon(done, STATUS_UNAVAILABLE, b"")
             return
         block = self._blocks.get(path)
         if block is None:
             block = self._blocks[path] = header_block(self._scheme, self._authority, path)
-        block += header
         stream = self._stream
         self._stream += 2
         size = len(message) + MESSAGE_HEADER

@@ -2,7 +2,7 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 GROWTH = 1.01
 SCALE = 1 / math.log(GROWTH)
@@ -12,10 +12,8 @@ SECONDS_MIN = 1e-9
 class Histogram:
     """Counts durations with `record(seconds)`, and returns percentiles with `percentile(99)`."""
 
-    def __init__(self, buckets: Mapping[str, int] | None = None) -> None:
-        """`buckets` is a result of `to_json`."""
+    def __init__(self) -> None:
         self.buckets: defaultdict[int, int] = defaultdict(int)
-        self.buckets.update({int(bucket): count for bucket, count in (buckets or {}).items()})
 
     def record(self, seconds: float) -> None:
         self.buckets[math.floor(math.log(max(seconds, SECONDS_MIN)) * SCALE)] += 1
@@ -41,10 +39,3 @@ class Histogram:
                 below += ordered[place][1]
             found.append(GROWTH ** (ordered[place][0] + 0.5) if total else math.nan)
         return found
-
-    def merge(self, other: "Histogram") -> None:
-        for bucket, count in other.buckets.items():
-            self.buckets[bucket] += count
-
-    def to_json(self) -> dict[str, int]:
-        return {str(bucket): count for bucket, count in sorted(self.buckets.items())}

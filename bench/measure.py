@@ -1,22 +1,22 @@
 """Measurements on a running cluster. Each measurement is a function that returns its figures by name.
 
-A measurement raises RefusedError if a call has failed, or if the revision has not risen by the number of puts. Except
-in the follower rows, connections go to the leader of both systems.
+A measurement raises RefusedError if a call has failed, or if the revision has not risen by the number of puts.
+Connections go to the leader of both systems.
 """
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from bench.channel import CallFailedError, dial
-from bench.clusters import Members, State, cpu_seconds
+from bench.clusters import Members, State
 from bench.load import WARM_UP_SECONDS, Load, Measured, Operation, connect, disconnect
 from bench.messages import RANGE, Keys
 
 Numbers = dict[str, Any]
-PERCENTS: Final = {"p50_ms": 50, "p90_ms": 90, "p99_ms": 99, "p999_ms": 99.9}
+PERCENTS: Final = {"p50_ms": 50, "p99_ms": 99}
 MIB: Final = 1 << 20
 REST_SECONDS: Final = 2.0  # before memory is measured
 RESTART_SECONDS: Final = 600.0
@@ -34,15 +34,11 @@ class Effort:
 
     seconds: float = 5.0  # of each window
     warm_up: float = WARM_UP_SECONDS  # seconds before each window
-    keys: int = 1_000_000  # in the rows with a million keys
-    seed: int = 20_000  # keys that exist before the small rows begin
-    watchers: int = 1000
-    h2load: int = 100_000  # requests
-    updates: int = 10  # per object in the large store
-    history: bool = True  # whether kvstore keeps that store's compacted history, as it does by default
+    keys: int = 1_000_000  # the rows that need many keys create a fraction of these
+    seed: int = 5000  # keys that exist before the small rows begin
 
 
-QUICK: Final = Effort(seconds=1.0, keys=20_000, seed=5000, watchers=100, h2load=5000, updates=2)
+QUICK: Final = Effort(seconds=1.0, keys=20_000)
 
 
 @dataclass
@@ -52,7 +48,6 @@ class Scene:
     members: Members
     leader: int
     effort: Effort
-    progress: Callable[[str], None] = field(default=lambda text: None)
     keys: Keys = field(default_factory=Keys)
 
     @property
@@ -78,71 +73,36 @@ class Scene:
 
 
 async def seed(scene: Scene, count: int) -> None:
-    """Puts this many keys before anything is measured."""
-    await counted(scene, count=count)
+    """Put this many new keys, with 1,000 calls in flight."""
+    await _driven(scene, scene.keys.put(), lambda load: load.counted(1000, count), connections=100)
 
 
-async def closed(
-    scene: Scene,
-    pick: Callable[[Keys], Callable[[], Operation]],
-    *,
-    connections: int,
-    each: int = 1,
-    follower: bool = False,
-    large: bool = False,
-) -> Numbers:
-    """Run a closed loop with `each` calls in flight on every connection."""
+async def closed(scene: Scene, operation: Operation, *, connections: int, large: bool = False) -> Numbers:
+    """Run a closed loop with one call in flight on every connection."""
     return await _driven(
         scene,
-        pick(scene.keys),
-        lambda load: load.closed(connections * each, scene.effort.seconds, scene.effort.warm_up),
+        operation,
+        lambda load: load.closed(connections, scene.effort.seconds, scene.effort.warm_up),
         connections=connections,
-        url=scene.follower_url if follower else scene.leader_url,
         large=large,
     )
 
 
-async def paced(scene: Scene, *, rate: float, connections: int = 50) -> Numbers:
-    """Put at a fixed rate. Each latency counts from when the put was due."""
-    put = scene.keys.put()
-    numbers = await _driven(
-        scene,
-        lambda: put,
-        lambda load: load.paced(rate, scene.effort.seconds),
-        connections=connections,
-        url=scene.leader_url,
-    )
-    return {**numbers, "offered": rate}
-
-
-async def counted(scene: Scene, *, count: int | None = None, connections: int = 100, each: int = 10) -> Numbers:
-    """Put `count` new keys, by default `effort.keys`."""
-    put = scene.keys.put()
-    return await _driven(
-        scene,
-        lambda: put,
-        lambda load: load.counted(connections * each, count or scene.effort.keys),
-        connections=connections,
-        url=scene.leader_url,
-    )
-
-
 async def _driven(
-    scene: Scene, pick: Callable[[], Operation], run: Any, *, connections: int, url: str, large: bool = False
+    scene: Scene,
+    operation: Operation,
+    run: Callable[[Load], Awaitable[Measured]],
+    connections: int,
+    large: bool = False,
 ) -> Numbers:
     before = await scene.state()
-    opened = await connect([url], connections, scene.members.context, large=large)
+    opened = await connect([scene.leader_url], connections, scene.members.context, large=large)
     try:
-        measured: Measured = await run(Load(opened, pick, scene.members.pids))
+        measured = await run(Load(opened, lambda: operation, scene.members.pids))
     finally:
         await disconnect(opened)
-    after = await scene.state()
-    check(measured, before, after)
-    numbers = as_numbers(measured)
-    if measured.writes:
-        numbers["batch"] = measured.writes / max(1, after.raft_index - before.raft_index)
-    numbers["rss_mb"] = scene.members.rss_bytes() / MIB
-    return numbers
+    check(measured, before, await scene.state())
+    return as_numbers(measured)
 
 
 def check(measured: Measured, before: State, after: State) -> None:
@@ -166,34 +126,13 @@ def as_numbers(measured: Measured) -> Numbers:
         "generator_share": measured.generator_cpu / measured.seconds,
         "done": measured.done,
         "seconds": measured.seconds,
-        "histogram": measured.histogram.to_json(),
     }
 
 
 async def idle(scene: Scene) -> Numbers:
-    """Measure the memory of idle, empty members."""
+    """Measure the memory of idle members."""
     await asyncio.sleep(REST_SECONDS)
     return {"rss_mb": scene.members.rss_bytes() / MIB}
-
-
-async def idle_cpu(scene: Scene) -> Numbers:
-    """Measure the mean CPU time that an idle member takes in a second."""
-    pids = scene.members.pids
-    before = cpu_seconds(pids)
-    await asyncio.sleep(scene.effort.seconds)
-    return {"cpu_ms": (cpu_seconds(pids) - before) * 1000 / scene.effort.seconds / len(pids)}
-
-
-async def sizes(scene: Scene) -> Numbers:
-    """Measure memory and disk space after the load."""
-    await asyncio.sleep(REST_SECONDS)
-    return {"rss_mb": scene.members.rss_bytes() / MIB, "disk_mb": scene.members.disk_bytes() / MIB}
-
-
-async def total(scene: Scene) -> Numbers:
-    """Counts all keys by their prefix, again and again."""
-    operation = scene.keys.total(scene.keys.count)
-    return await closed(scene, lambda keys: lambda: operation, connections=1)
 
 
 async def restart(scene: Scene) -> Numbers:
@@ -216,8 +155,7 @@ async def restart(scene: Scene) -> Numbers:
             read.cancel()
         await asyncio.gather(*reads, return_exceptions=True)
     scene.leader = await members.settled()
-    await asyncio.sleep(REST_SECONDS)
-    return {"restart_s": seconds, "rss_mb": members.rss_bytes() / MIB}
+    return {"restart_s": seconds}
 
 
 async def _first_read(scene: Scene, number: int) -> None:

@@ -5,11 +5,10 @@ Keys are numbered in the order of their puts and never reused. So each put creat
 
 import itertools
 import random
-from collections.abc import Callable
 from typing import Final
 
 from bench.load import Operation
-from raft.varint import varint, varint_at
+from raft.varint import varint
 
 VALUE_BYTES: Final = 256
 STRIDE: Final = 7919  # between the keys of two gets; a prime, so that all keys are visited and caches do not help
@@ -19,28 +18,11 @@ STEP: Final = 257  # between two values in the pool, so that values of neighbour
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"
 TXN = "/etcdserverpb.KV/Txn"
-SUCCEEDED: Final = b"\x10\x01"  # field 2 of TxnResponse, right after the header
-MIX_WRITES: Final = 0.2
 
 
 def field(number: int, value: bytes) -> bytes:
     """Encode a field of type bytes or message."""
     return varint(number << 3 | 2) + varint(len(value)) + value
-
-
-def fields(message: bytes) -> list[tuple[int, int | bytes]]:
-    """Decode a message that has only varint and length-delimited fields."""
-    found: list[tuple[int, int | bytes]] = []
-    place = 0
-    while place < len(message):
-        tag, place = varint_at(message, place)
-        number, place = varint_at(message, place)
-        if tag & 7 == 2:
-            found.append((tag >> 3, message[place : place + number]))
-            place += number
-        else:
-            found.append((tag >> 3, number))
-    return found
 
 
 class Keys:
@@ -78,28 +60,9 @@ class Keys:
 
         return Operation(PUT, message, writes=1)
 
-    def get(self, *, serializable: bool = False) -> Operation:
-        tail = b"\x38\x01" if serializable else b""
+    def get(self) -> Operation:
         head = field(1, self.key(0)).removesuffix(self.key(0))
-        return Operation(RANGE, lambda: head + self.known() + tail, right=_has_value)
-
-    def mix(self) -> Callable[[], Operation]:
-        """Return a function that picks a put one time in five, and otherwise a linearizable get."""
-        put = self.put()
-        get = self.get()
-        chance = random.Random(1).random
-        return lambda: put if chance() < MIX_WRITES else get
-
-    def txn(self) -> Operation:
-        """Puts a key if it does not exist."""
-        put = self.put()
-
-        def message() -> bytes:
-            request = put.message()
-            compare = field(3, self.key(self.count - 1)) + b"\x20\x00"  # version == 0; EQUAL, VERSION are defaults
-            return field(1, compare) + field(2, field(2, request))
-
-        return Operation(TXN, message, writes=1, right=_succeeded)
+        return Operation(RANGE, lambda: head + self.known(), right=_has_value)
 
     def range(self, count: int) -> Operation:
         """Reads `count` consecutive keys with their values."""
@@ -113,17 +76,6 @@ class Keys:
 
         return Operation(RANGE, message, right=lambda response: len(response) > floor and response.endswith(last))
 
-    def total(self, expected: int) -> Operation:
-        """Counts the keys with the prefix."""
-        end = self.prefix[:-1] + bytes([self.prefix[-1] + 1])
-        message = field(1, self.prefix) + field(2, end) + b"\x48\x01"
-        return Operation(RANGE, lambda: message, right=lambda response: (4, expected) in fields(response))
-
 
 def _has_value(response: bytes) -> bool:
     return len(response) > VALUE_BYTES
-
-
-def _succeeded(response: bytes) -> bool:
-    header = response[1] + 2  # field 1, shorter than 128 bytes
-    return response[header : header + 2] == SUCCEEDED

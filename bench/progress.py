@@ -13,12 +13,9 @@ NUMBERS: Final = [  # field, format
     ("p50_ms", "p50 {:.2f}"),
     ("p99_ms", "p99 {:.2f} ms"),
     ("cpu_us", "CPU {:.1f} us/op"),
-    ("batch", "{:.1f} puts per entry"),
     ("rss_mb", "RSS {:.0f} MB"),
-    ("disk_mb", "disk {:.0f} MB"),
     ("restart_s", "first read after {:.2f} s"),
     ("gap_ms", "gap {:.0f} ms"),
-    ("syncs_per_put", "{:.2f} syncs per put"),
     ("slowest_ms", "slowest {:.0f} ms"),
     ("generator_share", "generator {:.0%} of a core"),
 ]

@@ -11,7 +11,7 @@ from bench.report import Line, Result
 from bench.rows import IN_README, PUBLISHED, Row
 from tests.support.figures import note, note_missing
 
-FULL: Final = Effort(seed=5000)  # each stage has its own length of a turn
+FULL: Final = Effort()  # each stage has its own length of a turn
 HEAD: Final = ["", "compared with", *[f"{build} build" for build in BUILDS]]
 METRICS: Final = {"p99_ms", "cpu_us", *[row.metric for row in PUBLISHED]}
 
@@ -62,7 +62,7 @@ def headline(results: list[Result]) -> str:
     """Return the table of the README, which leaves the intervals and our own rates to the manual."""
     rows = []
     for row in IN_README:
-        peer = report.peer_value(report.best_peer(results, row), row.unit)
+        peer = report.peer_value(report.side(results, row.peer, row), row.unit)
         rows.append([row.what, peer, *[_factor(report.line(results, row, build)) for build in BUILDS]])
     return report.markdown(HEAD, rows)
 
@@ -75,12 +75,12 @@ def _factor(line: Line) -> str:
 
 
 def _cells(results: list[Result], row: Row) -> list[str]:
-    peer = report.peer_value(report.best_peer(results, row), row.unit)
+    peer = report.peer_value(report.side(results, row.peer, row), row.unit)
     return [row.what, peer, *[_cell(report.line(results, row, build)) for build in BUILDS]]
 
 
 def _cell(line: Line) -> str:
-    if not line.row.peers:
+    if not line.row.peer:
         turns = line.ours.turns.values()
         return f"{min(turns):.2f} to {max(turns):.2f}, lower is better"
     ratio = line.ratio

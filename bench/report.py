@@ -16,7 +16,7 @@ from bench.turns import Ratio
 
 RESULTS: Final = CHECKOUT / "build/bench"
 FAILURES: Final = {"refused": "refused", "not_served": "not served", "not_installed": "not installed"}
-PEER_TITLES: Final = {"celery": "Celery", "rq": "RQ", "nats": "NATS", "dbos-in-process": "DBOS", "absurd": "Absurd"}
+PEER_TITLES: Final = {"celery": "Celery", "nats": "NATS", "dbos-in-process": "DBOS"}
 
 Result = dict[str, Any]
 
@@ -53,9 +53,7 @@ class Side:
     value: float | None = None
     p99_ms: float | None = None
     cpu_us: float | None = None
-    batch: float | None = None
     turns: dict[tuple[int, int], float] = field(default_factory=dict)  # the values, by round and turn
-    said: str = ""  # an external tool's own verdict: PASS or FAIL
     failure: str = ""  # why there is no value
 
 
@@ -97,9 +95,7 @@ def side(results: list[Result], system: str, row: Row) -> Side:
         value=statistics.median(values.values()),
         p99_ms=_median(found, "p99_ms"),
         cpu_us=_median(found, "cpu_us"),
-        batch=_median(found, "batch"),
         turns=values,
-        said=("PASS" if found[-1]["passed"] else "FAIL") if "passed" in found[-1] else "",
     )
 
 
@@ -108,15 +104,8 @@ def _median(results: list[Result], name: str) -> float | None:
     return statistics.median(values) if values else None
 
 
-def best_peer(results: list[Result], row: Row) -> Side:
-    """Return the figures of the row's best peer. A peer without figures is returned first, as it may be the best."""
-    sides = [side(results, peer, row) for peer in row.peers]
-    sign = 1 if row.is_rate else -1
-    return max(sides, key=lambda one: math.inf if one.value is None else sign * one.value, default=Side())
-
-
 def line(results: list[Result], row: Row, build: str) -> Line:
-    return Line(row, build, best_peer(results, row), side(results, build, row))
+    return Line(row, build, side(results, row.peer, row), side(results, build, row))
 
 
 def builds(results: list[Result]) -> list[str]:
@@ -133,16 +122,14 @@ def table(results: list[Result], rows: list[Row]) -> str:
 def _cells(results: list[Result], row: Row) -> dict[str, str]:
     """Return the cells of a row by column title."""
     lines = [line(results, row, build) for build in builds(results)]
-    other = best_peer(results, row)
+    other = side(results, row.peer, row)
     sides = [other, *[one.ours for one in lines]]
     cells = {"row": row.name, "what": row.what, "peer": peer_value(other, row.unit)}
     cells |= {one.build: value(one.ours, row.unit) for one in lines}
     cells |= {f"{one.build} ratio": str(one.ratio or "") for one in lines}
     return cells | {
-        "verdict": " / ".join(one.said for one in sides if one.said),
         "p99, ms": _joined([one.p99_ms for one in sides], "{:.1f}"),
         "CPU, us/op": _joined([one.cpu_us for one in sides], "{:.0f}"),
-        "puts per entry": _joined([one.ours.batch for one in lines], "{:.1f}"),
         "turns": number(min([len(one.turns) for one in sides if one.turns], default=None), "{}"),
     }
 

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench.builds import BUILDS
+from bench.builds import BUILDS, ROOT
 from bench.channel import CallFailedError
 from bench.clusters import NotServedError, cluster
 from bench.external import NotInstalledError
@@ -32,7 +32,7 @@ Wanted = set[tuple[str, str]]  # system, measurement
 
 def wanted(rows: list[Row], builds: Sequence[str]) -> Wanted:
     """The measurements that these rows need."""
-    return {(system, row.measure) for row in rows for system in (*row.peers, *builds)}
+    return {(system, row.measure) for row in rows for system in (row.peer, *builds) if system}
 
 
 def schedule(stages: Mapping[str, Stage]) -> list[tuple[str, int]]:
@@ -48,7 +48,7 @@ async def staged(
     """Yield a new cluster that is prepared as the stage says."""
     if stage.has_user:
         flags = [*flags, "--bcrypt-cost=4"]  # logins come before the measurement, and would only delay it
-    members = cluster(system, code=code, size=stage.size, tls=stage.tls, delays_ms=stage.delays_ms, flags=flags)
+    members = cluster(system, code=code, tls=stage.has_user, round_trip_ms=stage.round_trip_ms, flags=flags)
     async with members as started:
         scene = Scene(*started, effort)
         if stage.seeded:
@@ -84,7 +84,7 @@ class Runner:
         async with AsyncExitStack() as running:
             scenes = await _clusters(running, stage, systems, effort)
             for name in MEASURES:
-                if sides := [system for system in systems if (system, name) in todo or name == stage.first]:
+                if sides := [system for system in systems if (system, name) in todo]:
                     figures = await self._measure(name, {side: scenes.get(side) for side in sides}, effort, stage.turns)
                     about = {"measure": name, "round": number, "time": time.time(), "effort": asdict(effort)}
                     results = [
@@ -130,13 +130,11 @@ async def _clusters(
     running: AsyncExitStack, stage: Stage, systems: Collection[str], effort: Effort
 ) -> dict[str, Scene | Exception]:
     """Start the clusters of etcd and of the builds. Return each system's cluster, or why it did not start."""
-    # In the topic rows, kvstore's client also drives etcd, which gets the fastest client of the run.
-    fastest = BUILDS["compiled" if "compiled" in systems else "plain"]
 
     async def start(system: str) -> Scene | Exception:
         kind = "kvstore" if system in BUILDS else system
         try:
-            return await running.enter_async_context(staged(stage, kind, BUILDS.get(system, fastest), effort))
+            return await running.enter_async_context(staged(stage, kind, BUILDS.get(system, ROOT), effort))
         except ERRORS as error:
             return error
 
@@ -152,7 +150,7 @@ def _prepared(name: str, system: str, scene: Scene | Exception | None, effort: E
     if scene is not None:
         return measure.prepare(scene)
     assert measure.prepare_peer is not None, f"{name} cannot measure {system}"
-    return measure.prepare_peer(system, effort)
+    return measure.prepare_peer(effort)
 
 
 def _failure(error: Exception) -> Numbers:

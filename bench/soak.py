@@ -23,7 +23,6 @@ import asyncio
 import json
 import os
 import random
-import signal
 import ssl
 import sys
 import tempfile
@@ -37,8 +36,8 @@ from typing import Final
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
-from bench import plots, report
-from bench.__main__ import event_loop
+from bench import report
+from bench.__main__ import cancel_on_sigterm, event_loop
 from bench.channel import Channel, dial
 from bench.clusters import Members, client_context, cluster
 from bench.load import Load, Operation, connect, disconnect
@@ -173,9 +172,7 @@ class Clients:
 
 async def soak(members: Members, backups: Path, options: argparse.Namespace, keep: Callable[[Sample], None]) -> None:
     """Gives the samples to `keep`. The first and the last are taken without clients."""
-    task = asyncio.current_task()
-    assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    cancel_on_sigterm()
     await members.enable_auth([(b"\0", b"\0")])
     await administer(members, backup_seconds=options.minutes * 60 / (BACKUPS + 0.5))
     programs = Programs(members, options.megabytes * MIB)
@@ -217,16 +214,6 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
         raise RefusedError(f"only {taken} of {BACKUPS} backups were taken")
 
 
-def draw(samples: list[Sample]) -> list[Path]:
-    loaded = [one for one in samples if one["phase"] == "load"]
-    titles = {name: resource.title for name, resource in RESOURCES.items()} | {"p99_ms": "p99, ms"}
-    found = []
-    for name, title in titles.items():
-        curve = {"kvstore": [(one["minute"], one[name]) for one in loaded]}
-        found.append(plots.Panel(title, "minutes", title, curve, logarithmic=False))
-    return plots.panels(found, "soak", columns=3) if loaded else []
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench.soak", description="a long mixed load: do the resources level off?")
     parser.add_argument("--minutes", type=float, default=60.0)
@@ -266,8 +253,6 @@ def main() -> int:
     text = f"{outcome} {strain(samples)}\n\n{table(samples)}"
     print(f"\n{text}\n")
     note(text=text)
-    for path in draw(samples):
-        print(f"plot: {path}")
     return 0 if is_complete and has_passed(samples) else 1
 
 

@@ -1,9 +1,4 @@
-"""Compares systems in many short, alternating turns, to resolve a few percent on a machine of varying speed.
-
-To measure what a feature costs, two clusters, one with the feature and one without, alternate in 80 short turns. The
-ratio is the rate of 50 clients' puts with the feature, divided by the rate without. The interval covers the noise
-between turns, but not the few percent by which any two clusters differ.
-"""
+"""Compares systems in many short, alternating turns, to resolve a few percent on a machine of varying speed."""
 
 import statistics
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -16,8 +11,6 @@ from tests.support.figures import note
 
 Numbers = dict[str, float]
 Turn = Callable[[], Awaitable[Numbers]]
-TURNS: Final = 200
-TURN: Final = {"seconds": 0.2, "warm_up": 0.05}  # fields of an Effort
 # Student's t for 95 %, with 2, 3, 4 and more rounds. Beyond the table, its last value errs on the wide side.
 STUDENT: Final = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
 

@@ -1,23 +1,18 @@
-// Workloads of plain puts, gets and deletes. All clients connect to the same member.
+// Workloads of plain puts and gets. All clients connect to the same member.
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
 	"sync/atomic"
-	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
 )
 
 const (
-	smallBytes   = 256
-	listedBytes  = 2000 // of each value in the big reads
-	bigReaders   = 4
-	putsPerTxn   = 100
-	afterSeconds = 2.0 // a store may finish a delete after it has responded
+	smallBytes = 256
+	putsPerTxn = 100
 )
 
 var noise = func() string {
@@ -67,22 +62,17 @@ func fillStore(task Task) Figures {
 	return Figures{"keys": float64(found)}
 }
 
-// measurePuts puts new keys during `window`, in which others create `otherRevisions` revisions.
-func measurePuts(task Task, window func(), otherRevisions int64) Figures {
+func puts(task Task) Figures {
 	clients, prefix := task.connect(task.Members[0], task.Clients), "/puts"+newPrefix()
 	before := revision(clients[0])
 	var next atomic.Int64
 	figures, total := measure(task, task.Clients, func(caller int) {
 		number := int(next.Add(1))
-		put(clients[caller], keyOf(prefix, number), incompressible(number, cmp.Or(task.Bytes, smallBytes)))
-	}, window)
-	moved := revision(clients[0]) - before - otherRevisions
+		put(clients[caller], keyOf(prefix, number), incompressible(number, smallBytes))
+	})
+	moved := revision(clients[0]) - before
 	require(moved == total, "the revision moved by %d where %d puts were answered", moved, total)
 	return figures
-}
-
-func puts(task Task) Figures {
-	return measurePuts(task, task.wait, 0)
 }
 
 func gets(task Task) Figures {
@@ -95,44 +85,6 @@ func gets(task Task) Figures {
 		number := rand.IntN(task.Keys)
 		found := get(clients[caller], keyOf(prefix, number)).Kvs
 		require(len(found) == 1 && string(found[0].Value) == incompressible(number, smallBytes), "a get found a wrong value")
-	}, task.wait)
-	return figures
-}
-
-func putsBesideBigReads(task Task) Figures {
-	readers := task.connect(task.Members[0], bigReaders)
-	prefix := fill(readers[0], task.Keys, listedBytes)
-	var reads atomic.Int64
-	for _, reader := range readers {
-		defer inBackground(func() {
-			found := len(get(reader, prefix, etcd.WithPrefix()).Kvs)
-			require(found == task.Keys, "a range returned %d of %d keys", found, task.Keys)
-			reads.Add(1)
-		})()
-	}
-	var during int64
-	figures := measurePuts(task, func() {
-		before := reads.Load()
-		task.wait()
-		during = reads.Load() - before
-	}, 0)
-	figures["big_reads"] = float64(during) / task.Seconds
-	return figures
-}
-
-func putsBesideBigDelete(task Task) Figures {
-	client := task.connect(task.Members[0], 1)[0]
-	prefix := fill(client, task.Keys, smallBytes)
-	var took time.Duration
-	figures := measurePuts(task, func() {
-		began := time.Now()
-		deleted := call(func(ctx context.Context) (*etcd.DeleteResponse, error) {
-			return client.Delete(ctx, prefix, etcd.WithPrefix())
-		}).Deleted
-		took = time.Since(began)
-		require(deleted == int64(task.Keys), "%d of %d keys were deleted", deleted, task.Keys)
-		sleep(afterSeconds)
-	}, 1)
-	figures["delete_ms"] = took.Seconds() * 1000
+	})
 	return figures
 }

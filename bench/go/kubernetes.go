@@ -1,12 +1,9 @@
-// Workloads that use a store as the API server of Kubernetes does.
+// A workload that uses a store as the API server of Kubernetes does.
 package main
 
 import (
 	"context"
-	"fmt"
 	"math/rand/v2"
-	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -106,7 +103,7 @@ func kubernetes(task Task) Figures {
 	})()
 	figures, _ := measure(task, task.Clients, func(caller int) {
 		all.update(clients[caller%len(clients)], rand.IntN(task.Keys))
-	}, task.wait)
+	})
 	last, stopped := revision(clients[0]), time.Now()
 	require(last-created == all.written.Load(), "the revision does not match the number of updates")
 	for _, seen := range watched {
@@ -118,57 +115,3 @@ func kubernetes(task Task) Figures {
 	figures["rate"] = figures["done"] / figures["seconds"]
 	return figures
 }
-
-// largeStore creates pods, updates each several times with a compaction after each pass, and then lists them all.
-func largeStore(task Task) Figures {
-	client := task.connect(task.Members[0], 1)[0]
-	all := createObjects(client, task, pod)
-	times, meter := make([]time.Duration, task.Keys*task.Updates), startMeter(task)
-	for pass := range task.Updates {
-		order := rand.Perm(task.Keys)
-		forEach(task.Keys, task.Clients, func(number int) {
-			began := time.Now()
-			all.update(client, order[number])
-			times[pass*task.Keys+number] = time.Since(began)
-		})
-		call(func(ctx context.Context) (*etcd.CompactResponse, error) { return client.Compact(ctx, revision(client)) })
-	}
-	figures := meter(times)
-	require(all.written.Load() == int64(len(times)), "an update found a wrong revision")
-	began, listed := time.Now(), revision(client)
-	for first := 0; first < task.Keys; first += pageKeys {
-		all.page(client, first, listed)
-	}
-	figures["list_s"] = time.Since(began).Seconds()
-	return figures
-}
-
-// pod returns 15 kB of JSON like that of a pod: containers whose fields are the same everywhere, but have random ids.
-func pod(number int) string {
-	var text strings.Builder
-	text.Grow(16 << 10)
-	fmt.Fprintf(&text, `{"kind":"Pod","name":"app-%d","containers":[`, number)
-	for all := containers(); text.Len() < 15_000; {
-		text.WriteString(all[rand.IntN(len(all))])
-	}
-	text.WriteString("{}]}")
-	return text.String()
-}
-
-// containers are formatted in advance, because that would take as much CPU time as the call.
-var containers = sync.OnceValue(func() []string {
-	all := make([]string, 20_000)
-	for i := range all {
-		all[i] = fmt.Sprintf(container, rand.IntN(1000), rand.Uint64(), rand.Uint64(), rand.Uint64(), rand.Uint64(),
-			rand.IntN(4000), rand.IntN(8192), rand.IntN(65536), rand.Uint64(), rand.Uint64(), rand.IntN(24), rand.IntN(60))
-	}
-	return all
-})
-
-const container = `{"name":"service-%d","image":"registry.example/team/service@sha256:%016x%016x%016x%016x",` +
-	`"resources":{"limits":{"cpu":"%dm","memory":"%dMi"}},"ports":[{"containerPort":%d,"protocol":"TCP"}],` +
-	`"containerID":"containerd://%016x%016x","state":{"running":{"startedAt":"2026-01-01T%02d:%02d:00Z"}},` +
-	`"imagePullPolicy":"IfNotPresent","terminationMessagePath":"/dev/termination-log","volumeMounts":[{"name":` +
-	`"kube-api-access","readOnly":true,"mountPath":"/var/run/secrets/kubernetes.io/serviceaccount"}],` +
-	`"managedFields":{"f:image":{},"f:imagePullPolicy":{},"f:name":{},"f:resources":{".":{},"f:limits":{".":{},` +
-	`"f:cpu":{},"f:memory":{}}},"f:terminationMessagePath":{},"f:terminationMessagePolicy":{}}},`

@@ -25,11 +25,9 @@ type Task struct {
 	Pids     []int    // of the members, whose CPU time is reported
 	Clients  int
 	Keys     int // how many keys the workload creates before it measures
-	Updates  int // of each object
 	Seconds  float64
 	WarmUp   float64
 	Rate     float64 // calls per second; 0: each client calls again as soon as it has a response
-	Bytes    int     // of each value that the workload "put" writes; 0: smallBytes
 	Routes   []Route // of the workload "delay"
 	Login    *Login  // nil: the cluster has neither TLS nor users
 
@@ -47,10 +45,7 @@ var workloads = map[string]func(Task) Figures{
 	"put":        puts,
 	"get":        gets,
 	"fill":       fillStore,
-	"big-reads":  putsBesideBigReads,
-	"big-delete": putsBesideBigDelete,
 	"kubernetes": kubernetes,
-	"objects":    largeStore,
 	"delay":      delay,
 	"pauses":     pauses,
 

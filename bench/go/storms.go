@@ -156,7 +156,7 @@ func (g *greedy) values() {
 }
 
 func (g *greedy) lists() {
-	prefix := fill(g.client(0), 5000, listedBytes)
+	prefix := fill(g.client(0), 5000, 2000)
 	ready()
 	g.flood(100, longDeadline, func(ctx context.Context, caller int) error {
 		_, err := g.client(caller).Get(ctx, prefix, etcd.WithPrefix())

@@ -13,10 +13,10 @@ import (
 
 const ticksPerSecond = 100 // of the CPU times in /proc, on every Linux
 
-// measure runs `callers` loops of `operation`, and reports on the calls that end while `window` runs, or that are still
+// measure runs `callers` loops of `operation`, and reports on the calls that end within task.Seconds, or that are still
 // waiting then. The second result counts all calls, those of the warm-up included. With a rate, the callers take turns
 // at even intervals, and a call is timed from when it was due, so that a stall shows in full.
-func measure(task Task, callers int, operation func(caller int), window func()) (Figures, int64) {
+func measure(task Task, callers int, operation func(caller int)) (Figures, int64) {
 	var measuring, stopping atomic.Bool
 	var total atomic.Int64
 	var group sync.WaitGroup
@@ -43,7 +43,7 @@ func measure(task Task, callers int, operation func(caller int), window func()) 
 	sleep(task.WarmUp)
 	meter := startMeter(task)
 	measuring.Store(true)
-	window()
+	task.wait()
 	stopping.Store(true)
 	group.Wait()
 	return meter(slices.Concat(times...)), total.Load()

@@ -20,7 +20,7 @@ class Producer:
     """Times one batch of submissions, which ends after its seconds or its number of tasks."""
 
     def __init__(self, command: str) -> None:
-        _, self._seconds, self._count_max, self.at_once, self.pause = json.loads(command)
+        _, self._seconds, self._count_max, self.at_once = json.loads(command)
         self._numbers = itertools.count()
         self._counts: list[int] = []
         self._began = time.perf_counter()

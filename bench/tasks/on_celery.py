@@ -2,7 +2,6 @@
 
 import os
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import job
@@ -23,8 +22,6 @@ def main() -> None:
     def submit(producer: job.Producer) -> None:
         for now in producer.submit_times():
             note.delay(now)
-            if producer.pause:
-                time.sleep(producer.pause)
 
     for command in sys.stdin:
         producer = job.Producer(command)

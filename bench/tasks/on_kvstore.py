@@ -18,8 +18,6 @@ def note(sent: float) -> None:
 async def submit(producer: job.Producer) -> None:
     for now in producer.submit_times():
         await app.submit(note, now)
-        if producer.pause:
-            await asyncio.sleep(producer.pause)
 
 
 async def main() -> None:

@@ -1,8 +1,8 @@
-"""Compares kvstore's tasks with Celery and RQ on Redis: submit rate, completion rate and time to start.
+"""Compares kvstore's tasks with Celery on Redis: the rates of submissions and of completions.
 
 kvstore has three members, and each step is on the disks of a majority. Redis is one process that syncs every write
 (appendfsync always), and Celery acknowledges a task after running it (acks_late). Each system uses its own client as
-its documentation shows. Celery and RQ are installed into the user's cache.
+its documentation shows. Celery is installed into the user's cache.
 """
 
 import asyncio
@@ -24,10 +24,9 @@ from tests.support.ports import free_ports
 
 HERE: Final = Path(__file__).parent
 OURS: Final = "kvstore"
-PAUSE: Final = 0.05  # seconds between the tasks that measure the time to start
-CONCURRENCIES: Final = (1, 20)
+PEER: Final = "celery"
+SUBMITTERS: Final = 20  # who fill a backlog
 BACKLOG_MIN: Final = 100  # tasks in a turn, so that each slot of a worker runs several
-AHEAD: Final = 3  # tasks that a worker prefetches, as Celery's worker does by default
 START_SECONDS: Final = 30.0
 SECONDS_MAX: Final = 300.0
 
@@ -39,10 +38,10 @@ def ours(part: Part, scene: Scene) -> contextlib.AbstractAsyncContextManager[Tur
 
 
 @contextlib.asynccontextmanager
-async def peer(part: Part, name: str, effort: Effort) -> AsyncIterator[Turn]:
-    """Prepare Celery or RQ on a new Redis server."""
+async def peer(part: Part, effort: Effort) -> AsyncIterator[Turn]:
+    """Prepare Celery on a new Redis server."""
     python = on_build(HERE, await python_with(HERE / "requirements.txt"))
-    async with _redis() as target, _prepared(part, name, target, effort, python) as turn:
+    async with _redis() as target, _prepared(part, PEER, target, effort, python) as turn:
         yield turn
 
 
@@ -92,11 +91,11 @@ async def _prepared(part: Part, name: str, target: str, effort: Effort, python: 
 
 
 @contextlib.asynccontextmanager
-async def submitting(system: "System", effort: Effort, *, at_once: int) -> AsyncIterator[Turn]:
-    """Measure the tasks submitted per second, while no worker runs."""
+async def submitting(system: "System", effort: Effort) -> AsyncIterator[Turn]:
+    """Measure the tasks that one client submits per second, while no worker runs."""
 
     async def turn() -> Numbers:
-        count, seconds = await system.submit(at_once, seconds=effort.seconds)
+        count, seconds = await system.submit(1, seconds=effort.seconds)
         return {"rate": count / seconds}
 
     await system.submit(1, count=1)  # waits until the client has started
@@ -104,7 +103,7 @@ async def submitting(system: "System", effort: Effort, *, at_once: int) -> Async
 
 
 @contextlib.asynccontextmanager
-async def completing(system: "System", effort: Effort, *, at_once: int, ahead: int = 0) -> AsyncIterator[Turn]:
+async def completing(system: "System", effort: Effort, *, at_once: int) -> AsyncIterator[Turn]:
     """Measure the tasks that a worker starts per second, from a backlog that was submitted while it was paused."""
     rate = 0.0
 
@@ -112,27 +111,14 @@ async def completing(system: "System", effort: Effort, *, at_once: int, ahead: i
         nonlocal rate
         count = max(BACKLOG_MIN, round(rate * (effort.warm_up + effort.seconds)))
         worker.pause()
-        await system.submit(max(CONCURRENCIES), count=count)
+        await system.submit(SUBMITTERS, count=count)
         worker.resume()
         starts = sorted(began for _, began in await system.started(count))
-        timed = starts[at_once * (1 + ahead) :]  # the first tasks find their slots free, so they wait for no completion
+        timed = starts[at_once:]  # the first tasks find their slots free, so they wait for no completion
         rate = (len(timed) - 1) / (timed[-1] - timed[0])
         return {"rate": rate}
 
-    async with system.working(at_once, ahead) as worker:
-        yield turn
-
-
-@contextlib.asynccontextmanager
-async def starting(system: "System", effort: Effort, *, at_once: int) -> AsyncIterator[Turn]:
-    """Measure the time from submit to start."""
-
-    async def turn() -> Numbers:
-        count, _ = await system.submit(1, seconds=effort.seconds, pause=PAUSE)
-        waits = sorted(began - sent for sent, began in await system.started(count))
-        return {"p50_ms": 1000 * waits[len(waits) // 2], "p99_ms": 1000 * waits[len(waits) * 99 // 100]}
-
-    async with system.working(at_once):
+    async with system.working(at_once) as worker:
         yield turn
 
 
@@ -145,32 +131,22 @@ class System:
         self._environment = environment
         self._stamps = Path(environment["BENCH_STAMPS"])
 
-    def _worker(self, workers: int, ahead: int) -> list[str]:
+    def _worker(self, workers: int) -> list[str]:
+        concurrency = f"--concurrency={workers}"
         if self.name == OURS:
-            return [
-                "kvstore",
-                "worker",
-                "bench.tasks.on_kvstore:app",
-                f"--concurrency={workers}",
-                f"--prefetch={ahead}",
-                "--log-level=error",  # as for Celery and RQ
-            ]
-        if self.name == "celery":
-            flags = ["--loglevel=error", "--without-gossip", "--without-mingle", f"--concurrency={workers}"]
-            return ["celery", "-A", "on_celery", "worker", f"--prefetch-multiplier={1 + ahead}", *flags]
-        return ["rq.cli", "worker-pool", "-n", str(workers), "-u", self._environment["BENCH_TARGET"], "-q"]
+            return ["kvstore", "worker", "bench.tasks.on_kvstore:app", concurrency, "--prefetch=0", "--log-level=error"]
+        flags = ["--prefetch-multiplier=1", "--loglevel=error", "--without-gossip", "--without-mingle"]
+        return ["celery", "-A", "on_celery", "worker", concurrency, *flags]
 
-    async def submit(
-        self, at_once: int, *, seconds: float = math.inf, count: float = math.inf, pause: float = 0.0
-    ) -> tuple[int, float]:
+    async def submit(self, at_once: int, *, seconds: float = math.inf, count: float = math.inf) -> tuple[int, float]:
         """Submit tasks up to either limit, and return their number and the seconds that they took."""
-        submitted, took = await self._client.call("submit", seconds, count, at_once, pause)
+        submitted, took = await self._client.call("submit", seconds, count, at_once)
         return submitted, took
 
     @contextlib.asynccontextmanager
-    async def working(self, workers: int, ahead: int = 0) -> AsyncIterator[Program]:
+    async def working(self, workers: int) -> AsyncIterator[Program]:
         """Start a worker, and wait until it runs tasks."""
-        command = [*self._python, *self._worker(workers, ahead)]
+        command = [*self._python, *self._worker(workers)]
         async with running(f"the worker of {self.name}", command, self._environment) as worker:
             await self.submit(workers, count=BACKLOG_MIN)
             await self.started(BACKLOG_MIN)

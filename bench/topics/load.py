@@ -15,11 +15,9 @@ from typing import Protocol
 TOPIC = "bench"
 CLIENTS = 100
 EACH = 10  # concurrent publishes of a client
-FAN_DELIVERIES = 40_000  # at most, for each second of a window, since consumers fall far behind in a wide fan-out
 PACED_RATE = 1000  # messages/s; near a system's limit, the latency would only show how long its queue has grown
 BUSY_RATE = 3000  # about half of what NATS delivers to a consumer group on two cores
 UNTIMED = b"-"
-FANS = (1, 100, 1000)
 GROUP = 10
 WRITERS = 40  # each appends to a stream of its own
 EVENT = bytes(100)
@@ -30,16 +28,11 @@ Note = Callable[[bytes], None]
 class System(Protocol):
     """`client` is the number of a connection. Consumers are running in the background when a call returns."""
 
-    is_durable: bool  # the system has durable subscriptions
-
     async def connect(self, clients: int) -> None: ...
     async def make(self, topic: str) -> None: ...
     async def publish(self, client: int, topic: str, value: bytes) -> None: ...
     async def append(self, client: int, stream: str, event: bytes, expected: int) -> int:
         """Append an event if the stream has the expected version, and return its new version."""
-
-    async def listen(self, client: int, topic: str, note: Note) -> None:
-        """Start a consumer that gets every message and tracks its own offset."""
 
     async def follow(self, client: int, topic: str, note: Note) -> None:
         """Start the consumer of a durable, ordered subscription with cumulative acknowledgements."""
@@ -71,7 +64,6 @@ class Race:
     def __init__(self, system: System) -> None:
         self._system = system
         self._tally = Tally()
-        self._copies = 1  # deliveries of each message
         self._versions = [0] * WRITERS
 
     async def run(self) -> None:
@@ -81,30 +73,25 @@ class Race:
             name, *arguments = json.loads(line)
             print(json.dumps(await getattr(self, name)(*arguments)), flush=True)
 
-    async def subscribe(self, kind: str, consumers: int) -> None:
-        """Start the consumers of a "group", of an "ordered" subscription, or of a "fan", who all get every message."""
-        system = self._system
+    async def subscribe(self, kind: str) -> None:
+        """Start the consumers of a "group" or of an "ordered" subscription, or "none"."""
         if kind == "group":
-            await system.share(consumers, TOPIC, self._tally.note)
-        elif kind == "ordered" and system.is_durable:
-            await system.follow(1, TOPIC, self._tally.note)
-        else:
-            self._copies = consumers
-            for number in range(consumers):
-                await system.listen(number % CLIENTS, TOPIC, self._tally.note)
+            await self._system.share(GROUP, TOPIC, self._tally.note)
+        elif kind == "ordered":
+            await self._system.follow(1, TOPIC, self._tally.note)
 
     async def published(self, seconds: float) -> dict[str, float]:
         """Measure the messages published per second."""
         began = time.perf_counter()
         count = await self._publish(seconds)
         rate = count / (time.perf_counter() - began)
-        await self._tally.reach(count * self._copies)
+        await self._tally.reach(count)
         return {"rate": rate}
 
     async def delivered(self, seconds: float) -> dict[str, float]:
         """Measure the deliveries per second, from the first publish to the last delivery."""
         began = time.perf_counter()
-        deliveries = self._copies * await self._publish(seconds, FAN_DELIVERIES * seconds / self._copies)
+        deliveries = await self._publish(seconds)
         await self._tally.reach(deliveries)
         return {"rate": deliveries / (time.perf_counter() - began)}
 
@@ -126,20 +113,20 @@ class Race:
     async def latency(self, seconds: float, rate: float = PACED_RATE) -> dict[str, float]:
         """Measure the time from when a message is due until a consumer has it."""
         self._tally.waits.clear()
-        await self._tally.reach(self._copies * await self._publish_paced(seconds, rate))
+        await self._tally.reach(await self._publish_paced(seconds, rate))
         waits = sorted(self._tally.waits)
         return {"p50_ms": 1000 * waits[len(waits) // 2], "p99_ms": 1000 * waits[len(waits) * 99 // 100]}
 
     async def busy_latency(self, seconds: float) -> dict[str, float]:
         return await self.latency(seconds, BUSY_RATE)
 
-    async def _publish(self, seconds: float, count_max: float = math.inf) -> int:
+    async def _publish(self, seconds: float) -> int:
         """Publish for a window as fast as the system accepts messages, and return their number."""
         count, end = 0, time.perf_counter() + seconds
 
         async def repeat(client: int) -> None:
             nonlocal count
-            while count < count_max and time.perf_counter() < end:
+            while time.perf_counter() < end:
                 count += 1
                 await self._system.publish(client, TOPIC, UNTIMED)
 

@@ -1,4 +1,4 @@
-"""The topic workload on kvstore's topics. On etcd, it uses puts and watches of the same keys."""
+"""The topic workload on kvstore's topics."""
 
 import asyncio
 import os
@@ -7,13 +7,10 @@ from bench.topics.load import AT_ONCE, Note, Race
 from kvstore.client import Client
 from kvstore.client.consumer import Consumer
 from kvstore.client.subscription import Subscription
-from kvstore.client.watch import Watch
-from kvstore.common.topics import topic_key
 
 
 class Members:
     def __init__(self, group: asyncio.TaskGroup) -> None:
-        self.is_durable = os.environ["BENCH_SYSTEM"] == "kvstore"
         self.readers: list[asyncio.Task[None]] = []
         self._target = os.environ["BENCH_TARGET"]
         self._group = group
@@ -31,10 +28,6 @@ class Members:
     async def append(self, client: int, stream: str, event: bytes, expected: int) -> int:
         return await self._clients[client].append(stream, event, expected=expected)
 
-    async def listen(self, client: int, topic: str, note: Note) -> None:
-        watch = await self._clients[client].watch(topic_key(topic), prefix=True).__aenter__()
-        self.readers.append(self._group.create_task(_listen(watch, note)))
-
     async def follow(self, client: int, topic: str, note: Note) -> None:
         changes = await self._clients[client].subscribe(topic, topic=topic).__aenter__()
         self.readers.append(self._group.create_task(_follow(changes, note)))
@@ -43,12 +36,6 @@ class Members:
         for _ in range(readers):
             messages = await Client(self._target).consume(topic, topic=topic, at_once=AT_ONCE // readers).__aenter__()
             self.readers.append(self._group.create_task(_read(messages, note)))
-
-
-async def _listen(watch: Watch, note: Note) -> None:
-    async for response in watch:
-        for event in response.events:
-            note(event.kv.value)
 
 
 async def _follow(changes: Subscription, note: Note) -> None:

@@ -1,4 +1,4 @@
-"""NATS JetStream, for `bench.topics`: streams with three copies, and durable or ordered consumers."""
+"""NATS JetStream, for `bench.topics`: streams with three copies, and durable consumers."""
 
 import asyncio
 import os
@@ -19,8 +19,6 @@ async def _connect() -> JetStreamContext:
 
 
 class JetStream:
-    is_durable = True
-
     async def connect(self, clients: int) -> None:
         self._clients = [await _connect() for _ in range(clients)]
 
@@ -39,12 +37,6 @@ class JetStream:
             except APIError as error:
                 if error.err_code != SUBJECT_IN_PROCESS:
                     raise
-
-    async def listen(self, client: int, topic: str, note: Note) -> None:
-        async def handle(message: Msg) -> None:
-            note(message.data)
-
-        await self._clients[client].subscribe(topic, stream=topic, cb=handle, ordered_consumer=True)
 
     async def follow(self, client: int, topic: str, note: Note) -> None:
         async def handle(message: Msg) -> None:

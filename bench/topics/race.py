@@ -23,17 +23,17 @@ from tests.support.ports import free_ports
 
 HERE: Final = Path(__file__).parent
 MODULE: Final = "github.com/nats-io/nats-server/v2@v2.15.3"
+PEER: Final = "nats"
 SERVERS: Final = 3
 START_SECONDS: Final = 60.0
 
 
 @dataclass(frozen=True)
 class Part:
-    """A workload: the method of `load.Race` that measures a turn, and the arguments of `Race.subscribe`."""
+    """A workload: the method of `load.Race` that measures a turn, and the argument of `Race.subscribe`."""
 
     method: str
     kind: str
-    consumers: int = 1
 
 
 def ours(part: Part, scene: Scene) -> contextlib.AbstractAsyncContextManager[Turn]:
@@ -42,20 +42,20 @@ def ours(part: Part, scene: Scene) -> contextlib.AbstractAsyncContextManager[Tur
 
 
 @contextlib.asynccontextmanager
-async def peer(part: Part, name: str, effort: Effort) -> AsyncIterator[Turn]:
+async def peer(part: Part, effort: Effort) -> AsyncIterator[Turn]:
     if shutil.which("nats-server", path=str(CACHE)) is None:
         if shutil.which("go") is None:
             raise NotInstalledError("Go is not installed (Debian: apt install golang)")
         await install("go", "install", MODULE)
     command = [await python_with(HERE / "requirements.txt"), str(HERE / "on_nats.py")]
-    async with _servers() as target, _prepared(part, command, name, target, effort) as turn:
+    async with _servers() as target, _prepared(part, command, PEER, target, effort) as turn:
         yield turn
 
 
 @contextlib.asynccontextmanager
 async def _prepared(part: Part, command: list[str], system: str, target: str, effort: Effort) -> AsyncIterator[Turn]:
-    async with running(f"the client of {system}", command, {"BENCH_TARGET": target, "BENCH_SYSTEM": system}) as client:
-        await client.call("subscribe", part.kind, part.consumers)
+    async with running(f"the client of {system}", command, {"BENCH_TARGET": target}) as client:
+        await client.call("subscribe", part.kind)
         yield partial(client.call, part.method, effort.seconds)
 
 

@@ -1,1 +1,1 @@
-"""Benchmarks of durable workflows: beside DBOS, Absurd and Temporal, with many sleeping runs, and of the replay."""
+"""Durable workflows beside DBOS: the rows `workflows-*`."""

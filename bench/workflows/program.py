@@ -1,4 +1,4 @@
-"""What the programs of all systems (`on_*.py`) share. It imports no system, since each has its own environment.
+"""What the programs of both systems (`on_*.py`) share. It imports no system, since each has its own environment.
 
 A program is a worker, or a caller that starts runs. It prints `READY` once it is connected. A caller then reads
 commands from its standard input, and prints the result of each. Both are lines of JSON.
@@ -9,12 +9,10 @@ import json
 import os
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 READY: Final = "ready"
-STALLED: Final = "stalled"  # a worker has begun the step during which it is killed
-STALL_SECONDS: Final = 3600
 AT_ONCE_MAX: Final = 50
 
 Run = Callable[[int], Awaitable[int]]  # starts a run with this many steps, and returns its result
@@ -23,11 +21,6 @@ Run = Callable[[int], Awaitable[int]]  # starts a run with this many steps, and 
 def target() -> str:
     """Return the address of the system's server."""
     return os.environ["BENCH_TARGET"]
-
-
-def tuned_for() -> int:
-    """Return the number of runs at once for which to choose the system's settings, or 0 to keep its defaults."""
-    return int(os.environ["BENCH_TUNED_FOR"])
 
 
 def say(value: object) -> None:
@@ -50,17 +43,9 @@ async def rate(run: Run, steps: int, at_once: int, seconds: float) -> float:
     return sum(counts) / (time.perf_counter() - began)
 
 
-async def obey(run: Run, **commands: Callable[..., Awaitable[Any]]) -> None:
-    """Serve the command `rate` and the given commands, until the standard input closes."""
-    commands["rate"] = lambda *args: rate(run, *args)
+async def obey(run: Run) -> None:
+    """Serve the command `rate` until the standard input closes."""
     say(READY)
     while line := await asyncio.to_thread(sys.stdin.readline):
-        name, *args = json.loads(line)
-        say(await commands[name](*args))
-
-
-def main(**roles: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run the role that the command line names, on the event loop that kvstore's worker uses."""
-    import uvloop
-
-    uvloop.run(roles[sys.argv[1]]())
+        _, *arguments = json.loads(line)
+        say(await rate(run, *arguments))

@@ -1,4 +1,4 @@
-"""Tests the histogram's precision of one percent, its bounded memory and its JSON round trip."""
+"""Tests the histogram's precision of one percent and its bounded memory."""
 
 import math
 import random
@@ -25,24 +25,11 @@ def test_percentile_is_accurate_to_one_percent(values: list[float], percent: flo
     assert filled(values).percentile(percent) == pytest.approx(exact, rel=GROWTH - 1)
 
 
-@given(st.lists(SECONDS), st.lists(SECONDS))
-def test_merging_equals_recording_all_values_in_one_histogram(some: list[float], others: list[float]) -> None:
-    merged = filled(some)
-    merged.merge(filled(others))
-    assert merged.buckets == filled(some + others).buckets
-    assert merged.count == len(some) + len(others)
-
-
 def test_memory_depends_on_the_range_of_values_and_not_on_their_number() -> None:
     chance = random.Random(1)
     histogram = filled([10 ** chance.uniform(-6, 2) for _ in range(50_000)])
     assert len(histogram.buckets) <= math.log(1e8) / math.log(GROWTH) + 2
     assert histogram.count == 50_000
-
-
-def test_histogram_survives_a_json_round_trip() -> None:
-    histogram = filled([0.001, 0.002, 0.002, 3.0])
-    assert Histogram(histogram.to_json()).buckets == histogram.buckets
 
 
 def test_percentile_of_an_empty_histogram_is_nan() -> None:

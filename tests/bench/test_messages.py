@@ -2,7 +2,7 @@
 
 import pytest
 
-from bench.messages import VALUE_BYTES, Keys, fields
+from bench.messages import VALUE_BYTES, Keys
 from bench.soak import KEYS, PREFIX, mixed
 from bench.streams import after, events_in
 from kvstore.pb import kv_pb2
@@ -28,29 +28,12 @@ def test_gets_read_only_keys_that_were_put() -> None:
     keys = Keys()
     put = keys.put()
     get = keys.get()
-    serializable = keys.get(serializable=True)
     written = {pb.PutRequest.FromString(put.message()).key for _ in range(5000)}
-    for operation, flag in ((get, False), (serializable, True)):
-        requests = [pb.RangeRequest.FromString(operation.message()) for _ in range(1000)]
-        assert {request.key for request in requests} <= written
-        assert {request.serializable for request in requests} == {flag}
+    requests = [pb.RangeRequest.FromString(get.message()) for _ in range(1000)]
+    assert {request.key for request in requests} <= written
+    assert not any(request.serializable for request in requests)
     assert get.right(pb.RangeResponse(kvs=[kv_pb2.KeyValue(value=b"v" * VALUE_BYTES)]).SerializeToString())
     assert not get.right(pb.RangeResponse(header=pb.ResponseHeader(revision=9)).SerializeToString())
-
-
-def test_txn_puts_only_if_the_key_does_not_exist() -> None:
-    keys = Keys()
-    txn = keys.txn()
-    request = pb.TxnRequest.FromString(txn.message())
-    [compare], [operation] = request.compare, request.success
-    assert (compare.result, compare.target, compare.key) == (pb.Compare.EQUAL, pb.Compare.VERSION, keys.key(0))
-    assert compare.WhichOneof("target_union") == "version"
-    assert compare.version == 0
-    assert operation.request_put.key == keys.key(0)
-    assert len(operation.request_put.value) == VALUE_BYTES
-    header = pb.ResponseHeader(cluster_id=2**64 - 1, member_id=2**63, revision=10**9, raft_term=3)
-    assert txn.right(pb.TxnResponse(header=header, succeeded=True).SerializeToString())
-    assert not txn.right(pb.TxnResponse(header=header).SerializeToString())
 
 
 def test_range_request_covers_consecutive_keys() -> None:
@@ -68,20 +51,6 @@ def test_range_request_covers_consecutive_keys() -> None:
     assert some.right(pb.RangeResponse(kvs=full, count=1000).SerializeToString())
     assert not some.right(pb.RangeResponse(kvs=full[:999], count=999).SerializeToString())
     assert not some.right(pb.RangeResponse(kvs=full[:100], count=1000, more=True).SerializeToString())
-
-
-def test_count_check_accepts_only_the_exact_total() -> None:
-    total = Keys(b"bench/").total(1_000_000)
-    request = pb.RangeRequest.FromString(total.message())
-    assert (request.key, request.range_end, request.count_only) == (b"bench/", b"bench0", True)
-    header = pb.ResponseHeader(revision=1_000_001)
-    assert total.right(pb.RangeResponse(header=header, count=1_000_000).SerializeToString())
-    assert not total.right(pb.RangeResponse(header=header, count=999_999).SerializeToString())
-
-
-def test_fields_parses_field_numbers_and_values() -> None:
-    message = pb.RangeRequest(key=b"a" * 300, limit=1 << 40).SerializeToString()
-    assert fields(message) == [(1, b"a" * 300), (3, 1 << 40)]
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 1000])

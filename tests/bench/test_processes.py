@@ -12,33 +12,25 @@ import pytest
 from bench import measure, streams
 from bench.clusters import cluster
 from bench.measure import Effort, Scene
-from bench.messages import Keys
-from bench.rows import MEASURES, PUBLISHED, PUT, one
+from bench.rows import MEASURES, PUBLISHED
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
-EFFORT = Effort(seconds=0.3, keys=600, seed=300, watchers=20)
+EFFORT = Effort(seconds=0.3, seed=300)
 ROOT = Path(__file__).parent.parent.parent
 
 
 async def test_each_measurement_runs_against_a_real_member() -> None:
     async with cluster("kvstore", size=1) as (members, leader):
         scene = Scene(members, leader, EFFORT)
-        longer = Scene(members, leader, replace(EFFORT, seconds=1))  # a stall can leave these windows empty
+        longer = Scene(members, leader, replace(EFFORT, seconds=1))  # a stall can leave this window empty
         assert (await measure.idle(scene))["rss_mb"] > 1
-        put = await measure.counted(scene)
-        assert put["done"] == EFFORT.keys
-        assert (await streams.catch_up(scene))["done"] == EFFORT.keys // 2
-        assert (await measure.total(scene))["done"] > 0
+        await measure.seed(scene, EFFORT.seed)
         assert (await measure.restart(scene))["restart_s"] > 0
-        assert (await measure.closed(scene, PUT, connections=4))["batch"] >= 1
-        assert (await measure.closed(scene, one(Keys.txn), connections=4))["done"] > 0
-        assert (await measure.closed(scene, one(lambda keys: keys.put(1 << 20)), connections=2, large=True))["done"] > 0
-        assert (await streams.fan_out(longer))["watchers"] == EFFORT.watchers
-        assert (await streams.full_rate(scene, connections=2, each=2))["done"] > 0
+        assert (await measure.closed(scene, scene.keys.range(100), connections=4))["done"] > 0
+        assert (await measure.closed(scene, scene.keys.put(1 << 20), connections=2, large=True))["done"] > 0
         assert (await streams.keep_alives(longer))["done"] > 0
-        assert (await measure.sizes(scene))["disk_mb"] > 0
 
 
 @pytest.mark.parametrize("name", ["tasks-complete-20", "topics-group-wait", "workflows-1"])
@@ -67,10 +59,10 @@ def processes_of(folder: Path) -> list[int]:
 @pytest.mark.parametrize("signal_", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupt_leaves_no_process_and_keeps_the_results(tmp_path: Path, signal_: signal.Signals) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path), "PYTHONPATH": str(ROOT)}
-    code = "import sys, pathlib; from bench import __main__ as m, report, plots; p = pathlib.Path(sys.argv.pop(1));"
-    code += "report.RESULTS = plots.RESULTS = p; sys.exit(m.main())"
+    code = "import sys, pathlib; from bench import __main__ as m, report; p = pathlib.Path(sys.argv.pop(1));"
+    code += "report.RESULTS = p; sys.exit(m.main())"
     command = [sys.executable, "-c", code, str(tmp_path / "results")]
-    arguments = ["--row", "rss-idle,put-1", "--only", "kvstore", "--seconds", "60"]
+    arguments = ["--row", "rss-idle,range-1000", "--only", "kvstore", "--seconds", "60"]
     with subprocess.Popen(command + arguments, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as running:
         assert running.stdout is not None
         for line in running.stdout:

@@ -10,15 +10,15 @@ from unittest.mock import AsyncMock
 import pytest
 
 from bench import __main__ as bench_main
-from bench import plots, report, runner
+from bench import report, rows, runner
 from bench.builds import BUILDS
 from bench.clusters import Members, NotServedError, State
-from bench.measure import Effort, RefusedError, Scene, closed, counted
+from bench.measure import Effort, RefusedError, Scene, closed, seed
 from bench.progress import Progress
-from bench.rows import PUT, Stage, chosen
+from bench.rows import Row, Stage, chosen
 from tests.bench.fakes import FakeMember, FakeMembers, serving
 
-SHORT = Effort(seconds=0.05, warm_up=0.02, keys=50, seed=10)
+SHORT = Effort(seconds=0.05, warm_up=0.02, seed=10)
 
 
 @contextlib.asynccontextmanager
@@ -29,10 +29,8 @@ async def scene(member: FakeMember) -> AsyncIterator[Scene]:
 
 async def test_row_without_errors_reports_its_figures() -> None:
     async with scene(FakeMember()) as good:
-        numbers = await closed(good, PUT, connections=2)
+        numbers = await closed(good, good.keys.put(), connections=2)
     assert numbers["rate"] == pytest.approx(numbers["done"] / numbers["seconds"])
-    assert numbers["batch"] == 1.0
-    assert sum(numbers["histogram"].values()) == numbers["done"]
 
 
 async def test_row_is_refused_if_a_call_fails() -> None:
@@ -40,7 +38,7 @@ async def test_row_is_refused_if_a_call_fails() -> None:
     member.fail_each = 40
     async with scene(member) as bad:
         with pytest.raises(RefusedError, match="1 x gRPC status 14"):
-            await counted(bad, count=50)
+            await seed(bad, 50)
 
 
 async def test_row_is_refused_if_an_acknowledged_put_was_not_applied() -> None:
@@ -48,7 +46,7 @@ async def test_row_is_refused_if_an_acknowledged_put_was_not_applied() -> None:
     member.forget_each = 40
     async with scene(member) as bad:
         with pytest.raises(RefusedError, match="moved by 49 where 50 writes"):
-            await counted(bad, count=50)
+            await seed(bad, 50)
 
 
 async def test_turn_at_a_former_leader_is_refused() -> None:
@@ -62,7 +60,18 @@ async def test_turn_at_a_former_leader_is_refused() -> None:
 
 
 def fake_clusters(monkeypatch: pytest.MonkeyPatch, members: dict[str, FakeMember | Exception]) -> None:
-    """Replace each system's cluster with a fake member, or with an exception that is raised at startup."""
+    """Replace each system's cluster with a fake member, or with an exception that is raised at startup.
+
+    The rows are replaced by two that only put, since a fake member serves nothing else.
+    """
+
+    async def puts(scene: Scene) -> dict[str, float]:
+        return await closed(scene, scene.keys.put(), connections=2)
+
+    names = ("put-1", "put-50")
+    monkeypatch.setattr(rows, "PUBLISHED", [Row(name, name, name) for name in names])
+    for name in names:
+        monkeypatch.setitem(rows.MEASURES, name, rows.simple(name, "small", puts))
 
     @contextlib.asynccontextmanager
     async def cluster(system: str, code: Path, **_: Any) -> AsyncIterator[tuple[FakeMembers, int]]:
@@ -82,10 +91,10 @@ def broken(each: int) -> FakeMember:
 
 
 async def played(
-    rounds: int = 1, rows: str = "put-50", builds: str = "plain", turns: int = 1, **options: Any
+    rounds: int = 1, names: str = "put-50", builds: str = "plain", turns: int = 1, **options: Any
 ) -> list[dict[str, Any]]:
     kept: list[dict[str, Any]] = []
-    needed = runner.wanted(chosen(rows), builds.split())
+    needed = runner.wanted(chosen(names), builds.split())
     stages = {"small": Stage(rounds, turns, SHORT.seconds, seeded=True)}
     await runner.Runner(SHORT, kept.extend, Progress(io.StringIO())).run(needed, stages, **options)
     return kept
@@ -128,7 +137,6 @@ def test_exit_code_is_1_only_if_a_row_is_refused(
 ) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each)})
     monkeypatch.setattr(report, "RESULTS", tmp_path)
-    monkeypatch.setattr(plots, "RESULTS", tmp_path)
     monkeypatch.setattr(bench_main, "QUICK", SHORT)
     monkeypatch.setattr("sys.argv", ["bench", "--row", "put-50", "--quick"])
     assert bench_main.main() == code
@@ -137,5 +145,3 @@ def test_exit_code_is_1_only_if_a_row_is_refused(
     assert ("gRPC status 14" in printed.err) == bool(code)
     [kept] = tmp_path.glob("*.jsonl")
     assert len(report.read(kept)) == 2
-    assert (tmp_path / "ratios.png").exists() != bool(code)
-    assert (tmp_path / "latency.png").exists()

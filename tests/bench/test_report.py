@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from bench import __main__ as bench_main
-from bench import builds, plots, publish, report
-from bench.rows import MEASURES, PUBLISHED, STAGES, Row, chosen
+from bench import builds, publish, report
+from bench.rows import MEASURES, PUBLISHED, STAGES, Row
 from bench.runner import wanted
 from bench.turns import Ratio
 
-PUT = Row("put-50", "put, 50 clients", "put-50")
+PUT = Row("go-put-50", "put, 50 clients", "go-put-50")
 RSS = Row("rss-1m", "RSS", "size-1m", "rss_mb", "MiB")
 
 
@@ -22,7 +22,7 @@ def results(system: str, measure: str, *rounds: dict[str, Any]) -> list[dict[str
 
 
 def rates(system: str, *values: float, p99: float = 10.0) -> list[dict[str, Any]]:
-    return results(system, "put-50", *({"rate": value, "p99_ms": p99, "cpu_us": 100.0} for value in values))
+    return results(system, "go-put-50", *({"rate": value, "p99_ms": p99, "cpu_us": 100.0} for value in values))
 
 
 def line(found: list[dict[str, Any]], row: Row = PUT) -> report.Line:
@@ -49,26 +49,16 @@ def test_ratio_is_above_1_for_a_higher_rate_and_for_a_lower_cost() -> None:
     assert line(found, RSS).ratio == Ratio(4, None)
 
 
-def test_each_row_is_compared_with_its_fastest_peer_once_all_peers_have_figures() -> None:
-    def workflows(system: str, alone: float, together: float) -> list[dict[str, Any]]:
-        return results(system, "workflows-1", {"rate": alone}) + results(system, "workflows-50", {"rate": together})
-
-    found = workflows("plain", 10, 100) + workflows("absurd", 5, 50)
-    assert [line(found, row).ratio for row in chosen("workflows")] == [None, None]
-    found += workflows("dbos-in-process", 20, 25)
-    assert [line(found, row).ratio for row in chosen("workflows")] == [Ratio(0.5, None), Ratio(2, None)]
-
-
 def test_row_is_refused_if_any_round_is_refused() -> None:
-    found = [*rates("etcd", 100, 100), *rates("plain", 900), *results("plain", "put-50", {"refused": "1 x 14"})]
+    found = [*rates("etcd", 100, 100), *rates("plain", 900), *results("plain", "go-put-50", {"refused": "1 x 14"})]
     assert line(found).ours.failure == "refused"
     assert line(found).ratio is None
     assert "refused" in report.table(found, [PUT])
-    assert report.refused(found) == ["plain put-50, round 1: 1 x 14"]
+    assert report.refused(found) == ["plain go-put-50, round 1: 1 x 14"]
 
 
 def test_unsupported_measurement_is_reported_as_not_served() -> None:
-    found = [*rates("etcd", 100), *results("plain", "put-50", {"not_served": "--cert-file"})]
+    found = [*rates("etcd", 100), *results("plain", "go-put-50", {"not_served": "--cert-file"})]
     assert line(found).ours.failure == "not served"
     assert report.refused(found) == []
 
@@ -80,7 +70,8 @@ def test_table_has_columns_for_both_builds_and_no_empty_column() -> None:
     assert [cells[title] for title in ("peer", "plain", "compiled")] == ["etcd 10,500/s", "10,500/s", "21,000/s"]
     assert [cells[title].split()[0] for title in ("plain ratio", "compiled ratio")] == ["1.00", "2.00"]
     assert cells["p99, ms"] == "10.0 / 7.0 / 10.0"
-    assert "puts per entry" not in cells
+    without_latencies = results("etcd", "go-put-50", {"rate": 1}) + results("plain", "go-put-50", {"rate": 1})
+    assert "p99" not in report.table(without_latencies, [PUT])
 
 
 def test_appended_results_can_be_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,8 +84,6 @@ def test_appended_results_can_be_read_back(tmp_path: Path, monkeypatch: pytest.M
 @pytest.fixture
 def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(report, "RESULTS", tmp_path / "build")
-    monkeypatch.setattr(plots, "ratios", lambda *_: [])
-    monkeypatch.setattr(plots, "latencies", lambda *_: [])
     return tmp_path
 
 
@@ -126,7 +115,7 @@ def test_both_tables_come_from_the_packed_rounds() -> None:
     assert "| puts, 50 clients | etcd 100/s | **2.00x** | **3.00x** |" in readme
     assert "| etcd 100/s | **2.00x** (2.00 to 2.00), 200/s | **3.00x** (3.00 to 3.00), 300/s |" in page
     assert "| **0.33x** (0.33 to 0.33), 300 MiB | `rss-idle` |" in page
-    assert page.count("x**") == 2 * sum(bool(row.peers) for row in PUBLISHED)
+    assert page.count("x**") == 2 * sum(bool(row.peer) for row in PUBLISHED)
     assert "| 300.00 to 300.00, lower is better | `topics-batch-1` |" in page
 
 
@@ -169,10 +158,3 @@ def test_copy_without_a_repository_is_compiled_from_its_own_files(tmp_path: Path
     (tmp_path / "ignored").touch()
     builds.update_compiled(tmp_path)
     assert {path.name for path in builds.builds_of(tmp_path)["compiled"].iterdir()} == {".gitignore", "tools"}
-
-
-def test_table_shows_an_external_tools_own_verdict() -> None:
-    row = Row("check-perf-l", "check perf l", "check-perf-l")
-    found = results("etcd", "check-perf-l", {"rate": 8000.0, "passed": True})
-    found += results("plain", "check-perf-l", {"rate": 7000.0, "passed": False})
-    assert "| PASS / FAIL |" in report.table(found, [row])

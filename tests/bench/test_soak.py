@@ -1,11 +1,10 @@
-"""Tests the verdicts, tables and plots of the growth and soak benchmarks."""
+"""Tests the verdicts and the table of the soak test."""
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from bench import growth, plots, soak, soak_verdict
+from bench import soak_verdict
 
 
 def samples(minutes: int = 60, pruned_at: int = 15, leak: float = 0.0) -> list[dict[str, Any]]:
@@ -39,36 +38,6 @@ def test_soak_distinguishes_a_memory_leak_from_normal_disk_growth() -> None:
 def test_soak_without_a_steady_state_is_inconclusive(found: list[dict[str, Any]]) -> None:
     assert not soak_verdict.has_passed(found)
     assert soak_verdict.NOT_SHOWN in soak_verdict.table(found).splitlines()[-1]
-
-
-def points() -> list[dict[str, Any]]:
-    return [
-        {"series": series, "x": x, "system": system, "rate": rate, "p99_ms": 5.0}
-        for series, xs in (("keys", growth.KEYS), ("members", growth.MEMBERS), ("connections", growth.CONNECTIONS))
-        for x in xs
-        for system, rate in (("etcd", 1000.0), ("kvstore", 2500.0))
-    ]
-
-
-def test_growth_table_shows_both_systems_side_by_side() -> None:
-    refused = {"series": "keys", "system": "etcd", "refused": "calls failed"}
-    lines = growth.table([*points(), refused]).splitlines()
-    assert len(lines) == 2 + len(growth.KEYS) + len(growth.MEMBERS) + len(growth.CONNECTIONS)
-    assert lines[-1] == "| connections | 5,000 | 2,500 | 5.0 | 1,000 | 5.0 | 2.50 |"
-
-
-@pytest.mark.long  # test_report.py draws the same plots from the published results
-def test_plots_are_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plots, "RESULTS", tmp_path)
-    drawn = [*growth.draw(points()), *soak.draw(samples())]
-    assert [path.name for path in drawn] == ["growth.png", "soak.png"]
-    assert all(path.stat().st_size > 1000 for path in drawn)
-
-
-def test_no_plot_is_written_without_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plots, "RESULTS", tmp_path)
-    assert growth.draw([]) == soak.draw([]) == plots.ratios([]) == plots.latencies([], []) == []
-    assert list(tmp_path.iterdir()) == []
 
 
 def test_soak_reports_the_strain_of_the_samples_under_load() -> None:

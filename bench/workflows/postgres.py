@@ -1,4 +1,4 @@
-"""Runs the peers' servers on loopback, with their data in a temporary directory, like the members' data."""
+"""Runs Postgres on loopback, with its data in a temporary directory, like the members' data."""
 
 import asyncio
 import contextlib
@@ -22,12 +22,6 @@ POSTGRES_SETTINGS: Final = (
     *("fsync=on", "synchronous_commit=on", "shared_buffers=256MB", "max_connections=200"),
     *("listen_addresses=127.0.0.1", "unix_socket_directories="),
 )
-TEMPORAL_FLAGS: Final = (
-    *("--ip=127.0.0.1", "--headless", "--log-level=error", "--disable-config-env", "--disable-config-file"),
-    *("--sqlite-pragma=journal_mode=WAL", "--sqlite-pragma=synchronous=FULL"),
-    "--dynamic-config-value=system.enableActivityEagerExecution=true",
-    "--dynamic-config-value=frontend.enableServerVersionCheck=false",
-)
 
 
 def postgres_folder() -> Path:
@@ -36,15 +30,6 @@ def postgres_folder() -> Path:
     if found is None:
         raise NotInstalledError("Postgres is not installed (Debian: apt install postgresql)")
     return Path(found).resolve().parent
-
-
-def temporal_program() -> str:
-    found = shutil.which(os.environ.get("TEMPORAL") or "temporal")
-    if found is None:
-        raise NotInstalledError(
-            "temporal is not installed (conda-forge: temporalio-cli); name it with TEMPORAL=PROGRAM"
-        )
-    return os.path.abspath(found)
 
 
 @contextlib.asynccontextmanager
@@ -76,29 +61,12 @@ async def postgres() -> AsyncIterator[str]:
             "--username=bench",
             "--dbname=postgres",
         ]
-        # Each of its processes has its own session, so only the server itself can stop them all.
-        async with _serving(serve, probe, signal.SIGQUIT, options):
+        async with _serving(serve, probe, options):
             yield f"postgresql://bench@127.0.0.1:{port}/postgres"
 
 
 @contextlib.asynccontextmanager
-async def temporal() -> AsyncIterator[str]:
-    """Run Temporal's development server on a new database file, and yield its address."""
-    program = temporal_program()
-    [port] = free_ports(1)
-    address = f"127.0.0.1:{port}"
-    serve = [program, "server", "start-dev", "--db-filename=temporal.db", f"--port={port}", *TEMPORAL_FLAGS]
-    probe = [program, "operator", "namespace", "describe", "--namespace=default", f"--address={address}"]
-    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        options = {"cwd": folder, "env": {**os.environ, "TEMPORAL_VERSION_CHECK_DISABLED": "1"}}
-        async with _serving(serve, probe, signal.SIGKILL, options):
-            yield address
-
-
-@contextlib.asynccontextmanager
-async def _serving(
-    command: Sequence[str], probe: Sequence[str], stop: signal.Signals, options: dict[str, Any]
-) -> AsyncIterator[None]:
+async def _serving(command: Sequence[str], probe: Sequence[str], options: dict[str, Any]) -> AsyncIterator[None]:
     """Start a server, and wait until the command `probe` succeeds."""
     with tempfile.TemporaryFile() as log:
         process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True, **options)  # noqa: ASYNC220
@@ -111,5 +79,6 @@ async def _serving(
                 await asyncio.sleep(0.1)
             yield
         finally:
-            process.send_signal(stop)
+            # Each of its processes has its own session, so only the server itself can stop them all.
+            process.send_signal(signal.SIGQUIT)
             process.wait()

@@ -1,1 +1,0 @@
-"""The same Celery app on Redis and on kvstore."""

@@ -1,1 +1,0 @@
-"""The Python clients beside the etcd clients on PyPI."""
