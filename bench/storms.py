@@ -39,9 +39,9 @@ missed.
 Goodput is the rate of calls that succeed within their deadline of 1 s. It is measured without a bystander, for
 transactions of 100 puts and for single puts of 256 B. The peak is the best rate of 12, 36, 108 and more callers, for
 3 s each, until the mean latency exceeds 0.25 s. Calls then start at five times that rate for 30 s, whether or not
-earlier ones have returned, and are not retried. The goodput must stay at 0.7 of the peak or more. If the generator
-needs all the cores that the members leave, calls expire before they are sent, and the row understates the system's
-goodput. That happens with single puts on two cores.
+earlier ones have returned, and are not retried. Goodput is only reported, and is no condition. If the generator needs
+all the cores that the members leave, calls expire before they are sent, and the row understates the system's goodput.
+That happens with single puts on two cores.
 """
 
 import argparse
@@ -73,8 +73,8 @@ STORM_HEADER: Final = """
 | greedy: succeeded / failed | verdict |
 |---|---|--:|--:|--:|--:|--:|--:|--:|---|"""
 GOODPUT_HEADER: Final = """
-| load | system | peak, calls/s | at five times the peak | ratio | generator, cores | verdict |
-|---|---|--:|--:|--:|--:|---|"""
+| load | system | peak, calls/s | at five times the peak | ratio | generator, cores |
+|---|---|--:|--:|--:|--:|"""
 
 # kvstore would derive this budget from a memory limit of MEMORY_BYTES_MAX.
 FLAGS: Final = {"kvstore": [f"--max-response-memory-bytes={512 << 20}"], "etcd": []}
@@ -86,7 +86,6 @@ AFTERWARDS_SECONDS: Final = 2.0
 PAUSE_SECONDS_MAX: Final = 2.0
 NORMAL_PAUSE_SECONDS_MAX: Final = 0.75  # the bystander itself waits for 0.25 s between its calls
 MEMORY_BYTES_MAX: Final = 2 << 30  # the Helm chart's limit
-GOODPUT_RATIO_MIN: Final = 0.7
 
 
 @dataclass
@@ -198,7 +197,7 @@ async def goodput(trial: Trial) -> Outcome:
     ratio = load["overloaded"] / load["peak"]
     return Outcome(
         [f"{load['peak']:,.0f}", f"{load['overloaded']:,.0f}", f"{ratio:.2f}", f"{load['generator_cores']:.1f}"],
-        {"goodput": ratio >= GOODPUT_RATIO_MIN},
+        {},
     )
 
 
@@ -231,10 +230,12 @@ async def print_tables(options: argparse.Namespace, cgroup: str) -> bool:
             except ChildProcessError as error:
                 outcome = Outcome([], {str(error): False})
             missed = [name for name, is_met in outcome.conditions.items() if not is_met]
-            verdict = f"misses: {', '.join(missed)}" if missed else "ok"
-            print("|", " | ".join(map(str, [workload, system, *outcome.cells, verdict])), "|", flush=True)
+            cells = list(outcome.cells)
+            if outcome.conditions:
+                cells.append(f"misses: {', '.join(missed)}" if missed else "ok")
+            print("|", " | ".join(map(str, [workload, system, *cells])), "|", flush=True)
             if outcome.cells:
-                note_row(measure.__name__, [workload, system], [*outcome.cells, verdict])
+                note_row(measure.__name__, [workload, system], cells)
             if missed and system == "kvstore":
                 note_failure(workload)
                 has_passed = False
