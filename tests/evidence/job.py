@@ -10,12 +10,13 @@ from tests.jepsen.engine import lacking_engine
 @dataclass(frozen=True)
 class Job:
     name: str
-    minutes: float  # the expected duration on two cores, without the first build of its tools
-    command: str  # for bash, at the top of the checkout; `{seed}` stands for the attempt's seed
+    minutes: float  # on two cores, beside two other jobs unless it is alone, and without builds
+    command: str  # for bash, at the top of the checkout; `{seed}` stands for the job's seed
     needs: tuple[str, ...] = ()  # programs, or the capabilities that `_why_missing` knows
     setup: str = ""  # fetches or builds outside programs; if it fails, the job is not run
     is_alone: bool = False  # it measures time, has fixed ports, or uses all cores by itself
     slots: float = 1  # how many of the machine's slots it takes, unless it is alone
+    exercises: str = ""  # the code after whose change the job is run by name; empty for a release's jobs
 
     @property
     def seconds_max(self) -> float:
@@ -23,12 +24,18 @@ class Job:
         return 60 * (45 + 5 * self.minutes)
 
     def is_named(self, name: str) -> bool:
-        """Whether this is the job's name, or its first words: `promises` names `promises-446ef5fa-1`."""
+        """Whether this is the job's name, or its first words: `suite` names `suite-etcd-1`."""
         return f"{self.name}-".startswith(f"{name}-")
 
     def missing(self) -> dict[str, str]:
         """Return the needs that this machine does not meet, each with the reason."""
         return {need: reason for need in self.needs if (reason := _why_missing(need))}
+
+
+def planned_minutes(jobs: list[Job], slots: int) -> float:
+    shared = [job for job in jobs if not job.is_alone]
+    side_by_side = sum(job.minutes * min(job.slots / slots, 1) for job in shared)
+    return sum(job.minutes for job in jobs if job.is_alone) + max([side_by_side, *(job.minutes for job in shared)])
 
 
 def _why_missing(need: str) -> str:
@@ -40,4 +47,4 @@ def _why_missing(need: str) -> str:
         from tests.jepsen.probe import BACKENDS, missing, probe
 
         return missing(BACKENDS[need.removeprefix("backend ")], probe())
-    return "" if shutil.which(os.path.expandvars(need)) else "no such program"
+    return "" if shutil.which(need) else "no such program"

@@ -1,4 +1,4 @@
-"""The table of all jobs. Their programs know nothing of resuming: long work is divided into parts here."""
+"""The two lists of jobs. Their programs know nothing of resuming: long work is divided into parts here."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -14,8 +14,8 @@ from tests.fuzz.guided.targets import NAMES as PARSERS
 from tests.jepsen.plan import SIZES
 from tests.jepsen.sick.faults import FAULTS as SICKNESSES
 from tests.jepsen.workloads import WORKLOADS
+from tests.support.releases import previous_commit
 
-RELEASES = ("da65bb20", "446ef5fa", "786f80fd", "2dfad5a9", "62fce67")  # the newest comes first
 PYTHON = "env $SCRATCH python -m"  # for programs that need no real disk; the Makefile sets SCRATCH
 WITH_ETCD = "ETCD=$(make -s etcd) python -m"
 NETNS = "backend netns"
@@ -25,22 +25,22 @@ POSTGRES = f"{POSTGRESQL}/postgres"
 # The tests that CI leaves out: name, parts, minutes of each part, and paths below tests/. The longest path that has a
 # test decides its job.
 TESTS = {
-    "rest": (2, 8, [""]),
-    "compat": (3, 8, ["compat"]),
-    "docs": (2, 7, ["docs"]),
-    "e2e": (8, 8, ["e2e"]),
-    "jepsen": (3, 9, ["jepsen", "docs/test_partition_test.py"]),
-    "kvstore": (5, 8, ["kvstore"]),
-    "sim": (6, 8, ["sim", "properties", "spec"]),
-    "levels": (1, 15, ["e2e/upgrades/test_same_state.py"]),
-    "rollback": (1, 5, ["e2e/upgrades/test_rollback.py"]),
-    "turnover": (1, 45, ["kvstore/server/space/test_turnover.py"]),  # one test, which mostly waits
+    "turnover": (1, 50, ["kvstore/server/space/test_turnover.py"]),
+    "e2e": (8, 9, ["e2e"]),
+    "kvstore": (5, 9, ["kvstore"]),
+    "levels": (1, 11, ["e2e/upgrades/test_same_state.py"]),
+    "rest": (2, 5, [""]),
+    "docs": (2, 4, ["docs"]),
+    "compat": (3, 7, ["compat"]),
+    "sim": (6, 7, ["sim", "properties", "spec"]),
+    "jepsen": (3, 3, ["jepsen", "docs/test_partition_test.py"]),
 }
-# These tests need programs that .ci/install-tools does not install, so each has a job of its own.
+# These tests have jobs of their own, most of them because they need programs that .ci/install-tools does not install.
+UPGRADE = "tests/e2e/upgrades/test_rollback.py::test_an_upgrade_under_a_hold_can_be_undone"
 ON_WINDOWS = "tests/compat/platforms/test_platforms.py::test_the_client_works_on_windows_python"
 ON_KUBERNETES = "tests/e2e/security/test_single_sign_on.py::test_kubernetes_issuer"
 ON_NEW_ETCD = "tests/e2e/backups/test_snapshot_round_trip.py::test_snapshots_are_exchanged_with_etcd_3_6_or_newer"
-APART = (ON_WINDOWS, ON_KUBERNETES, ON_NEW_ETCD)
+APART = (UPGRADE, ON_WINDOWS, ON_KUBERNETES, ON_NEW_ETCD)
 PYTEST = f"{PYTHON} pytest -p tests.evidence.outside_ci -rfEs --durations=10 --timeout=1800"
 
 
@@ -68,14 +68,15 @@ def pytest_jobs(name: str) -> list[Job]:
     words = [*own, *(f"--ignore={path}" for path in others if path.startswith(own))]
     words += [f"--deselect={test}" for test in APART if test.startswith(own)]
     job = Job(f"tests-{name}", minutes, f"{PYTEST} {' '.join(words)}", setup="make build/schemas")
+    if name == "turnover":  # one test, which mostly waits
+        job = replace(job, slots=0)
     if name == "jepsen":  # its verdicts include the length of outages
         job = alone(job.name, minutes, f"JEPSEN_SEED={{seed}} {job.command}", *IN_DOCKER, setup="make docker-base")
     return parts(count, job)
 
 
-def promises(release: str) -> list[Job]:
-    command = f"{PYTHON} tests.promises {release} --workers=1"
-    return parts(5, Job(f"promises-{release}", 7, command, ("go", "npm", "rclone", "chromium")))
+def after_change_of(code: str, *jobs: Job) -> list[Job]:
+    return [replace(job, exercises=code) for job in jobs]
 
 
 def matrix(members: int) -> list[Job]:
@@ -94,9 +95,9 @@ def bench_round(number: int) -> list[Job]:
     keys = [row.name for row in PUBLISHED if row.name not in topics + tasks]
     command = f"bench --build=both --rounds=1 --first-round={number} --row="
     return [
-        with_etcd(f"bench-keys-{number}", 6, command + ",".join(keys), "gcc"),
+        with_etcd(f"bench-keys-{number}", 5, command + ",".join(keys), "gcc"),
         with_etcd(f"bench-tasks-{number}", 4, command + ",".join(tasks), "gcc", "redis-server", POSTGRES),
-        with_etcd(f"bench-topics-{number}", 7, command + ",".join(topics), "gcc"),
+        with_etcd(f"bench-topics-{number}", 6, command + ",".join(topics), "gcc"),
     ]
 
 
@@ -108,11 +109,14 @@ def suite(name: str, minutes: float, module: str, build: str) -> Job:
 
 
 TIMED = "TestWatchDelay"  # these tests of etcd measure time
-PREVIOUS = f"build/release-{RELEASES[0]}"
-AGAINST = f"python -m bench.against {PREVIOUS} --turns=8 --seconds=2 --row={','.join(row.measure for row in HEADLINES)}"
+PROMISES = f"{PYTHON} tests.promises {previous_commit()} --workers=1"
+PREVIOUS_COPY = f"build/release-{previous_commit()}"
+README_ROWS = ",".join(row.measure for row in HEADLINES)
+AGAINST = f"python -m bench.against {PREVIOUS_COPY} --build=both --turns=6 --seconds=1 --row={README_ROWS}"
 RANDOM_CASES = f"{PYTHON} tests.compat.conformance.differential --seconds=180 --seed={{seed}} --members={{}}"
 SCENARIOS = f"{PYTHON} tests.compat.conformance.rare --reference={{}}"
 AVAILABILITY = "python -m tests.jepsen.availability --backend=netns --rounds=1 --seed={seed}"
+PLANTED = "python -m tests.jepsen.mutants"
 SICK = "python -m tests.jepsen.sick --faults={} --seed={seed}"
 FUZZ = "make fuzz TARGET={} MINUTES=3 ARGS=--seed={seed}"
 SNAPSHOTS = f"ETCD_NEWER=$(dirname $(make -s etcd)) {PYTEST} {ON_NEW_ETCD}"
@@ -126,57 +130,74 @@ PYDANTIC_AI = (
     " python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py"
 )
 LARGE = "trap 'rm -rf build/large' EXIT; python -m bench.large --gigabytes=15 --no-tenth --folder=build/large"
-NEWEST = "build/python-3.14"
-CASES = (
-    f'python -m tests.evidence.cases "$PWD/{NEWEST}/bin" "$CASES/run"'
-    """ $(cd "$CASES" && ls -d */ | tr -d / | awk 'NR % 5 + 1 == {}')"""
-)
 
-JOBS = [
-    # A new user's and a new developer's first commands
-    alone("clone-run", 1, "python -m tests.evidence.clone make run"),
-    alone("clone-test", 5, "python -m tests.evidence.clone make test"),
-    alone("clone-ci", 15, "python -m tests.evidence.clone .ci/run", "apt-get", "micromamba"),
-    alone("packages", 4, "make dist", "gcc", "curl", setup="make build/dist-tools/.ready"),
-    # Tests
-    *(job for name in TESTS for job in pytest_jobs(name)),
-    Job("extra-python", 5, "make test-newest-python", ("micromamba",)),
-    Job("extra-windows", 3, f"make windows TESTS={ON_WINDOWS}", ("micromamba", "wine"), "make build/windows/.ready"),
-    Job("extra-sign-on", 3, SIGN_ON, ("micromamba",), "make build/kubernetes/.ready"),
-    Job("extra-snapshots", 1, SNAPSHOTS, ("go",), "make etcd"),
-    Job("extra-crash-points", 3, f"{ALL_CASES} {CRASH_POINTS}"),
-    Job("extra-interruptions", 3, f"{ALL_CASES} tests/e2e/network/test_interruptions.py"),
-    *(job for release in RELEASES for job in promises(release)),
-    *times(5, alone("cases", 9, CASES, "$CASES/run", "micromamba", "nginx", setup=f"make {NEWEST}/.ready")),
-    # Searches for bugs; the simulation has an hour of CPU time in all
-    *times(12, Job("sim", 7.5, f"{PYTHON} tests.sim.member.long_run 5 --jobs=1 --first={{seed}}")),
-    *parts(12, Job("mutants", 8, f"{PYTHON} tests.sim.mutants")),
-    *each(PARSERS, Job("fuzz", 5, FUZZ, setup="make build/atheris")),
-    # Real members under faults and load
-    *(job for members in SIZES for job in matrix(members)),
-    *parts(3, alone("planted", 5, "python -m tests.jepsen.mutants", NETNS)),
-    *times(3, alone("availability", 8, AVAILABILITY, NETNS)),
-    *each(SICKNESSES, alone("sick", 2, SICK, NETNS, "strace", "micromamba", setup="make build/proxies/.ready")),
-    *each(STORMS + GOODPUTS, with_etcd("storms-plain", 1.5, "bench.storms --storms={}", "root")),
-    *each(STORMS + GOODPUTS, with_etcd("storms-users", 1.5, "bench.storms --users --storms={}", "root")),
-    alone("soak", 70, "make build; cd build/compiled; python -m bench.soak", "gcc"),  # the members must run throughout
-    alone("large", 3, LARGE, "prlimit"),
-    # Compatibility
+# Those that find bugs at the least cost come first, and those that only measure come last. The shared jobs stay
+# together, because a job that runs alone waits for all before it.
+RELEASE_JOBS = [
+    alone("packages", 3, "make dist", "gcc", "curl", setup="make build/dist-tools/.ready"),
+    *pytest_jobs("turnover"),
+    Job("upgrade", 4, f"{PYTEST} --capture=no {UPGRADE}"),
+    *times(2, Job("simulators", 4.5, f"{PYTHON} tests.sim.levels {{seed}} --minutes=3")),
+    *times(12, Job("sim", 3, f"{PYTHON} tests.sim.member.long_run 2 --jobs=1 --first={{seed}}")),
+    *parts(5, Job("promises", 6, PROMISES, ("go", "npm", "rclone", "chromium"))),
     *each((1, 3), Job(f"differential-{ETCD}", 3, f"{RANDOM_CASES} --reference={ETCD}", ("go",), "make etcd")),
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
-    *each(REFERENCES, alone("differential-failures", 4, SCENARIOS)),
-    *parts(10, suite("etcd", 9, f"etcd_tests --only='^(?!{TIMED})'", "etcd(ETCD)")),
-    replace(suite("etcd-timed", 3, f"etcd_tests --only=^{TIMED}", "etcd(ETCD)"), is_alone=True),
-    *parts(14, replace(suite("robustness", 9, "robustness", "robustness(ETCD)"), slots=1.5)),
-    *parts(2, suite("storage", 8, "kubernetes_storage", "storage_tests(KUBERNETES)")),
-    suite("kubernetes", 15, "kubernetes", "apiserver(KUBERNETES)"),
-    replace(suite("h2spec", 2, "h2spec", "h2spec()"), is_alone=True),
-    *each(BACKENDS, alone("suite-backends", 3, "python -m tests.compat.backends --suite={}", "micromamba")),
-    alone("suite-celery-tests", 12, f"{PYTHON} tests.compat.celery", "micromamba", "unshare", "ip"),
-    alone("suite-celery-faults", 6, CELERY_FAULTS, "root"),
-    Job("suite-pydantic-ai", 3, PYDANTIC_AI),
-    alone("suite-patroni", 3, "python -m tests.compat.apps.patroni", "root", POSTGRES),
-    # Speed
+    *(job for name in TESTS if name not in ("turnover", "jepsen") for job in pytest_jobs(name)),
+    Job("extra-python", 5, "make test-newest-python", ("micromamba",)),
+    Job("extra-windows", 1, f"make windows TESTS={ON_WINDOWS}", ("micromamba", "wine"), "make build/windows/.ready"),
+    Job("extra-sign-on", 1, SIGN_ON, ("micromamba",), "make build/kubernetes/.ready"),
+    Job("extra-snapshots", 0.5, SNAPSHOTS, ("go",), "make etcd"),
+    Job("extra-crash-points", 3, f"{ALL_CASES} {CRASH_POINTS}"),
+    Job("extra-interruptions", 3, f"{ALL_CASES} tests/e2e/network/test_interruptions.py"),
+    *parts(12, Job("mutants", 6, f"{PYTHON} tests.sim.mutants")),
+    *(job for members in SIZES for job in matrix(members)),
+    *each(REFERENCES, alone("differential-failures", 2.5, SCENARIOS)),
+    *pytest_jobs("jepsen"),
+    alone("clone-run", 0.5, "python -m tests.evidence.clone make run"),
+    alone("clone-test", 4, "python -m tests.evidence.clone make test"),
+    alone("clone-ci", 13, "python -m tests.evidence.clone .ci/run", "apt-get", "micromamba"),
+    *times(Stage.rounds, alone("against", 8, AGAINST, "go", "gcc", setup=f"make {PREVIOUS_COPY}")),
     *(job for number in range(1, Stage.rounds + 1) for job in bench_round(number)),
-    *times(Stage.rounds, alone("against", 7, AGAINST, "go", setup=f"make {PREVIOUS}")),
 ]
+
+OTHER_JOBS = [
+    *after_change_of(
+        "etcd's API, TLS, membership or the server's flags",
+        *parts(10, suite("etcd", 10, f"etcd_tests --only='^(?!{TIMED})'", "etcd(ETCD)")),
+        replace(suite("etcd-timed", 3, f"etcd_tests --only=^{TIMED}", "etcd(ETCD)"), is_alone=True),
+    ),
+    *after_change_of(
+        "reads, transactions, watches, leases or compaction",
+        *parts(14, replace(suite("robustness", 10, "robustness", "robustness(ETCD)"), slots=1.5)),
+        *parts(2, suite("storage", 6, "kubernetes_storage", "storage_tests(KUBERNETES)")),
+        suite("kubernetes", 11, "kubernetes", "apiserver(KUBERNETES)"),
+        alone("suite-patroni", 2, "python -m tests.compat.apps.patroni", "root", POSTGRES),
+    ),
+    *after_change_of("the HTTP/2 server", replace(suite("h2spec", 2, "h2spec", "h2spec()"), is_alone=True)),
+    *after_change_of(
+        "the job's integration in kvstore/contrib",
+        *each(BACKENDS, alone("suite-backends", 1, "python -m tests.compat.backends --suite={}", "micromamba")),
+        alone("suite-celery-tests", 9, f"{PYTHON} tests.compat.celery", "micromamba", "unshare", "ip"),
+        alone("suite-celery-faults", 2, CELERY_FAULTS, "root"),
+        Job("suite-pydantic-ai", 1, PYDANTIC_AI),
+    ),
+    *after_change_of("the job's parser", *each(PARSERS, Job("fuzz", 5, FUZZ, setup="make build/atheris"))),
+    *after_change_of("the checkers in tests/jepsen", *parts(3, alone("planted", 4, PLANTED, NETNS))),
+    *after_change_of(
+        "elections, the detection of unfit members, or the client's failover",
+        *times(3, alone("availability", 7, AVAILABILITY, NETNS)),
+        *each(SICKNESSES, alone("sick", 1.5, SICK, NETNS, "strace", "micromamba", setup="make build/proxies/.ready")),
+    ),
+    *after_change_of(
+        "admission control, or the limits of queues and connections",
+        *each(STORMS + GOODPUTS, with_etcd("storms-plain", 1.5, "bench.storms --storms={}", "root")),
+        *each(STORMS + GOODPUTS, with_etcd("storms-users", 1.5, "bench.storms --users --storms={}", "root")),
+    ),
+    *after_change_of("the storage engine or its caches", alone("large", 2, LARGE, "prlimit")),
+    *after_change_of(
+        "what a member keeps or renews over time: memory, files, connections or certificates",
+        alone("soak", 66, "make build; cd build/compiled; python -m bench.soak", "gcc"),
+    ),
+]
+
+JOBS = RELEASE_JOBS + OTHER_JOBS

@@ -1,10 +1,12 @@
-"""The attempts of one release's jobs, in a file for each family of jobs. Lines are only ever added."""
+"""Each job's last verdict: a line in the file of the job's family. Earlier verdicts are in git."""
 
 import hashlib
 import json
+import subprocess
 import sys
-import tomllib
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +18,6 @@ PRODUCT = ("kvstore/**/*", "raft/**/*", "setup.py", "requirements.lock")
 
 PASSED = "passed"
 FAILED = "failed"
-NOT_RUN = "not run"
-INTERRUPTED = "interrupted"
-# Besides the result of an attempt, a job can have these states.
-ACCEPTED = "accepted"
-MISSING = "missing"
-OTHER_CODE = "of other code"
 
 
 def code_hash(root: Path) -> str:
@@ -38,83 +34,66 @@ def code_hash(root: Path) -> str:
 
 
 @dataclass
-class Attempt:
+class Record:
     job: str
-    began: str  # in UTC
+    release: str
     code: str
-    seed: int | None  # None if the job has only fixed seeds
     machine: str
-    result: str = INTERRUPTED  # an attempt is saved before it begins, so that it survives a crash
-    seconds: float | None = None
+    began: str  # in UTC
+    seed: int | None  # None if the job has only fixed seeds
+    result: str = FAILED
+    seconds: float = 0
     detail: str = ""
     figures: list[dict[str, Any]] = field(default_factory=list)
-
-    @property
-    def id(self) -> str:
-        return f"{self.job}@{self.began}"
-
-    @property
-    def has_verdict(self) -> bool:
-        return self.result in (PASSED, FAILED)
 
     @property
     def failures(self) -> list[str]:
         return [name for figure in self.figures for name in figure.get("failures", [])]
 
     @property
-    def family(self) -> str:
-        return self.job.partition("-")[0]
+    def file_name(self) -> str:
+        return f"{self.job.partition('-')[0]}.jsonl"
+
+    @property
+    def line(self) -> str:
+        return json.dumps(vars(self), separators=(",", ":")) + "\n"
 
 
-class Records:
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._attempts: dict[str, Attempt] = {}
-        for path in folder.glob("*.jsonl"):
-            self._read(path)
-        path = folder / "failures.toml"
-        try:
-            reasons = tomllib.loads(path.read_text()) if path.exists() else {}
-        except tomllib.TOMLDecodeError as error:
-            sys.exit(f"{path}: {error}")
-        self._accepted: dict[str, str] = reasons.get("accepted", {})
-        self.reasons: dict[str, str] = reasons.get("resolved", {}) | self._accepted
+Records = dict[str, Record]  # by the name of the job
 
-    def _read(self, path: Path) -> None:
+
+def read(folder: Path, pattern: str = "*.jsonl") -> Records:
+    records = {}
+    for path in folder.glob(pattern):
         for number, line in enumerate(path.read_text().splitlines(), 1):
             try:
-                attempt = Attempt(**json.loads(line))
+                record = Record(**json.loads(line))
             except (ValueError, TypeError) as error:
                 sys.exit(f"{path}, line {number}: this is not a record: {error}")
-            earlier = self._attempts.get(attempt.id)
-            if earlier is None or earlier.seconds is None:  # the line of its end replaces that of its start
-                self._attempts[attempt.id] = attempt
+            records[record.job] = record
+    return records
 
-    def save(self, attempt: Attempt) -> None:
-        self._attempts[attempt.id] = attempt
-        self.folder.mkdir(parents=True, exist_ok=True)
-        with (self.folder / f"{attempt.family}.jsonl").open("a") as file:
-            file.write(json.dumps(vars(attempt), separators=(",", ":")) + "\n")
 
-    def all(self) -> list[Attempt]:
-        return sorted(self._attempts.values(), key=lambda attempt: attempt.began)
+def save(folder: Path, record: Record) -> None:
+    family = read(folder, record.file_name) | {record.job: record}
+    folder.mkdir(exist_ok=True)
+    new = folder / "new"
+    new.write_text("".join(family[job].line for job in sorted(family)))
+    new.replace(folder / record.file_name)
 
-    def of(self, job: str) -> list[Attempt]:
-        return [attempt for attempt in self.all() if attempt.job == job]
 
-    def is_open(self, attempt: Attempt) -> bool:
-        """Whether the attempt has failed, and nobody has said why. Neither a pass nor new code changes that."""
-        return attempt.result == FAILED and not self.reasons.get(attempt.id)
+def is_committed(folder: Path, record: Record) -> bool:
+    command = ["git", "show", f"HEAD:./{record.file_name}"]
+    return record.line in subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False).stdout
 
-    def state(self, job: str, code: str) -> str:
-        """Return the result of the job's last attempt on this code, unless an earlier failure is not explained."""
-        attempts = self.of(job)
-        current = [attempt for attempt in attempts if attempt.code == code]
-        if not current:
-            return OTHER_CODE if any(attempt.has_verdict for attempt in attempts) else MISSING
-        if any(map(self.is_open, current)):
-            return FAILED
-        last = current[-1]
-        if last.result != FAILED:
-            return last.result
-        return ACCEPTED if last.id in self._accepted and last.detail != INTERRUPTED else MISSING
+
+def elapsed_seconds(records: Iterable[Record]) -> float:
+    """Return the time during which any of these jobs was running."""
+    total = 0.0
+    counted_until = 0.0
+    for record in sorted(records, key=lambda record: record.began):
+        began = datetime.fromisoformat(record.began).replace(tzinfo=UTC).timestamp()
+        ended = max(began + record.seconds, counted_until)
+        total += ended - max(began, counted_until)
+        counted_until = ended
+    return total

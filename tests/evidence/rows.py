@@ -4,13 +4,13 @@ from collections import defaultdict
 from typing import Any
 
 from bench.report import markdown
-from tests.evidence.records import Attempt
+from tests.evidence.records import Record
 
-Run = list[Attempt]  # one attempt of each job
+Run = list[Record]  # of all jobs of a table
 
 
 def noted(table: str, run: Run) -> list[dict[str, Any]]:
-    return [figure for attempt in run for figure in attempt.figures if figure.get("table") == table]
+    return [figure for record in run for figure in record.figures if figure.get("table") == table]
 
 
 def totals(table: str, run: Run) -> list[int]:

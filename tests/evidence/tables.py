@@ -1,10 +1,4 @@
-"""Writes the tables of results. A table stays as it is until each of its jobs has recorded figures.
-
-A table shows one run, which is one attempt of each of its jobs. Which attempt is fixed here, whatever its result:
-
-- Other projects' suites and the times of a fresh clone show the first, since a repeat could only pick the luckier one.
-- Our own checks show the last. They are repeated on the same code after a check or its load has been corrected.
-"""
+"""Writes the tables of results. A table stays as it is until all its jobs have figures of one release."""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -19,7 +13,7 @@ from kvstore.version import VERSION
 from tests.compat.conformance.differential import record as differential
 from tests.compat.suites.modules import ETCD, H2SPEC, KUBERNETES
 from tests.evidence.jobs import JOBS
-from tests.evidence.records import RELEASE, Attempt, Records, code_hash
+from tests.evidence.records import RELEASE, Record, Records
 from tests.evidence.rows import Run, counts, listed, noted, totals
 from tests.jepsen import availability, matrix
 from tests.support.builds import ROOT
@@ -32,7 +26,6 @@ FAULTS = "tests/jepsen/README.md"
 SIMULATION = "tests/sim/README.md"
 SUITES = "tests/compat/README.md"
 DETAILS = "build/evidence/details.md"  # gets the tables that are too long for a page
-BY_FIRST_ATTEMPT = ("suite", "clone")  # families of jobs
 PASSES = f"etcd {ETCD} passes | kvstore passes"
 OF_THESE = f"etcd {ETCD} passes | of these kvstore passes"
 RATIOS = (
@@ -48,12 +41,12 @@ class Table(NamedTuple):
     draw: Callable[[Run], str]
 
 
-def _measured(attempt: Attempt) -> list[dict[str, Any]]:
-    return [figure for figure in attempt.figures if figure.keys() - {"missing", "failures"}]
+def _measured(record: Record) -> list[dict[str, Any]]:
+    return [figure for figure in record.figures if figure.keys() - {"missing", "failures"}]
 
 
 def _figures(run: Run) -> list[dict[str, Any]]:
-    return [figure for attempt in run for figure in _measured(attempt)]
+    return [figure for record in run for figure in _measured(record)]
 
 
 def _simulation(run: Run) -> str:
@@ -76,15 +69,16 @@ def _simulation(run: Run) -> str:
 
 
 def _bench(draw: Callable[[list], str], run: Run) -> str:
-    return draw(bench.unpacked([attempt.figures for attempt in run]))
+    return draw(bench.unpacked([record.figures for record in run]))
 
 
 def _against(run: Run) -> str:
     rounds = defaultdict(list)
     for figure in _figures(run):
-        rounds[figure["row"].partition(":")[0]].append(figure["ratio"])
-    rows = [[row.what, str(Ratio.of_rounds(rounds[row.measure]))] for row in HEADLINES]
-    return markdown(["", "rate, as a ratio to the previous release's"], rows)
+        rounds[figure["row"].partition(":")[0], figure["build"]].append(figure["ratio"])
+    builds = list(dict.fromkeys(build for _, build in rounds))
+    rows = [[row.what, *(str(Ratio.of_rounds(rounds[row.measure, build])) for build in builds)] for row in HEADLINES]
+    return markdown(["rate, as a ratio to the previous release's", *(f"{build} build" for build in builds)], rows)
 
 
 def _storms(run: Run) -> str:
@@ -178,58 +172,36 @@ SUMMARY = [
 ]
 
 
-def attempts_of(name: str, records: Records) -> list[list[Attempt]]:
-    """Return each job's attempts with figures, on the last code that it has measured."""
-    of_jobs = []
-    for job in JOBS:
-        if job.is_named(name):
-            attempts = [attempt for attempt in records.of(job.name) if attempt.has_verdict and _measured(attempt)]
-            of_jobs.append([attempt for attempt in attempts if attempt.code == attempts[-1].code])
-    return of_jobs
-
-
 def run_of(name: str, records: Records) -> Run:
-    """Return the attempt of each job that its tables show, or none at all if a job lacks figures."""
-    of_jobs = attempts_of(name, records)
-    return [attempts[0 if _shows_first(name) else -1] for attempts in of_jobs] if all(of_jobs) else []
+    """Return the records of these jobs, or none at all unless each has figures, and all are of one release."""
+    run = [records.get(job.name) for job in JOBS if job.is_named(name)]
+    is_whole = all(record and _measured(record) for record in run)
+    return run if is_whole and len({record.release for record in run}) == 1 else []
 
 
-def _shows_first(name: str) -> bool:
-    return name.partition("-")[0] in BY_FIRST_ATTEMPT
+def _build(run: Run) -> str:
+    release = run[0].release
+    return f"a development build of {release}" if release == RELEASE != VERSION else f"release {release}"
 
 
-def _build(run: Run, records: Records) -> str:
-    release = records.folder.name
-    if release == RELEASE != VERSION:
-        return f"a development build of {release}"
-    # An earlier release's code is that of its last job.
-    code = code_hash(ROOT) if release == RELEASE else records.all()[-1].code
-    is_current = all(attempt.code == code for attempt in run)
-    return f"release {release}" if is_current else f"release {release} before its last fixes"
-
-
-def _caption(run: Run, records: Records, source: str) -> str:
-    machines = " and ".join(sorted({attempt.machine for attempt in run}))
-    return f"Measured on {_build(run, records)}, by {source} on {machines}."
+def _machines(run: Run) -> str:
+    return " and ".join(sorted({record.machine for record in run}))
 
 
 def _drawn(table: Table, records: Records) -> str:
     run = run_of(table.jobs, records)
     if not run:
         return ""
-    source = f"`make evidence JOBS={table.jobs}`"
-    if any(len(attempts) > 1 for attempts in attempts_of(table.jobs, records)):
-        source = f"the {'first' if _shows_first(table.jobs) else 'last'} run of {source}"
-    return f"{table.draw(run)}\n\n{_caption(run, records, source)}"
+    return f"{table.draw(run)}\n\nMeasured on {_build(run)}, by `make evidence JOBS={table.jobs}` on {_machines(run)}."
 
 
 def _summary(records: Records) -> str:
     runs = {jobs: run_of(jobs, records) for _, jobs, _ in SUMMARY}
     if not all(runs.values()):
         return ""
-    table = markdown(["check", "result"], [[check, result(runs[jobs])] for check, jobs, result in SUMMARY])
-    caption = _caption([attempt for run in runs.values() for attempt in run], records, "`make evidence`")
-    return f"{table}\n\n{caption}\nOther projects' suites show their first run, and our own checks their last."
+    rows = [[check, result(runs[jobs]), _build(runs[jobs])] for check, jobs, result in SUMMARY]
+    machines = _machines([record for run in runs.values() for record in run])
+    return f"{markdown(['check', 'result', 'measured on'], rows)}\n\nMeasured by `make evidence` on {machines}."
 
 
 def publish(records: Records) -> None:
@@ -247,5 +219,5 @@ def publish(records: Records) -> None:
 
     run = run_of("differential", records)
     if run:
-        differential.publish([figure | {"build": _build(run, records)} for figure in _figures(run)])
+        differential.publish([figure | {"build": _build(run)} for figure in _figures(run)])
     print(f"{'written' if run else 'lacks records'}: {differential.RESULTS.name}")

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.evidence import tables
-from tests.evidence.jobs import APART, JOBS
+from tests.evidence.job import planned_minutes
+from tests.evidence.jobs import APART, JOBS, OTHER_JOBS, RELEASE_JOBS
 from tests.evidence.outside_ci import left_by_ci
-from tests.evidence.records import FAILED, PASSED, RELEASE, Attempt, Records
+from tests.evidence.records import FOLDER, PASSED, Record, elapsed_seconds, read
 from tests.evidence.rows import counts
 from tests.jepsen import engine, probe
 from tests.support.builds import ROOT
@@ -61,7 +62,7 @@ def test_every_test_file_is_in_all_parts_of_one_job():
         return {file for file in parts if f"{file}/".startswith(prefixes)}
 
     parts = {str(path.relative_to(ROOT)): [] for path in ROOT.glob("tests/**/test_*.py")}
-    for job in JOBS:
+    for job in RELEASE_JOBS:
         if job.is_named("tests"):
             assert set(re.findall(r"--deselect=(\S+)", job.command)) <= set(APART)
             given = [word for word in shlex.split(job.command) if word.startswith("tests/")]
@@ -76,12 +77,24 @@ def test_every_test_file_is_in_all_parts_of_one_job():
 def test_deselected_test_has_a_job_of_its_own(test):
     file, function = test.split("::")
     assert (ROOT / file).read_text().count(f"def {function}") == 1
-    assert sum(test in job.command for job in JOBS if job.is_named("extra")) == 1
+    assert sum(test in job.command for job in RELEASE_JOBS if not job.is_named("tests")) == 1
 
 
 def test_each_name_selects_one_job_and_each_table_has_jobs():
     assert all(sum(other.is_named(job.name) for other in JOBS) == 1 for job in JOBS)
     assert all(any(job.is_named(table.jobs) for job in JOBS) for table in tables.TABLES)
+
+
+def test_jobs_of_a_release_take_at_most_five_hours_on_two_cores():
+    assert planned_minutes(RELEASE_JOBS, slots=3) <= 5 * 60
+
+
+def test_only_the_other_jobs_name_the_code_that_they_exercise():
+    assert [job for job in JOBS if job.exercises] == OTHER_JOBS
+
+
+def test_each_record_belongs_to_a_job():
+    assert read(FOLDER).keys() <= {job.name for job in JOBS}
 
 
 def test_matrix_needs_an_engine_and_builds_its_own_base_image(tmp_path, monkeypatch):
@@ -104,44 +117,36 @@ def test_each_table_has_its_place_in_the_manual():
         assert "new figures" in filled(ROOT / page, place, "new figures")
 
 
-def attempt(job, table, *cells, began="now"):
-    return Attempt(
-        job, began, "code", None, "a machine", PASSED, figures=[{"table": table, "labels": [], "cells": cells}]
-    )
+def record(job, table, *cells, release="0.1.0"):
+    figures = [{"table": table, "labels": [], "cells": cells}]
+    return Record(job, release, "code", "a machine", "now", None, PASSED, figures=figures)
+
+
+def test_elapsed_time_counts_neither_pauses_nor_overlaps():
+    spans = [("20270102T090000", 60), ("20270101T235900", 600), ("20270102T000000", 60), ("20270102T000800", 120)]
+    assert elapsed_seconds(Record("job", "", "", "", began, None, seconds=seconds) for began, seconds in spans) == 720
 
 
 def test_counts_of_the_jobs_are_added():
-    assert counts("t", "run | passed", [attempt("a", "t", 10, 8), attempt("b", "t", 10, 9)]).endswith("\n| 20 | 17 |")
+    assert counts("t", "run | passed", [record("a", "t", 10, 8), record("b", "t", 10, 9)]).endswith("\n| 20 | 17 |")
 
 
-@pytest.mark.parametrize("passed", [(8, 10), (10, 8)])
-@pytest.mark.parametrize(("job", "shown", "word"), [("suite-h2spec", 0, "first"), ("soak", 1, "last")])
-def test_table_shows_one_run_whatever_its_result_and_says_which(tmp_path, monkeypatch, job, shown, word, passed):
-    monkeypatch.setattr(tables, "ROOT", tmp_path)
-    monkeypatch.setattr(tables, "TABLES", [tables.Table(tables.DETAILS, "t", job, lambda run: counts("t", "n", run))])
-    records = Records(tmp_path / "0.1.0")
-    for number, count in enumerate(passed):
-        records.save(attempt(job, "t", count, began=str(number)))
-    tables.publish(records)
-    expected = f"| {passed[shown]} |\n\nMeasured on release 0.1.0, by the {word} run of `make evidence JOBS={job}`"
-    assert expected in (tmp_path / tables.DETAILS).read_text()
+def test_name_of_a_failure_is_no_figure_for_a_table():
+    failure = Record("soak", "0.1.0", "code", "a machine", "now", None, figures=[{"failures": ["memory"]}])
+    assert tables.run_of("soak", {"soak": failure}) == []
 
 
-def test_name_of_a_failure_is_no_figure_for_a_table(tmp_path):
-    records = Records(tmp_path)
-    records.save(Attempt("soak", "now", "code", None, "a machine", FAILED, figures=[{"failures": ["memory"]}]))
-    assert tables.run_of("soak", records) == []
-
-
-def test_table_stays_until_each_of_its_jobs_has_figures(tmp_path, monkeypatch):
+def test_table_stays_until_all_its_jobs_have_figures_of_one_release(tmp_path, monkeypatch):
     monkeypatch.setattr(tables, "ROOT", tmp_path)
     page = tmp_path / tables.SIMULATION
     page.parent.mkdir(parents=True)
-    page.write_text("<!-- mutants -->\nold\n<!-- /mutants -->\n")
-    records = Records(tmp_path / RELEASE)
-    jobs = [job for job in JOBS if job.is_named("mutants")]
-    for job in jobs:
-        assert "old" in page.read_text()
-        records.save(attempt(job.name, "mutants", 2, 1))
-        tables.publish(records)
-    assert f"| {2 * len(jobs)} | {len(jobs)} |" in page.read_text()
+    page.write_text("<!-- mutants -->\nnone\n<!-- /mutants -->\n")
+    names = [job.name for job in JOBS if job.is_named("mutants")]
+    records = {}
+    for release, count in ("0.1.0", 2), ("0.2.0", 3):
+        before = page.read_text()
+        for name in names:
+            assert page.read_text() == before
+            records[name] = record(name, "mutants", count, 1, release=release)
+            tables.publish(records)
+        assert f"| {count * len(names)} | {len(names)} |\n\nMeasured on release {release}," in page.read_text()

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from tests.evidence import cases
 from tests.jepsen import availability
 from tests.promises.__main__ import note_outcomes
 from tests.promises.results import Result
@@ -37,25 +36,3 @@ def test_skipped_promise_is_missing_unless_it_does_not_apply(noted):
         [Result("a", "passed"), Result("b[1]", "skipped", "no mvn"), Result("c", "skipped", "not applicable: etcd")]
     )
     assert noted("missing") == ["b"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("here", "there", "code", "wrong", "missing"),
-    [
-        ("WRONG", "right", 1, [["a/b"]], []),
-        ("skipped", "right", 0, [], []),
-        ("skipped", "WRONG", 1, [["a/b"]], []),
-        ("skipped", "skipped", 0, [], ["a/b"]),
-    ],
-)
-def test_only_skipped_cases_run_in_the_other_environment(tmp_path, noted, here, there, code, wrong, missing):
-    program = tmp_path / "run"
-    program.write_text(f"""#!/bin/sh
-        if [ "$BIN $1" = "other a/b" ]; then echo "{there} a/b: why"; [ {there} = right ]
-        else echo "right a/a: why"; echo "{here} a/b: why"; [ {here} != WRONG ]; fi
-    """)
-    program.chmod(0o755)
-    assert cases.main("other", str(program), "a") == code
-    assert noted("failures") == wrong
-    assert noted("missing") == missing

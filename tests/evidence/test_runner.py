@@ -10,7 +10,7 @@ import pytest
 
 from tests.evidence import cli
 from tests.evidence.job import Job
-from tests.evidence.records import Records, code_hash
+from tests.evidence.records import code_hash, read
 from tests.support.builds import ROOT
 from tests.support.processes import has_exited
 from tests.support.waiting import wait_for
@@ -40,8 +40,14 @@ def evidence(root, jobs, *arguments):
     return cli.main(list(arguments), jobs, root, root / "records", print)
 
 
-def attempts(root):
-    return Records(root / "records").all()
+def results(root):
+    return {job: record.result for job, record in read(root / "records").items()}
+
+
+def commit(root):
+    identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
+    for words in ["init"], ["add", "records"], [*identity, "commit", "--no-gpg-sign", "--message=Record a failure"]:
+        subprocess.run(["git", *words], cwd=root, capture_output=True, check=True)
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
@@ -49,8 +55,8 @@ def test_killed_run_leaves_no_process_and_resumes_in_another_checkout(root, numb
     # This server is an orphan with a session of its own, and ignores SIGINT.
     server = "(setsid sh -c 'echo $$ >new; mv new pid; exec sleep 600' &)"
     jobs = [
-        Job("first", 1, "true", is_alone=True),
-        Job("second", 1, f"test -e go || {{ {server}; sleep 600; }} # {{seed}}", is_alone=True),
+        Job("first", 1, "test ! -e go", is_alone=True),
+        Job("second", 1, f"echo {{seed}} >>seeds; test -e go || {{ {server}; sleep 600; }}", is_alone=True),
     ]
     with subprocess.Popen([sys.executable, "-c", PROGRAM.format(jobs=jobs, grace=0), root], cwd=ROOT) as runner:
         try:
@@ -60,19 +66,16 @@ def test_killed_run_leaves_no_process_and_resumes_in_another_checkout(root, numb
             runner.send_signal(number)
     assert int((root / "pid").read_text()) in [process.pid for process in processes]
     wait_for(lambda: all(has_exited(process.pid) for process in processes), "all processes have exited", 120)
-    assert evidence(root, jobs, "--check") == 1
+    assert results(root) == {"first": "passed"}
 
     other = shutil.copytree(root, root.with_name("other"), ignore=shutil.ignore_patterns("build"))
     (other / "go").touch()
     assert evidence(other, jobs) == 0
-    first, stopped, resumed = attempts(other)
-    assert [first.result, stopped.result, resumed.result] == ["passed", "interrupted", "passed"]
-    assert stopped.seed == resumed.seed is not None
+    assert (other / "seeds").read_text().split() == 2 * [str(read(other / "records")["second"].seed)]
     assert str(root.parent) not in (other / "records/second.jsonl").read_text()
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-def test_interruption_does_not_hide_a_failure(root, number):
+def test_interruption_does_not_hide_a_failure(root):
     # Like the simulator, this job reports while it cleans up. Its last line is cut off.
     report = r"""report() { printf '{"failures": ["seed 7"]}\n{"se' >$EVIDENCE_FIGURES; exit; }"""
     search = "trap report INT; touch began; until test -e go; do sleep 0.05 || true; done"
@@ -81,129 +84,98 @@ def test_interruption_does_not_hide_a_failure(root, number):
         try:
             wait_for((root / "began").exists, "the job runs", 120)
         finally:
-            runner.send_signal(number)
-    if number == signal.SIGKILL:
-        evidence(root, [])
-    [failure] = attempts(root)
-    assert (failure.result, failure.failures) == ("failed", ["seed 7"])
-
+            runner.terminate()
     (root / "go").touch()
     assert evidence(root, jobs) == 1
-    (root / "records/failures.toml").write_text(f'accepted."{failure.id}" = "It is rare."')
-    assert evidence(root, jobs, "--check") == 1  # the rest of the job has yet to run
-    assert evidence(root, jobs) == 0
+    assert read(root / "records")["search"].failures == ["seed 7"]
 
 
 def test_failure_is_recorded_before_its_job_ends(root):
-    jobs = [Job("search", 1, """echo '{"failures": ["seed 7"]}' >$EVIDENCE_FIGURES; test -e go || sleep 600""")]
+    jobs = [Job("search", 1, """echo '{"failures": ["seed 7"]}' >$EVIDENCE_FIGURES; sleep 600""")]
     with subprocess.Popen([sys.executable, "-c", PROGRAM.format(jobs=jobs, grace=0), root], cwd=ROOT) as runner:
         try:
-            wait_for(lambda: any(attempt.failures for attempt in attempts(root)), "the failure is recorded", 120)
+            wait_for(lambda: results(root) == {"search": "failed"}, "the failure is recorded", 120)
         finally:
             runner.kill()
-    other = shutil.copytree(root, root.with_name("other"), ignore=shutil.ignore_patterns("build"))
-    assert evidence(other, jobs, "--list") == 0
-    assert evidence(other, [Job("search", 1, "true")], "--again") == 1
-    assert [attempt.result for attempt in attempts(other)] == ["failed", "passed"]
+    assert evidence(root, [Job("search", 1, "true")]) == 1
 
 
 def test_job_fails_with_any_command_of_its_pipe(root):
     assert evidence(root, [Job("pipe", 1, "false | cat")]) == 1
 
 
-@pytest.mark.parametrize(("name", "text"), [("sim.jsonl", '{"job": "si'), ("failures.toml", "sim@1 = 2")])
-def test_corrupt_record_is_named(root, name, text):
+def test_corrupt_record_is_named(root):
     (root / "records").mkdir()
-    (root / "records" / name).write_text(text)
-    with pytest.raises(SystemExit, match=f"{name}.*line 1"):
+    (root / "records/sim.jsonl").write_text('{"job": "si')
+    with pytest.raises(SystemExit, match=r"sim\.jsonl, line 1"):
         evidence(root, [], "--check")
 
 
-def test_neither_a_later_pass_nor_new_code_hides_a_failure(root, capsys):
-    jobs = [Job("planted", 1, "test -e fixed")]
-    assert evidence(root, jobs) == 1
-    (root / "fixed").touch()
-    assert evidence(root, jobs) == 1
-    [failure] = attempts(root)
-    assert evidence(root, jobs, "--again") == 1
+@pytest.mark.parametrize(("fix", "arguments"), [("kvstore/fix.py", []), ("test_fix.py", ["planted", "--again"])])
+def test_failed_job_runs_again_only_on_new_code_or_request_and_once_git_has_the_failure(root, capsys, fix, arguments):
+    jobs = [Job("planted", 1, f"echo {{seed}} >>seeds; test -e {fix}")]
+    assert evidence(root, jobs) == evidence(root, jobs) == 1
+    (root / fix).touch()
+    assert evidence(root, jobs, *arguments) == 1
+    assert "commit the failed record of planted" in capsys.readouterr().out
+    commit(root)
+    assert evidence(root, jobs, *arguments) == 0
+    failed, passed = (root / "seeds").read_text().split()
+    assert failed == passed
+
+
+def test_each_release_and_each_job_has_other_seeds(root, monkeypatch):
+    jobs = [Job(name, 1, "echo {seed} >>seeds") for name in ("sim-1", "sim-2")]
+    assert evidence(root, jobs) == 0
+    monkeypatch.setattr("tests.evidence.runner.RELEASE", "99.0.0")
+    assert evidence(root, jobs, "sim", "--again") == 0
+    assert len(set((root / "seeds").read_text().split())) == 4
+
+
+def test_other_job_runs_only_by_name_and_its_failure_counts_for_its_release(root, monkeypatch):
+    jobs = [Job("tests", 1, "true"), Job("soak", 1, "false", exercises="the memory")]
+    assert evidence(root, jobs) == 0
+    assert evidence(root, jobs, "soak") == 1
     (root / "kvstore/fix.py").touch()
     assert evidence(root, jobs) == 1
-    assert [attempt.result for attempt in attempts(root)] == ["failed", "passed", "passed"]
-    assert evidence(root, jobs, "--check") == evidence(root, [], "--check") == 1
-
-    (root / "records/failures.toml").write_text(f'resolved."{failure.id}" = "A file was missing."')
-    capsys.readouterr()
+    assert results(root) == {"tests": "passed", "soak": "failed"}
+    monkeypatch.setattr(cli, "RELEASE", "99.0.0")
     assert evidence(root, jobs, "--check") == 0
-    assert f"failed: {failure.id}" in capsys.readouterr().out
 
 
-def test_earlier_pass_does_not_count_after_a_failure(root):
-    jobs = [Job("flaky", 1, "test ! -e fault")]
-    assert evidence(root, jobs) == 0
-    (root / "fault").touch()
-    assert evidence(root, jobs, "--again") == 1
-    (root / "records/failures.toml").write_text(f'resolved."{attempts(root)[-1].id}" = "The test was wrong."')
-    assert evidence(root, jobs, "--check") == 1
-
-    (root / "fault").unlink()
-    assert evidence(root, jobs) == 0
-
-
-def test_earlier_pass_does_not_count_after_a_repeat_that_did_not_run(root):
-    jobs = [Job("image", 1, "true", setup="test ! -e offline")]
-    assert evidence(root, jobs) == 0
-    (root / "offline").touch()
-    assert evidence(root, jobs, "--again") == evidence(root, jobs, "--check") == 1
-
-
-def test_accepted_failure_does_not_excuse_a_later_one(root):
-    jobs = [Job("cases", 1, "false")]
-    assert evidence(root, jobs) == evidence(root, jobs, "--again") == 1
-    known, new = attempts(root)
-    (root / "records/failures.toml").write_text(
-        f'accepted."{known.id}" = "It is known."\nresolved."{new.id}" = "Fixed."'
-    )
-    assert evidence(root, jobs, "--check") == 1
-
-
-def test_job_that_hangs_fails_and_needs_a_pass_unless_that_is_accepted(root, monkeypatch):
+def test_job_that_hangs_fails(root, monkeypatch):
     monkeypatch.setattr(Job, "seconds_max", 0)
     monkeypatch.setattr("tests.evidence.runner.GRACE_SECONDS", 0)
-    jobs = [Job("hang", 1, "sleep 600")]
-    assert evidence(root, jobs) == 1
-    [failure] = attempts(root)
+    assert evidence(root, [Job("hang", 1, "sleep 600")]) == 1
+    failure = read(root / "records")["hang"]
     assert (failure.result, failure.detail) == ("failed", "timed out")
-    for table, code in ("resolved", 1), ("accepted", 0):
-        (root / "records/failures.toml").write_text(f'{table}."{failure.id}" = "It sleeps."')
-        assert evidence(root, jobs, "--check") == code
 
 
-def test_check_names_what_is_missing_not_run_or_of_other_code(root, capsys):
+def test_check_names_the_jobs_without_a_verdict_on_this_code(root, capsys):
     jobs = [
         Job("a-program", 1, "true", needs=("no-such-program",)),
         Job("a-setup", 1, "true", setup="false"),
         Job("a-skip", 1, """echo '{"missing": "a test"}' >$EVIDENCE_FIGURES"""),
+        Job("a-whole", 1, "true"),
         Job("ab", 1, "true"),
         Job("edit", 1, "touch kvstore/new.py"),
     ]
     assert evidence(root, jobs, "edit") == evidence(root, jobs, "a") == 1
-    assert "needs no-such-program (no such program)" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert all(why in output for why in ("no-such-program (no such program)", "`false` failed", "left out a test"))
     assert evidence(root, jobs, "--check") == 1
-    assert capsys.readouterr().out.splitlines()[:-1] == [
-        "not run: a-program: needs no-such-program",
-        "not run: a-setup: `false` failed",
-        "not run: a-skip: left out a test",
-        "missing: ab",
-        "of other code: edit",
+    assert capsys.readouterr().out.splitlines() == [
+        "missing: a-program a-setup a-skip ab edit",
+        f"1 of 6 jobs have run on code {code_hash(root)}, in 0 h 0 min; failures: 0",
     ]
 
 
 def test_jobs_share_the_machine_unless_they_need_it_alone(root):
     meet = "touch {0}; until test -e {1}; do sleep 0.05; done; touch {0}.done"
     jobs = [
-        Job("alone", 1, "test -e a.done -a -e b.done", is_alone=True),
         Job("a", 1, meet.format("a", "b")),
         Job("b", 1, meet.format("b", "a")),
+        Job("alone", 1, "test -e a.done -a -e b.done", is_alone=True),
     ]
     assert evidence(root, jobs, "--slots=3") == 0
 

@@ -16,6 +16,11 @@ def releases() -> dict[str, str]:
     return dict(ROW.findall(PAGE.read_text()))
 
 
+def previous_commit() -> str:
+    """Return the commit of the newest release before this version, as the table has it."""
+    return next(commit for release, commit in releases().items() if release != VERSION)
+
+
 def previous_release() -> str:
-    """Return the full commit ID of the newest release before this version. Raises OSError in a shallow clone."""
-    return commit_of(next(commit for release, commit in releases().items() if release != VERSION))
+    """Return the full commit ID of the previous release. Raises OSError in a shallow clone."""
+    return commit_of(previous_commit())

@@ -1,4 +1,4 @@
-"""A busy cluster of 446ef5fa is upgraded under a hold and rolled back, and then upgraded for good. Nothing is lost."""
+"""A busy cluster of the previous release is upgraded under a hold, rolled back, and upgraded for good, without loss."""
 
 import asyncio
 import time
@@ -11,11 +11,12 @@ from kvstore.mvcc import schema
 from kvstore.tasks import App, current
 from kvstore.tasks import workflows as wf
 from tests.e2e.upgrades.clusters import check_all_alike, old_cluster
+from tests.e2e.upgrades.load import Load
 from tests.kvstore.tasks.workers import working
+from tests.support.releases import previous_commit
 from tests.support.waiting import until
 
 HELD = ["env", "KVSTORE_HOLD_FEATURE_LEVEL=true"]
-OLD_LEVEL = 9
 SERVING_SECONDS = 60
 KINDS = ("task", "first step", "second step", "message")
 
@@ -73,15 +74,19 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
         """Completed messages expire after a minute, which would change the state while the members stop."""
         return not ((await client.tasks.find(prefix="mail/"))[0] or (await client.leases()).ids)
 
-    with old_cluster(make_cluster, "446ef5fa") as cluster:
+    with old_cluster(make_cluster, previous_commit()) as cluster:
         old = cluster.members[0].wrapper
         async with App(cluster.endpoints, timeout=60, dial_timeout=60, task_defaults={"retries": 100}) as app:
             client = app.client
             task = app.task(note)
             run = app.workflow(order)
+            old_level = await client.feature_level()
+            load = Load(client)
             async with working(app), asyncio.TaskGroup() as group:
                 producer = group.create_task(produce())
                 consumer = group.create_task(consume())
+                writer = group.create_task(load.write())
+                watcher = group.create_task(load.follow())
                 await roll(HELD, "upgraded under the hold")
                 end = time.monotonic() + SERVING_SECONDS
                 await until(lambda: time.monotonic() > end, timeout=2 * SERVING_SECONDS)
@@ -90,10 +95,13 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
                 await roll(old, "rolled back")
                 await roll(HELD, "upgraded again")
                 await roll([], "hold lifted")
-                assert await client.feature_level() == OLD_LEVEL
+                assert await client.feature_level() == old_level
                 await client.raise_feature_level()
                 await roll([], "raised")
                 is_ordering = False
+                writer.cancel()
+                await load.check()
+                watcher.cancel()
                 await producer
                 await until(has_finished, timeout=300)
                 consumer.cancel()
