@@ -11,7 +11,7 @@ from tests.compat.conformance.differential.servers import REFERENCES
 from tests.compat.suites.modules import ETCD
 from tests.evidence.job import Job
 from tests.fuzz.guided.targets import NAMES as PARSERS
-from tests.jepsen.plan import SIZES
+from tests.jepsen.plan import KEY_WORKLOAD, SIZES
 from tests.jepsen.sick.faults import FAULTS as SICKNESSES
 from tests.jepsen.workloads import WORKLOADS
 from tests.support.releases import previous_commit
@@ -79,10 +79,10 @@ def after_change_of(code: str, *jobs: Job) -> list[Job]:
     return [replace(job, exercises=code) for job in jobs]
 
 
-def matrix(members: int) -> list[Job]:
-    command = f"COMPILE_KVSTORE=1 python -m tests.jepsen.matrix --backend=docker --members={members}"
-    command += " --workloads={} --seed={seed}"
-    return each(WORKLOADS, alone(f"matrix-{members}", 3, command, *IN_DOCKER, setup="make docker-base"))
+def matrix(workload: str) -> Job:
+    runs = 1 + len(SIZES) if workload == KEY_WORKLOAD else 1
+    command = f"COMPILE_KVSTORE=1 python -m tests.jepsen.matrix --backend=docker --workloads={workload} --seed={{seed}}"
+    return alone(f"matrix-{workload}", 2.25 * runs, command, *IN_DOCKER, setup="make docker-base")
 
 
 def with_etcd(name: str, minutes: float, command: str, *needs: str) -> Job:
@@ -150,7 +150,7 @@ RELEASE_JOBS = [
     Job("extra-crash-points", 3, f"{ALL_CASES} {CRASH_POINTS}"),
     Job("extra-interruptions", 3, f"{ALL_CASES} tests/e2e/network/test_interruptions.py"),
     *parts(12, Job("mutants", 6, f"{PYTHON} tests.sim.mutants")),
-    *(job for members in SIZES for job in matrix(members)),
+    *map(matrix, WORKLOADS),
     *each(REFERENCES, alone("differential-failures", 2.5, SCENARIOS)),
     *pytest_jobs("jepsen"),
     alone("clone-run", 0.5, "python -m tests.evidence.clone make run"),

@@ -32,7 +32,10 @@ def run(out: Path, seconds: float, stop: threading.Event | None = None, **flags:
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
     command = [sys.executable, "-m", "tests.jepsen", f"--time={seconds:.0f}", f"--out={out}"]
-    command += [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
+    for name, value in flags.items():
+        option = f"--{name.replace('_', '-')}"
+        if value is not False:
+            command.append(option if value is True else f"{option}={value}")
     with (out / "verdicts.txt").open("w") as said:
         # Use a new session. Otherwise Ctrl-C would signal the run twice, and the second signal would abort its cleanup.
         process = subprocess.Popen(command, stdout=said, stderr=said, cwd=ROOT, start_new_session=True)

@@ -33,7 +33,7 @@ from tests.jepsen.guard import ROOT
 from tests.jepsen.plan import EVERYTHING, SIZES, Job, plan
 from tests.jepsen.probe import probe
 from tests.jepsen.report import TOGETHER, quantiles
-from tests.jepsen.run import possible, too_small
+from tests.jepsen.run import possible
 from tests.jepsen.verdicts import FAIL, RESUMED_SECONDS, UNDECIDED
 from tests.jepsen.workloads import WORKLOADS
 from tests.support.figures import note, note_failure, note_missing
@@ -58,6 +58,7 @@ class Cell:
     seed: int
     seconds: float  # the planned time under faults
     members: int
+    cluster_key: bool
     backend: str
     operations: dict[str, int]
     gaps: dict[str, list[float]]  # seconds without an acknowledged write, by kind of fault
@@ -69,7 +70,7 @@ class Cell:
 
     @property
     def job(self) -> Job:
-        return Job(self.workload, self.nemesis, self.seed, self.seconds, self.members)
+        return Job(self.workload, self.nemesis, self.seed, self.seconds, self.members, self.cluster_key)
 
     @property
     def is_violation(self) -> bool:
@@ -119,12 +120,16 @@ def workload_table(cells: list[Cell]) -> list[str]:
         row(["workload", "members", "runs", "faults", "operations", "violations", "unchecked"]),
         row(["---", *["---:"] * 6]),
     ]
-    for members in sorted({cell.members for cell in cells}):
-        for workload in WORKLOADS:
-            its = [cell for cell in cells if (cell.workload, cell.members) == (workload, members)]
-            rows.append(row([f"`{workload}`", str(members), *_sums(its)]))
+    for kind in dict.fromkeys((cell.workload, cell.members, cell.cluster_key) for cell in cells):
+        its = [cell for cell in cells if (cell.workload, cell.members, cell.cluster_key) == kind]
+        workload, members, _ = kind
+        rows.append(row([f"`{workload}`{_with_key(its[0].job)}", str(members), *_sums(its)]))
     rows.append(row(["all", "", *_sums(cells)]))
     return rows
+
+
+def _with_key(job: Job) -> str:
+    return " with a cluster key" if job.cluster_key else ""
 
 
 def _sums(cells: list[Cell]) -> list[str]:
@@ -165,17 +170,16 @@ def summary(cells: list[Cell]) -> list[str]:
 
 
 def _shortcomings(cells: list[Cell]) -> list[str]:
-    """List the runs that did not pass, and the faults that each cluster size could have had but did not."""
+    """List the runs that did not pass, and the faults that no run has injected."""
     lines = [
-        f"- {cell.workload}, {cell.members} members, {cell.nemesis}, seed {cell.seed}: {', '.join(cell.failed)}"
+        f"- {cell.workload}{_with_key(cell.job)}, {cell.members} members, {cell.nemesis}, seed {cell.seed}: "
+        + ", ".join(cell.failed)
         for cell in cells
         if cell.failed
     ]
-    for members in SIZES:
-        injected = {name for cell in cells if cell.members == members for name in cell.injected}
-        never = [f"`{name}`" for name in FAULTS if name not in {*injected, *too_small(FAULTS, members)}]
-        if never:
-            lines.append(f"- Not injected with {members} members: {', '.join(never) if injected else 'any fault'}.")
+    injected = {name for cell in cells for name in cell.injected}
+    if never := [f"`{name}`" for name in FAULTS if name not in injected]:
+        lines.append(f"- Not injected: {', '.join(never) if injected else 'any fault'}.")
     return [*lines, ""] if lines else []
 
 
@@ -234,7 +238,7 @@ class Matrix:
                     waiting = [job for job in self.left if job not in running.values()]
                     if self.lost < LOST_MAX:
                         for job in waiting[: self.at_once - len(running)]:
-                            print(f"{_name(job)} {job.nemesis}", flush=True)
+                            print(f"{time.strftime('%X')} {_name(job)} {job.nemesis}", flush=True)
                             running[threads.submit(self._run_one, job, self.flags(job), stop)] = job
                     if not running:
                         return
@@ -251,6 +255,7 @@ class Matrix:
             "nemesis": job.nemesis,
             "seed": job.seed,
             "members": job.members,
+            "cluster_key": job.cluster_key,
             "backend": self.backend,
             "turns": 0 if job.nemesis == EVERYTHING else TURNS,
             "tested": ",".join(tested),
@@ -304,7 +309,7 @@ class Matrix:
 
 
 def _name(job: Job) -> str:
-    return f"{time.strftime('%H:%M:%S')} {job.workload:<10} {job.members} members, seed {job.seed:<3}"
+    return f"{job.workload:<10} {job.members} members{_with_key(job)}, seed {job.seed:<3}"
 
 
 def build_image() -> bool:
@@ -330,7 +335,7 @@ def main(arguments: list[str]) -> int:
     for name, why in skipped.items():
         print(f"SKIPPED   {name:<20} {why}")
         note_missing(name)
-    # The release decides which workload gets which fault, so that parts with different seeds add up to all faults.
+    # The release decides each workload's size and faults, so that parts with different seeds add up to all faults.
     planned = plan(list(WORKLOADS), nemeses, crc32(RELEASE.encode()), is_long=given.long)
     jobs = [job._replace(seed=seed) for seed, job in enumerate(planned, given.seed)]
     jobs = [job for job in jobs if job.workload in given.workloads.split(",") and given.members in {None, job.members}]
@@ -338,7 +343,7 @@ def main(arguments: list[str]) -> int:
     print(f"seed {given.seed}, {matrix.build} build; {matrix.progress}", flush=True)
     if given.list:
         for job in matrix.left:
-            print(f"{job.workload:<10} {job.members} members, seed {job.seed:<3} {job.seconds:.0f} s  {job.nemesis}")
+            print(f"{_name(job)} {job.seconds:.0f} s  {job.nemesis}")
         return 0
     try:
         if backend == "docker" and matrix.left and not build_image():

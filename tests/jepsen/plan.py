@@ -1,13 +1,14 @@
 """The runs of the matrix, which combines faults with workloads.
 
-For each cluster size, the seed assigns the faults to the workloads, and no fault gets the same workload twice. The
-short plan has one run for each size and workload, with all the faults assigned there. The long plan has a separate run
-for each of those faults, and then runs every workload under all faults at random.
+The short plan has one run for each workload, and the seed decides its cluster size and its share of the faults. The
+long plan shares out all faults for each size, has a separate run for each fault, and then runs every workload under
+all faults at random. Both end with a run of each size that has a cluster key.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import cycle
 from random import Random
 from typing import NamedTuple
 
@@ -19,6 +20,9 @@ RUN_SECONDS, RANDOM_SECONDS = 90.0, 450.0  # minimum durations: a run with assig
 # Faults that a workload is never assigned, because they disable one of its checks. The values are name prefixes.
 UNCHECKED = {"ttl": "clock-", "lock": "clock-speed"}
 ONLY_WITH = {"s-45": "topics"}  # a fault that takes effect with one workload only
+# With a cluster key, these faults make members reconnect, issue new certificates, or check them by a wrong clock.
+KEY_FAULTS = ("isolate-leader", "kill-all", "clock-jump-all", "member-replace", "needs-snapshot", "join")
+KEY_WORKLOAD = "register"  # the only one whose clients take credentials
 
 
 class Job(NamedTuple):
@@ -27,42 +31,39 @@ class Job(NamedTuple):
     seed: int
     seconds: float
     members: int
+    cluster_key: bool = False
 
 
-def deal(workloads: Sequence[str], nemeses: Sequence[str]) -> list[tuple[int, str, list[str]]]:
-    """Distribute the faults over the workloads for each cluster size.
+def deal(runs: Sequence[tuple[int, str]], nemeses: Sequence[str]) -> list[tuple[int, str, list[str]]]:
+    """Distribute the faults over the runs, each of which is a cluster size and a workload.
 
-    Related faults are adjacent in `nemeses`, so they go to different workloads.
+    Related faults are adjacent in `nemeses`, so they go to different runs.
     """
-    hands: list[tuple[int, str, list[str]]] = []
-    pairs: set[tuple[str, str]] = set()
-    for number, members in enumerate(SIZES):
-        dealt: dict[str, list[str]] = {workload: [] for workload in workloads}
-        for at, nemesis in enumerate(nemeses):
-            if members < NEMESES[nemesis].members_min:
-                continue
-            first = (at + number * (1 + at // len(workloads))) % len(workloads)  # varies the assignment between sizes
-            turns = [*workloads[first:], *workloads[:first]]
-            able = [one for one in turns if (one, nemesis) not in pairs and _is_checked(one, nemesis)]
-            workload = ONLY_WITH.get(nemesis) or min(able, key=lambda one: len(dealt[one]))
-            dealt[workload].append(nemesis)
-            pairs.add((workload, nemesis))
-        hands += [(members, workload, hand) for workload, hand in dealt.items() if hand]
-    return hands
+    hands: dict[tuple[int, str], list[str]] = {run: [] for run in runs}
+    for nemesis in nemeses:
+        if able := [hand for run, hand in hands.items() if _can_have(*run, nemesis)]:
+            min(able, key=len).append(nemesis)
+    return [(*run, hand) for run, hand in hands.items() if hand]
 
 
-def _is_checked(workload: str, nemesis: str) -> bool:
-    return workload not in UNCHECKED or not nemesis.startswith(UNCHECKED[workload])
+def _can_have(members: int, workload: str, nemesis: str) -> bool:
+    is_checked = workload not in UNCHECKED or not nemesis.startswith(UNCHECKED[workload])
+    return is_checked and members >= NEMESES[nemesis].members_min and ONLY_WITH.get(nemesis, workload) == workload
 
 
 def plan(workloads: Sequence[str], nemeses: Sequence[str], first_seed: int, *, is_long: bool) -> list[Job]:
-    hands = deal(Random(first_seed).sample(workloads, len(workloads)), nemeses)
+    random = Random(first_seed)
+
+    def hands(sizes: Sequence[int]) -> list[tuple[int, str, list[str]]]:
+        return deal(list(zip(cycle(sizes), random.sample(workloads, len(workloads)))), nemeses)
+
     if is_long:
-        runs = [(workload, nemesis, RUN_SECONDS, members) for members, workload, hand in hands for nemesis in hand]
-        runs += [(workload, EVERYTHING, RANDOM_SECONDS, members) for members in SIZES for workload in workloads]
+        dealt = [hand for members in SIZES for hand in hands([members])]
+        jobs = [Job(workload, name, 0, RUN_SECONDS, members) for members, workload, hand in dealt for name in hand]
+        jobs += [Job(workload, EVERYTHING, 0, RANDOM_SECONDS, members) for members in SIZES for workload in workloads]
     else:
-        runs = [(workload, ",".join(hand), RUN_SECONDS, members) for members, workload, hand in hands]
-    return [
-        Job(workload, nemesis, seed, seconds, members)
-        for seed, (workload, nemesis, seconds, members) in enumerate(runs, first_seed)
-    ]
+        dealt = hands(random.sample(SIZES, len(SIZES)))
+        jobs = [Job(workload, ",".join(hand), 0, RUN_SECONDS, members) for members, workload, hand in dealt]
+    with_key = ",".join(name for name in KEY_FAULTS if name in nemeses)
+    jobs += [Job(KEY_WORKLOAD, with_key, 0, RUN_SECONDS, members, cluster_key=True) for members in SIZES]
+    return [job._replace(seed=seed) for seed, job in enumerate(jobs, first_seed)]

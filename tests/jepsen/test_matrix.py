@@ -1,6 +1,7 @@
 """Tests the plans of the matrix, its tables, and how it treats failures of the harness."""
 
 import threading
+from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -19,18 +20,27 @@ from tests.jepsen.run import too_small
 from tests.jepsen.workloads import WORKLOADS
 
 
-@pytest.mark.parametrize("is_long", [False, True])
-def test_plan_runs_every_workload_and_every_possible_fault_with_each_size(is_long: bool) -> None:
-    jobs = [job for job in plan(list(WORKLOADS), list(FAULTS), 1, is_long=is_long) if job.nemesis != EVERYTHING]
-    for members in SIZES:
-        its = [job for job in jobs if job.members == members]
-        names = [name for job in its for name in job.nemesis.split(",")]
-        assert sorted(names) == sorted(FAULTS.keys() - too_small(FAULTS, members).keys())
-        assert {job.workload for job in its} == set(WORKLOADS)
-    pairs = [(job.workload, name) for job in jobs for name in job.nemesis.split(",")]
-    assert len(set(pairs)) == len(pairs)
-    assert all(sum(one == workload for one, _ in pairs) >= 8 for workload in WORKLOADS)
-    assert not [name for workload, name in pairs if workload == "ttl" and name.startswith("clock-")]
+@pytest.mark.parametrize("seed", range(10))
+def test_short_plan_has_each_workload_and_each_fault_once_and_a_cluster_key_with_each_size(seed: int) -> None:
+    jobs = plan(list(WORKLOADS), list(FAULTS), seed, is_long=False)
+    plain = [job for job in jobs if not job.cluster_key]
+    assert sorted(job.workload for job in plain) == sorted(WORKLOADS)
+    assert sorted(name for job in plain for name in job.nemesis.split(",")) == sorted(FAULTS)
+    assert [job.members for job in jobs if job.cluster_key] == list(SIZES)
+    assert Counter(job.members for job in jobs) == dict.fromkeys(SIZES, len(jobs) // len(SIZES))
+    for job in jobs:
+        names = job.nemesis.split(",")
+        assert len(names) >= 4
+        assert not too_small(names, job.members)
+        assert job.workload != "ttl" or "clock-" not in job.nemesis
+
+
+@pytest.mark.parametrize("members", SIZES)
+def test_long_plan_runs_every_workload_and_every_possible_fault_with_each_size(members: int) -> None:
+    jobs = plan(list(WORKLOADS), list(FAULTS), 1, is_long=True)
+    its = [job for job in jobs if job.members == members and job.nemesis != EVERYTHING and not job.cluster_key]
+    assert sorted(job.nemesis for job in its) == sorted(FAULTS.keys() - too_small(FAULTS, members).keys())
+    assert {job.workload for job in its} == set(WORKLOADS)
 
 
 def test_other_seeds_plan_other_pairs():
@@ -39,7 +49,7 @@ def test_other_seeds_plan_other_pairs():
         return {(job.workload, name) for job in jobs for name in job.nemesis.split(",")}
 
     assert pairs(1) == pairs(1)
-    assert len(set().union(*map(pairs, range(30)))) > 0.9 * len(WORKLOADS) * len(FAULTS)
+    assert len(set().union(*map(pairs, range(60)))) > 0.9 * len(WORKLOADS) * len(FAULTS)
 
 
 def cell(job: Job, took: float = 0.0) -> Cell:
@@ -57,15 +67,14 @@ def test_finished_run_counts_only_for_its_size() -> None:
 def test_generated_tables_report_violations_and_outages() -> None:
     good = replace(cell(Job("register", "kill-one", 1, 90.0, 5), 120.0), gaps={"kill-one": [0.1, 1.5]})
     bad = replace(good, workload="set", seed=7, build="plain", gaps={"kill-one": [4.0]}, failed=["set: FAIL"])
-    text = document([good, bad])
+    text = document([good, bad, replace(good, cluster_key=True, gaps={})])
     assert "the compiled build, with `BACKEND=docker`" in text
     assert "| `register` | 5 | 1 | 2 | 10 | 0 | 0 |" in text
     assert "| `set` | 5 | 1 | 1 | 10 | 1 | 0 |" in text
-    assert "| `workflows` | 5 | 0 | 0 | 0 | 0 | 0 |" in text
+    assert "| `register` with a cluster key | 5 | 1 | 0 | 10 | 0 | 0 |" in text
     assert "\n\n- set, 5 members, kill-one, seed 7: set: FAIL\n" in text
-    assert "Not injected with 3 members: any fault." in text
-    assert "Not injected with 5 members: `isolate`, " in text
-    assert "| `kill-one` | register set | 4 | 3 | 1.5 | 4.0 |" in text
+    assert "Not injected: `isolate`, " in text
+    assert "| `kill-one` | register set | 6 | 3 | 1.5 | 4.0 |" in text
     assert "Writes resumed within 3.5 s after 2 of them; the longest outage was 4.0 s." in text
 
 
