@@ -226,8 +226,6 @@ jepsen-run: $(DEV_READY) ## jepsen: (default) one run in containers or namespace
 		--seed $(or $(SEED),$(FIRST)) --server $(SERVER) $(ARGS)
 jepsen-sick: $(DEV_READY) build/proxies/.ready ## jepsen: every client's longest pause while one member is sick, in 15 minutes (Go, SERVER)
 	$(BIN)/python -m tests.jepsen.sick --server $(SERVER) $(ARGS)
-jepsen-harm: $(DEV_READY) build/proxies/.ready ## jepsen: leader changes and failed calls while all members have trouble (ARGS=overload)
-	$(BIN)/python -m tests.jepsen.sick.harm $(ARGS)
 
 # -- make suite WHAT=name (tests/README.md; the outside suites are jobs of `make evidence`)
 

@@ -36,7 +36,7 @@ def test_help_fits_on_one_screen() -> None:
 
 @pytest.mark.parametrize(
     ("family", "name", "target"),
-    [("bench", "large", "bench-large"), ("suite", "floors", "floors"), ("jepsen", "harm", "jepsen-harm")],
+    [("bench", "large", "bench-large"), ("suite", "floors", "floors")],
 )
 def test_a_name_runs_the_same_commands_as_its_unlisted_target(family: str, name: str, target: str) -> None:
     commands = make("-n", family, f"WHAT={name}", "ARGS=--some-flag").stdout

@@ -18,10 +18,4 @@ or loses its lock. The workload `register` of the fault suite runs beside them, 
 
 etcd's Go client knows all members, and uses `WithRequireLeader`, a timeout of five seconds and locks with a TTL of
 ten. Its watch and its lock begin at the sick member, and those of a second client at a healthy one.
-
-`make jepsen WHAT=harm` gives all members trouble. With slow disks, the three members' fsyncs take 150, 200 and 250
-ms. In overload, 900 callers write and read without a pause, and each member gets 15 % of a core.
-
-Neither should change the leader or cost a lock. A member that falls behind lets in fewer calls, so those that wait
-for their turn there miss their deadlines.
 """

@@ -34,17 +34,14 @@ class Experience:
     name: str  # KIND.ROUTE
     pause: float  # the longest time in seconds for which it was not served
     latency: float | None  # its mean latency once things have settled, if it was served then
-    served: int
     failed: int
     has_lost_lock: bool
 
 
 class Probes:
-    def __init__(
-        self, system: System, language: str, routes: dict[str, list[str]], feeder: list[str], callers: int = 0
-    ) -> None:
-        """`feeder` has the endpoints of the client that writes for the streams. `callers` flood each route."""
-        spec = {"Workload": "pauses", "Members": feeder, "Paths": routes, "Clients": callers}
+    def __init__(self, system: System, language: str, routes: dict[str, list[str]], feeder: list[str]) -> None:
+        """`feeder` has the endpoints of the client that writes for the streams."""
+        spec = {"Workload": "pauses", "Members": feeder, "Paths": routes}
         python = [sys.executable, str(Path(__file__).with_name("python_clients.py"))]
         program = [str(go_program())] if language == "go" else python
         self._log = system.cluster.members[0].log_path.with_name(f"{language}-clients.log")
@@ -75,7 +72,7 @@ def experiences(report: dict, began: float, ended: float) -> list[Experience]:
         latencies = [latency for at, latency in responses if began + SETTLED_SECONDS < at < ended]
         latency = fmean(latencies) if latencies else None
         failed = report["failed"].get(name, 0)
-        result.append(Experience(name, pause, latency, len(times), failed, name in report["lost"]))
+        result.append(Experience(name, pause, latency, failed, name in report["lost"]))
     return result
 
 

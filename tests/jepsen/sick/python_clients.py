@@ -18,7 +18,6 @@ from kvstore.client.errors import ClientError
 from kvstore.tasks import App, Worker
 
 THINK_SECONDS = 0.25
-PROXIED_CALLERS_MAX = 100  # 0.3 queues the calls beyond nginx's limit of streams, so its members would get less load
 RUN = f"sick{os.getpid()}"
 PREFIX = f"~{RUN}/"  # outside the keys of the workload that checks safety
 
@@ -31,7 +30,7 @@ def record(name, began):
     served[name].append((time.time(), time.time() - began))
 
 
-async def repeat(name, call, think_seconds=THINK_SECONDS):
+async def repeat(name, call):
     while True:
         began = time.time()
         try:
@@ -41,7 +40,7 @@ async def repeat(name, call, think_seconds=THINK_SECONDS):
             print(time.time(), name, repr(error), file=sys.stderr)
         else:
             record(name, began)
-        await asyncio.sleep(think_seconds)
+        await asyncio.sleep(THINK_SECONDS)
 
 
 async def put(name, endpoints):
@@ -112,19 +111,6 @@ async def feed(endpoints, routes):
     await repeat("submit.feeder", send)
 
 
-async def flood(name, endpoints, callers):
-    """Write and read without a pause."""
-    client = Client(endpoints)
-    if len(endpoints) == 1:
-        callers = min(callers, PROXIED_CALLERS_MAX)
-
-    async def call(key):
-        await client.put(key, bytes(256))
-        await client.get(key)
-
-    await asyncio.gather(*[repeat(name, partial(call, f"{PREFIX}flood/{number}"), 0) for number in range(callers)])
-
-
 async def run(name, client):
     try:
         await client
@@ -139,8 +125,6 @@ async def main(spec):
         for kind in (put, get, lock, watch, worker, consumer, subscriber):
             name = f"{kind.__name__}.{route}"
             clients[name] = kind(name, endpoints)
-        if spec["Clients"]:
-            clients[f"flood.{route}"] = flood(f"flood.{route}", endpoints, spec["Clients"])
     tasks = [asyncio.create_task(run(name, client)) for name, client in clients.items()]
     async with asyncio.timeout(60):
         while len(served) < len(clients):
