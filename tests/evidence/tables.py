@@ -86,7 +86,7 @@ def _storms(run: Run) -> str:
         "storm | system | longest pause, s | failed calls | lost locks | leader | memory, MiB | pause afterwards, s"
         " | greedy: succeeded / failed | verdict"
     )
-    goodput = "load | system | peak, calls/s | at five times the peak | ratio | generator, cores | verdict"
+    goodput = "load | system | peak, calls/s | at five times the peak | ratio | generator, cores"
     return f"{listed('storm', storm, run)}\n\n{listed('goodput', goodput, run)}\n\netcd is release {ETCD}."
 
 
