@@ -5,7 +5,7 @@ suspicion of corruption. Only a fresh entry shows this. A member that is copying
 have nearly all of the log, and in an idle cluster all of it. Under load, no member has the leader's very last entry.
 
 A member is under suspicion if a CORRUPT alarm names it or an unknown member, or if its data directory has the file
-`suspect`. Before a voter is added or demoted, the voters that remain must pass the same test. `kvctl member promote`
+`suspect`. Before a voter is demoted, the voters that remain must pass the same test. `kvctl member promote`
 follows etcd's rule instead (checks.py).
 """
 
