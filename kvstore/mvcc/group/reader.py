@@ -65,7 +65,8 @@ class UncommittedReader(Reader):
         """
         # While the store has revoked leases, their rows are deleted in the background, which outdates prefetched ones.
         if len(keys) > 1 and not self.store.ended:
-            self._prefetched = dict(zip(keys, self.store.engine.latest_rows(keys), strict=True))
+            distinct = list(dict.fromkeys(keys))  # the messages of a topic often share one key
+            self._prefetched = dict(zip(distinct, self.store.engine.latest_rows(distinct), strict=True))
         else:
             self._prefetched = {}
 
