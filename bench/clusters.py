@@ -23,7 +23,6 @@ from typing import Any, Final
 from bench.channel import CallFailedError, Channel, dial
 from bench.delays import proxy
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.rpc import ChannelTls
 from kvstore.rpc import tls as rpc_tls
 from tests.support.certificates import Certificates, KeyFiles
 from tests.support.ports import free_ports
@@ -95,14 +94,17 @@ class Members:
         flags: Sequence[str] = (),
         proxied: bool = False,
         code: Path | None = None,
+        program: Sequence[str] = (),
     ) -> None:
         """With `admin`, each kvstore member gets an admin socket. With `proxied`, peers call a port of a proxy.
 
         With `cluster_key`, TLS comes from a cluster key, and the client certificate is root's.
 
         `code` is the folder of the build that the members and their Python clients run; by default the current one.
+        `program` replaces the system's usual command, to which the flags are added.
         """
         self.code = code
+        self._program = program or COMMANDS[system]
         self.system = system
         self.size = size
         self._admin = admin
@@ -135,7 +137,7 @@ class Members:
     def command(self, number: int) -> list[str]:
         peers = ",".join(f"m{other + 1}={url}" for other, url in enumerate(self.peer_urls))
         return [
-            *(*COMMANDS[self.system], f"--name=m{number + 1}", f"--data-dir={self.data_dir(number)}"),
+            *(*self._program, f"--name=m{number + 1}", f"--data-dir={self.data_dir(number)}"),
             *(f"--listen-client-urls={self.urls[number]}", f"--advertise-client-urls={self.urls[number]}"),
             *(f"--listen-peer-urls={self.listen_peer_urls[number]}", f"--initial-cluster={peers}"),
             *(f"--initial-advertise-peer-urls={self.peer_urls[number]}", "--initial-cluster-state=new"),
@@ -206,7 +208,7 @@ class Members:
     ) -> None:
         """Turn authentication on, with users who may use only these ranges of keys. The cluster must have TLS.
 
-        USER is the name in the client certificate, so that requests for a member's status need no token.
+        The client certificate names USER, or root with a cluster key, so requests for a member's status need no token.
         """
         pair = self.certificates.client
         name = USER
@@ -223,12 +225,6 @@ class Members:
             await self.ask(0, f"/etcdserverpb.Auth/{method}", request.SerializeToString())
         files = {"CA": self.certificates.ca, "Cert": pair.cert, "Key": pair.key}
         self.login = {"User": name, "Password": PASSWORD} | {kind: str(path) for kind, path in files.items()}
-
-    def client_options(self, user: str) -> dict[str, Any]:
-        """Return the options with which a Python client logs in, once authentication is on."""
-        pair = self.certificates.client
-        tls = ChannelTls(ca_file=str(self.certificates.ca), cert_file=str(pair.cert), key_file=str(pair.key))
-        return {"user": user, "password": PASSWORD, "tls": tls}
 
     def check_running(self) -> None:
         for number, process in self._processes.items():

@@ -3,14 +3,18 @@
     python -m bench.soak [--minutes N] [--rate CALLS] [--megabytes MIB_PER_SECOND] [--quota MIB]
 
 Clients put, get, change and list a fixed set of keys, while others watch them and renew leases. Programs use documents,
-TTLs, tasks, a topic, workflows, locks and the history (soak_programs.py). All use TLS and a user with quotas.
-The log is shipped, a schedule takes backups, and writes are audited.
+TTLs, tasks, a topic, workflows, locks and the history (soak_programs.py). All are a user with quotas. The log is
+shipped, a schedule takes backups, and writes are audited.
+
+The members have a cluster key. Their certificates for clients last half the run instead of 90 days, so each member
+renews its certificate about five times (soak_key.py). Each sample verifies them on new connections.
 
 Nobody compacts, so the members must free space by themselves; the documents are written fast enough that they have to
 within a quarter of an hour. An hour needs about 30 GB of disk, most of it for the shipped log.
 The load leaves two cores some room for that work, since calls miss their deadlines otherwise. A soak cannot be resumed.
 
-The exit code is 0 only if nothing failed and every resource that can level off has done so (soak_verdict.py).
+The exit code is 0 only if nothing failed, every member has renewed its certificate under load, and every resource that
+can level off has done so (soak_verdict.py).
 
 The default load is 150 calls and 4 MiB per second. The table shows the mean of each third of the run, for the member
 with the largest value; the data directory is the mean of all three members. The allowed rise is from the second third
@@ -39,12 +43,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from bench import report
 from bench.__main__ import cancel_on_sigterm, event_loop
 from bench.channel import Channel, dial
-from bench.clusters import Members, client_context, cluster
+from bench.clusters import USER, Members, client_context, cluster
 from bench.load import Load, Operation, connect, disconnect
 from bench.measure import MIB, RefusedError, as_numbers
 from bench.messages import PUT, RANGE, TXN, VALUE_BYTES, field
+from bench.soak_key import Renewals, context_of, member_program
 from bench.soak_programs import Programs, administer, count_backups
-from bench.soak_verdict import RESOURCES, Sample, has_passed, strain, table
+from bench.soak_verdict import RESOURCES, Sample, has_passed, renewals, strain, table
 from bench.streams import GRANT, TTL_SECONDS, Keeper, Watcher
 from kvstore.pb import rpc_pb2 as pb
 from tests.support.figures import note
@@ -59,7 +64,7 @@ WATCHERS: Final = 20
 LEASES: Final = 50
 KEEP_ALIVE_SECONDS: Final = 0.5
 SETTLE_SECONDS: Final = 10.0  # after the clients have gone
-PRINTED: Final = (*RESOURCES, "first_revision", "cpu_percent", "p99_ms")
+PRINTED: Final = (*RESOURCES, "first_revision", "renewals", "cpu_percent", "p99_ms")
 EVER: Final = b"\x08\x01\x20" + b"\xff" * 9 + b"\x01"  # a comparison that is always true: version > -1
 
 
@@ -139,7 +144,8 @@ def check_shipping(sample: Sample) -> None:
 class Clients:
     """Clients that watch all keys, and clients that renew leases."""
 
-    def __init__(self) -> None:
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self._context = context
         self._channels: list[Channel] = []
         self.watchers: list[Watcher] = []
         self.keepers: list[Keeper] = []
@@ -151,11 +157,12 @@ class Clients:
             await watcher.created()
         grant = pb.LeaseGrantRequest(TTL=TTL_SECONDS).SerializeToString()
         for number in range(LEASES):
-            lease = pb.LeaseGrantResponse.FromString(await members.ask(0, GRANT, grant)).ID
-            self.keepers.append(Keeper(await self._dial(members, number), lease, pause=KEEP_ALIVE_SECONDS))
+            channel = await self._dial(members, number)
+            lease = pb.LeaseGrantResponse.FromString(await channel.ask(GRANT, grant)).ID
+            self.keepers.append(Keeper(channel, lease, pause=KEEP_ALIVE_SECONDS))
 
     async def _dial(self, members: Members, number: int) -> Channel:
-        self._channels.append(await dial(members.urls[number % members.size], members.context))
+        self._channels.append(await dial(members.urls[number % members.size], self._context))
         return self._channels[-1]
 
     async def check(self, events: int) -> None:
@@ -175,17 +182,21 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
     cancel_on_sigterm()
     await members.enable_auth([(b"\0", b"\0")])
     await administer(members, backup_seconds=options.minutes * 60 / (BACKUPS + 0.5))
-    programs = Programs(members, options.megabytes * MIB)
+    credentials = members.certificates.credentials(USER)
+    context = context_of(credentials)
+    programs = Programs(members, credentials, options.megabytes * MIB)
+    certificates = Renewals(members)
     began = time.monotonic()
 
     async def sample(phase: str, **more: float) -> None:
         found = {"phase": phase, "minute": (time.monotonic() - began) / 60, **more, **await look(members, backups)}
+        found["renewals"] = await certificates.count()
         keep(found | {"finished_tasks": programs.done["tasks"] + 2 * programs.done["runs"]})
         check_shipping(found)
 
     await sample("before")
-    clients = Clients()
-    opened = await connect(members.urls, CONNECTIONS, members.context)
+    clients = Clients(context)
+    opened = await connect(members.urls, CONNECTIONS, context)
     writes = 0
     pick = mixed()
     try:
@@ -233,8 +244,10 @@ def main() -> int:
     async def measure(backups: Path, local: Path) -> None:
         # Other benchmarks raise the quota; a value of 0 restores the default.
         flags = [f"--quota-backend-bytes={options.quota * MIB}", f"--backup-url={backups.as_uri()}"]
-        flags += [f"--backup-dir={local}", f"--audit-log={os.devnull}"]
-        async with cluster("kvstore", admin=True, tls=True, flags=flags) as (members, _):
+        flags += [f"--backup-dir={local}", f"--audit-log={os.devnull}", "--enable-client-metrics=true"]
+        program = member_program(lifetime_seconds=options.minutes * 60 / 2)
+        async with cluster("kvstore", admin=True, tls=True, cluster_key=True, program=program, flags=flags) as started:
+            members, _ = started
             try:
                 await soak(members, backups, options, keep)
             finally:
@@ -247,10 +260,11 @@ def main() -> int:
         is_complete = True
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("\ninterrupted; the results so far are kept")
-    except (RefusedError, RuntimeError) as error:
+    except (RefusedError, RuntimeError, ssl.SSLError) as error:
         print(f"stopped: {error}", file=sys.stderr)
     outcome = "No request failed in this run." if is_complete else "This run stopped early, or failed a check."
-    text = f"{outcome} {strain(samples)}\n\n{table(samples)}"
+    renewed = f"With a cluster key, each member renewed its certificate at least {renewals(samples)} times under load."
+    text = f"{outcome} {strain(samples)}\n{renewed}\n\n{table(samples)}"
     print(f"\n{text}\n")
     note(text=text)
     return 0 if is_complete and has_passed(samples) else 1

@@ -9,12 +9,15 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Final
 
-from bench.clusters import USER, Members
+from bench.clusters import PASSWORD, USER, Members
 from bench.measure import RefusedError
+from bench.soak_key import url_of
 from kvstore.client import Client
 from kvstore.common.reserved import BACKUP_QUEUE
+from kvstore.rpc import ChannelTls
 from kvstore.tasks import App, Worker, current
 from kvstore.tasks.function import TaskOptions, make_task
 from kvstore.tasks.workflows import child, sleep, step, wait_for
@@ -53,7 +56,7 @@ async def order(number: int) -> None:
 
 async def administer(members: Members, backup_seconds: float) -> None:
     """Schedule backups, and set quotas that the programs exceed only if the members' accounting drifts."""
-    async with Client(members.urls, **members.client_options("root")) as root:
+    async with Client(url_of(members, members.certificates.root)) as root:
         await root.set_prefix_quota("documents/", max_keys=DOCUMENTS, max_bytes=(DOCUMENTS + 1) * DOCUMENT_BYTES)
         await root.set_user_quota(USER, max_requests_per_second=10_000, max_watches=200)
         await root.set_topic_limits(TOPIC, max_age=300)
@@ -62,16 +65,16 @@ async def administer(members: Members, backup_seconds: float) -> None:
 
 
 async def count_backups(members: Members) -> int:
-    async with Client(members.urls, **members.client_options("root")) as root:
+    async with Client(url_of(members, members.certificates.root)) as root:
         done, _ = await root.tasks.find(BACKUP_QUEUE, "done")
     return len(done)
 
 
 class Programs:
-    def __init__(self, members: Members, bytes_per_second: float) -> None:
-        login = members.client_options(USER)
-        self._app = App(members.urls, **login)
-        self._client = Client(members.urls, **login)
+    def __init__(self, members: Members, credentials: Path, bytes_per_second: float) -> None:
+        # The app logs in with a password, so that the soak has tokens as well as certificates.
+        self._app = App(members.urls, user=USER, password=PASSWORD, tls=ChannelTls(ca_file=members.certificates.ca))
+        self._client = Client(url_of(members, credentials))
         self._open = AsyncExitStack()
         self._app.functions.update({invoice.name: invoice, order.name: order})
         self._worker = Worker(self._app, concurrency=WRITERS)

@@ -65,8 +65,15 @@ def verdict(samples: list[Sample], name: str) -> str:
     return LEVEL if last <= middle * (1 + resource.share) + resource.slack else GROWS
 
 
+def renewals(samples: list[Sample]) -> int:
+    """Return the fewest renewals of a certificate that a member has shown under load."""
+    counts = [one["renewals"] for one in samples if one["phase"] == "load"]
+    return max(counts, default=0) - min(counts, default=0)
+
+
 def has_passed(samples: list[Sample]) -> bool:
-    return all(verdict(samples, name) == LEVEL for name, resource in RESOURCES.items() if not resource.kept)
+    judged = [name for name, resource in RESOURCES.items() if not resource.kept]
+    return renewals(samples) > 0 and all(verdict(samples, name) == LEVEL for name in judged)
 
 
 def strain(samples: list[Sample]) -> str:

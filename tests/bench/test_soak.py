@@ -19,6 +19,7 @@ def samples(minutes: int = 60, pruned_at: int = 15, leak: float = 0.0) -> list[d
             "phase": "load",
             "minute": minute,
             "first_revision": 1000 * (minute >= pruned_at),
+            "renewals": minute // 10,
             "rss_mb": 200 + leak * minute,
             "disk_mb": 50 * min(minute, pruned_at) + 70 * (minute % 4),
             "shipped_mb": 100 * minute,
@@ -32,6 +33,11 @@ def test_soak_distinguishes_a_memory_leak_from_normal_disk_growth() -> None:
     assert "not judged: kept for three days" in soak_verdict.table(samples())
     assert soak_verdict.verdict(samples(leak=1.0), "rss_mb") == soak_verdict.GROWS
     assert not soak_verdict.has_passed(samples(leak=1.0))
+
+
+def test_soak_fails_without_a_renewal_under_load() -> None:
+    unrenewed = [sample | {"renewals": 0} for sample in samples()]
+    assert not soak_verdict.has_passed([*unrenewed, {"phase": "after", "renewals": 1}])
 
 
 @pytest.mark.parametrize("found", [[], samples(minutes=20, pruned_at=1), samples(pruned_at=30)])
