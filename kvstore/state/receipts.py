@@ -45,8 +45,8 @@ _GENERATION_NS: Final = RETENTION_MS * 1_000_000
 # DIGEST KIND REVISION. `pack` accepts a whole tag for the digest, since it keeps only the first DIGEST_BYTES.
 _RECEIPT_HEAD: Final = Struct(f">{DIGEST_BYTES}sBQ")
 # The two KINDs of an applied request. No error has either as its status code.
-INLINE: Final = 0
-SEPARATE: Final = 255
+_INLINE: Final = 0
+_SEPARATE: Final = 255
 _NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
 # What an error says about the compares, by the REST of a SEPARATE receipt. REST is empty if there was no txn.
 _COMPARES_TEXT: Final = {b"": "", b"\0": " (its compares failed)", b"\1": " (its compares succeeded)"}
@@ -126,9 +126,9 @@ class Receipts:
     def _result_of(self, name: bytes, receipt: bytes) -> AppliedResult | KvError:
         _, kind, revision = _RECEIPT_HEAD.unpack_from(receipt)
         rest = receipt[_RECEIPT_HEAD.size :]
-        if kind == INLINE:
+        if kind == _INLINE:
             return AppliedResult(revision, rest)
-        if kind == SEPARATE:
+        if kind == _SEPARATE:
             response = self.rows.response(name)
             if response is None:
                 return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES_TEXT[rest])
@@ -157,7 +157,7 @@ class Receipts:
         if body is not None:
             fits_inline = not has_values and len(body) <= INLINE_BYTES_MAX
             if fits_inline:
-                self.rows.put_receipt(name, _RECEIPT_HEAD.pack(tag, INLINE, revision) + body)
+                self.rows.put_receipt(name, _RECEIPT_HEAD.pack(tag, _INLINE, revision) + body)
                 return
             fits_separately = len(body) <= self.response_bytes_max(name)
             if fits_separately:
@@ -165,4 +165,4 @@ class Receipts:
 
         # The receipt is the same whether or not the response has got a row, since an erasure may remove that anyway.
         compares = b"" if succeeded is None else bytes([succeeded])
-        self.rows.put_receipt(name, _RECEIPT_HEAD.pack(tag, SEPARATE, revision) + compares)
+        self.rows.put_receipt(name, _RECEIPT_HEAD.pack(tag, _SEPARATE, revision) + compares)

@@ -93,16 +93,13 @@ async def _prefetch(group: WriteGroup, requests: list[Request]) -> None:
     if cold_reads.is_active():  # recent reads had to wait for the disk
         await cold_reads.warm_for_apply(_named_keys(requests))
     if len(requests) > 1:
-        _read_ahead(group, requests)
+        keys = [request.put.key or _first_compared_key(request) for request in requests]
+        group.read_ahead([key for key in keys if key])
 
 
-def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
-    """Read the key of each put, or the first compared key of each txn, depending on the first request's type."""
-    if requests[0].HasField("put"):
-        group.read_ahead([request.put.key for request in requests])
-    elif requests[0].HasField("txn"):
-        compared = [request.txn.compare for request in requests]
-        group.read_ahead([compares[0].key for compares in compared if compares])
+def _first_compared_key(request: Request) -> bytes:
+    compares = request.txn.compare
+    return compares[0].key if compares else b""
 
 
 def _named_keys(requests: list[Request]) -> list[bytes]:
