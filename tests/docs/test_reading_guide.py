@@ -45,9 +45,11 @@ def stops_by_heading():
 def recording(cluster, calls):
     """Add each call of a function to `calls`, with the role that its process had at the start."""
     roles = {member.process: "Leader" if member.leads else "Follower" for member in cluster.members}
+    frames = set()  # a coroutine that resumes is reported again, but is no new call
 
     def on_event(frame, event, _):
-        if event == "call":
+        if event == "call" and frame not in frames:
+            frames.add(frame)
             calls.append((roles.get(cluster.loop.current, "Client"), frame.f_code))
 
     sys.setprofile(on_event)
@@ -161,6 +163,13 @@ def calls_of(way):
 
 def test_each_section_with_stops_has_a_way():
     assert list(stops_by_heading()) == list(WAYS)
+
+
+def test_classes_have_the_members_that_the_guide_names():
+    sources = [file.read_text() for package in ("kvstore", "raft") for file in (ROOT / package).rglob("*.py")]
+    for name, member in re.findall(r"`([A-Z]\w+)\.(\w+)`", GUIDE.read_text()):
+        pattern = re.compile(rf"(?ms)^class {name}\b.*(def |self\.){member}\b")
+        assert any(map(pattern.search, sources)), f"{name}.{member}"
 
 
 @pytest.mark.parametrize("heading", WAYS)
