@@ -255,12 +255,8 @@ bench-both: $(DEV_READY) ## bench: the same rows for both builds, in turns
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build both --row "$(ROW)" $(ARGS)
 bench-large: $(DEV_READY) ## bench: one member with 30 GB of data and 2 GiB of memory (ARGS="--gigabytes 15")
 	$(BIN)/python -m bench.large $(ARGS)
-bench-fairness: $(DEV_READY) ## bench: a quiet user's p99 and lease beside a flooding user (ARGS="--calls 4000 --seconds 5")
-	$(BIN)/python -m bench.fairness $(ARGS)
 bench-library: $(DEV_READY) ## bench: raft.Member beside PySyncObj: commands per second, failover, and lost commands
 	$(BIN)/python -m bench.library $(ARGS)
-bench-audit: $(DEV_READY) ## bench: the cost of the audit stream to puts
-	$(BIN)/python -m bench.audit
 
 # -- make more
 

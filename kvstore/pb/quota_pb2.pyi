@@ -237,7 +237,7 @@ class UserQuota(_message.Message):
     requests without a valid token count for their connection. All connections through Unix sockets count as one.
 
     A request above the rate gets the time to retry in the trailer `grpc-retry-pushback-ms`, except with --rpc=grpcio, or
-    in HTTP's header `Retry-After`. `make bench WHAT=fairness` measures the latency of a quiet user beside a flood.
+    in HTTP's header `Retry-After`.
 
     Each of these counts as one watch: a watch, also that of a waiting Lock, Campaign or Observe call; a RangeStream; a
     read, state, diff or follow of the history; the download of a snapshot or backup; a consumer of a group; and a worker,

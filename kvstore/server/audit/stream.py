@@ -2,8 +2,6 @@
 
 Lines that cannot be written yet wait in a bounded buffer. When the buffer is full, new lines are dropped, and a later
 AuditDropped event reports how many.
-
-`make bench WHAT=audit` measures what the stream costs a put.
 """
 
 import errno
