@@ -51,7 +51,7 @@ def main(arguments: list[str], table: list[Job], root: Path, folder: Path, publi
                 print(_plan(due, options.slots), flush=True)
                 runner.run(due)
         except KeyboardInterrupt:
-            print("interrupted; the same command resumes")
+            print("interrupted; the same command, without --again, resumes")
             return STOPPED
     return 0 if _check(jobs, named or table, read(folder), code_hash(root)) else 1
 
@@ -93,6 +93,11 @@ def _check(required: list[Job], reported: list[Job], records: Records, code: str
         for name in record.failures:
             print(f"    {name}")
     finished = [records[job.name] for job in required if job not in missing]
+    if repeated := [record.job for record in finished if record.has_failed_before]:
+        print(f"repeated after a failure on this code, whose cause is in git: {' '.join(repeated)}")
+    others = [records[job.name] for job in reported if job not in required and job.name in records]
+    if earlier := sorted({record.job.partition("-")[0] for record in others if record.release != RELEASE}):
+        print(f"measured on an earlier release, wholly or in part: {' '.join(earlier)}")
     hours, minutes = divmod(round(elapsed_seconds(finished) / 60), 60)
     print(
         f"{len(finished)} of {len(required)} jobs have run on code {code}, in {hours} h {minutes} min;"

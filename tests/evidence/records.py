@@ -45,6 +45,7 @@ class Record:
     seconds: float = 0
     detail: str = ""
     figures: list[dict[str, Any]] = field(default_factory=list)
+    has_failed_before: bool = False  # on the same code
 
     @property
     def failures(self) -> list[str]:
@@ -75,16 +76,26 @@ def read(folder: Path, pattern: str = "*.jsonl") -> Records:
 
 
 def save(folder: Path, record: Record) -> None:
-    family = read(folder, record.file_name) | {record.job: record}
-    folder.mkdir(exist_ok=True)
-    new = folder / "new"
+    _write(folder / record.file_name, read(folder, record.file_name) | {record.job: record})
+
+
+def remove(folder: Path, record: Record) -> None:
+    family = read(folder, record.file_name)
+    del family[record.job]
+    _write(folder / record.file_name, family)
+
+
+def _write(path: Path, family: Records) -> None:
+    path.parent.mkdir(exist_ok=True)
+    new = path.with_name("new")
     new.write_text("".join(family[job].line for job in sorted(family)))
-    new.replace(folder / record.file_name)
+    new.replace(path)
 
 
 def is_committed(folder: Path, record: Record) -> bool:
     command = ["git", "show", f"HEAD:./{record.file_name}"]
-    return record.line in subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False).stdout
+    lines = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False).stdout.splitlines()
+    return record in [Record(**json.loads(line)) for line in lines]
 
 
 def elapsed_seconds(records: Iterable[Record]) -> float:

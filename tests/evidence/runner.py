@@ -15,7 +15,7 @@ from zlib import crc32
 
 from tests.evidence.job import Job
 from tests.evidence.keeper import CUT_SHORT
-from tests.evidence.records import FAILED, PASSED, RELEASE, Record, code_hash, save
+from tests.evidence.records import FAILED, PASSED, RELEASE, Record, Records, code_hash, read, remove, save
 from tests.jepsen.apart import END_SECONDS
 from tests.support.figures import FILE_VARIABLE
 
@@ -47,6 +47,7 @@ class Runner:
         self._folder = folder
         self._slots = slots
         self._running: list[Running] = []
+        self._earlier: Records = {}  # the verdicts on this code before this run
 
     def __enter__(self) -> Self:
         """Wait until no other run uses the checkout. Keepers inherit the lock, so it outlasts a killed runner."""
@@ -69,6 +70,13 @@ class Runner:
         self._lock.close()
 
     def run(self, jobs: list[Job]) -> None:
+        # A job that is repeated must pass again, even if this run ends before the job has a verdict.
+        code = code_hash(self._root)
+        self._earlier = {job: record for job, record in read(self._folder).items() if record.code == code}
+        for job in jobs:
+            if job.name in self._earlier and self._earlier[job.name].result == PASSED:
+                remove(self._folder, self._earlier[job.name])
+
         waiting = list(jobs)
         while waiting or self._running:
             while waiting and self._has_room(waiting[0]):
@@ -98,6 +106,8 @@ class Runner:
             return
         began = datetime.now(UTC).strftime(TIME_FORMAT)[:-3]
         record = Record(job.name, RELEASE, code_hash(self._root), MACHINE, began, _seed(job), detail=INTERRUPTED)
+        if earlier := self._earlier.get(job.name):
+            record.has_failed_before = earlier.result == FAILED or earlier.has_failed_before
 
         command = job.command.replace("{seed}", str(record.seed))
         _say(f"{job.name}, about {job.minutes:g} min: {command}")

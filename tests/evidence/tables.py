@@ -13,7 +13,7 @@ from kvstore.version import VERSION
 from tests.compat.conformance.differential import record as differential
 from tests.compat.suites.modules import ETCD, H2SPEC, KUBERNETES
 from tests.evidence.jobs import JOBS
-from tests.evidence.records import RELEASE, Record, Records
+from tests.evidence.records import RELEASE, Record, Records, code_hash
 from tests.evidence.rows import Run, counts, listed, noted, totals
 from tests.jepsen import availability, matrix
 from tests.support.builds import ROOT
@@ -181,7 +181,8 @@ def run_of(name: str, records: Records) -> Run:
 
 def _build(run: Run) -> str:
     release = run[0].release
-    return f"a development build of {release}" if release == RELEASE != VERSION else f"release {release}"
+    is_released = release != RELEASE or (RELEASE == VERSION and {record.code for record in run} == {code_hash(ROOT)})
+    return f"release {release}" if is_released else f"a development build of {release}"
 
 
 def _machines(run: Run) -> str:

@@ -120,8 +120,15 @@ def test_failed_job_runs_again_only_on_new_code_or_request_and_once_git_has_the_
     assert "commit the failed record of planted" in capsys.readouterr().out
     commit(root)
     assert evidence(root, jobs, *arguments) == 0
+    assert ("repeated after a failure" in capsys.readouterr().out) == bool(arguments)
     failed, passed = (root / "seeds").read_text().split()
     assert failed == passed
+
+
+def test_repeat_without_a_verdict_voids_the_earlier_pass(root):
+    assert evidence(root, [Job("packages", 1, "true")]) == 0
+    jobs = [Job("packages", 1, "true", needs=("no-such-program",))]
+    assert evidence(root, jobs, "packages", "--again") == evidence(root, jobs, "--check") == 1
 
 
 def test_each_release_and_each_job_has_other_seeds(root, monkeypatch):
@@ -132,7 +139,7 @@ def test_each_release_and_each_job_has_other_seeds(root, monkeypatch):
     assert len(set((root / "seeds").read_text().split())) == 4
 
 
-def test_other_job_runs_only_by_name_and_its_failure_counts_for_its_release(root, monkeypatch):
+def test_other_job_runs_only_by_name_and_its_failure_counts_for_its_release(root, monkeypatch, capsys):
     jobs = [Job("tests", 1, "true"), Job("soak", 1, "false", exercises="the memory")]
     assert evidence(root, jobs) == 0
     assert evidence(root, jobs, "soak") == 1
@@ -141,6 +148,7 @@ def test_other_job_runs_only_by_name_and_its_failure_counts_for_its_release(root
     assert results(root) == {"tests": "passed", "soak": "failed"}
     monkeypatch.setattr(cli, "RELEASE", "99.0.0")
     assert evidence(root, jobs, "--check") == 0
+    assert "earlier release, wholly or in part: soak" in capsys.readouterr().out
 
 
 def test_job_that_hangs_fails(root, monkeypatch):
