@@ -4,24 +4,26 @@
 kinds of request within such an entry still take the general path: a conditional put whose compare fails, and the
 *trailing request* that may end a run, which dispatches or acknowledges a consumer group's messages.
 
-A put with an idempotency tag gets a *receipt*, by which a retry is recognised. For each revision, an *origin* tells the
-history which request has created it.
+For each revision, an *origin* tells the history which request has created it. A put with an idempotency tag gets a
+*receipt*, by which a retry is recognised. The receipts of an entry are checked and stored together; ../receipts.py
+explains their tags, names and generations.
 """
 
 from typing import Final, final
 
 from kvstore.auth.table import AuthTable
 from kvstore.mvcc.group.write_group import WriteGroup
+from kvstore.mvcc.receipts import GENERATION_BYTES
 from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_WRITES
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import READ_AHEAD
 from kvstore.pb.rpc_pb2 import Compare
-from kvstore.state.apply.put_receipts import names_if_all_new, remember_puts, user_tags_of
 from kvstore.state.apply.request_applier import EntryContext, RequestApplier
 from kvstore.state.apply.run_parser import Run, runs_of
 from kvstore.state.apply.shortcuts import has_quota, put_plain, try_compare_and_set
 from kvstore.state.operations import Result
 from kvstore.state.origins import encode_author, encode_plain_origin
+from kvstore.state.receipts import GENERATION_AT, INLINE, RECEIPT_HEAD, Receipts, user_suffix
 
 _PAUSE_INTERVAL: Final = 16  # the number of puts between two checks of whether to yield to the event loop
 
@@ -76,8 +78,8 @@ class RunApplier:
         user_tags: list[bytes] = []  # each idempotency tag, together with its user
         for run in runs:
             if run.idempotency_tags:
-                user_tags += user_tags_of(run.idempotency_tags, run.who.user)
-        receipt_names = names_if_all_new(self._receipts, user_tags) if user_tags else []
+                user_tags += _user_tags_of(run.idempotency_tags, run.who.user)
+        receipt_names = _names_if_all_new(self._receipts, user_tags) if user_tags else []
         if receipt_names is None:  # not all tags are new and valid
             return False
 
@@ -100,7 +102,7 @@ class RunApplier:
             entry.group.see(run.member, (run.boot, run.sequences[-1]))  # stores the member's newest applied request
 
         if user_tags:
-            remember_puts(self._receipts, receipt_names, user_tags, receipt_revisions)
+            _remember_puts(self._receipts, receipt_names, user_tags, receipt_revisions)
         return True
 
     async def _apply_puts(self, entry: EntryContext, run: Run, is_ours: bool, time_budget: Budget) -> list[int]:
@@ -139,3 +141,48 @@ class RunApplier:
             if entry.position % _PAUSE_INTERVAL == 0 and time_budget.spent():
                 await time_budget.pause()
         return revisions
+
+
+def _user_tags_of(tags: list[bytes], user: str) -> list[bytes]:
+    if not user:
+        return tags
+    suffix = user_suffix(user)
+    return [tag + suffix for tag in tags]
+
+
+def _names_if_all_new(receipts: Receipts, user_tags: list[bytes]) -> list[bytes] | None:
+    """Return the name for each new receipt, or None if any put is a repeat or has an out-of-range timestamp."""
+    # Usually all tags have the same live generation. Each receipt then has only one possible name, the end of its tag.
+    names = [tag[GENERATION_AT:] for tag in user_tags]
+    # If the lowest and the highest name begin with the same generation, so do all names between them.
+    generation = min(names)[:GENERATION_BYTES]
+    is_one_generation = max(names).startswith(generation)
+    if is_one_generation and generation in receipts.live_generations:
+        return names if _are_new(receipts, names) else None
+    return _names_across_generations(receipts, user_tags)
+
+
+def _names_across_generations(receipts: Receipts, user_tags: list[bytes]) -> list[bytes] | None:
+    new_names: list[bytes] = []
+    names_to_check: list[bytes] = []
+    for tag in user_tags:
+        # A key without a timestamp may have a receipt in the current generation, which comes first, or the previous.
+        possible_names = receipts.possible_names(tag)
+        if not possible_names:
+            return None
+        new_names.append(possible_names[0])
+        names_to_check += possible_names
+    return new_names if _are_new(receipts, names_to_check) else None
+
+
+def _are_new(receipts: Receipts, names: list[bytes]) -> bool:
+    are_distinct = len(set(names)) == len(names)
+    return are_distinct and not receipts.rows.has_any(names)
+
+
+def _remember_puts(receipts: Receipts, names: list[bytes], user_tags: list[bytes], revisions: list[int]) -> None:
+    """Store the receipts. Each is only a head, since the response to a plain put is empty."""
+    pack = RECEIPT_HEAD.pack  # looked up once, for speed; it keeps only the DIGEST of a tag
+    rows = receipts.rows
+    for index, tag in enumerate(user_tags):
+        rows.put_receipt(names[index], pack(tag, INLINE, revisions[index]))

@@ -16,6 +16,8 @@ for applying one request in the compiled build. The gain is the saved share of t
     try_complete          completions, 20 at a time                 59 us   37 us    9 %
     try_complete          steps of 20 workflows                     59 us   36 us   11 %
 
+Without run_applier.py, `bench.against` measures 3 to 7 % fewer puts of 50 clients, updates of Kubernetes and messages.
+
 A shortcut returns None to leave a request to the general path.
 """
 
