@@ -100,11 +100,11 @@ def run_commands(programs: Path, port: int) -> None:
 
 
 def run_python(programs: Path, port: int) -> None:
-    [text] = blocks(QUICKSTART, "python")
-    (programs.parents[1] / "quickstart.py").write_text(text)
-    expected = re.findall(r"print\(.*\)  # (.*)", text)
-    if shell("python quickstart.py", programs, port).splitlines() != expected:
-        sys.exit(f"the quickstart shows another output: {expected}")
+    for text in blocks(QUICKSTART, "python"):
+        (programs.parents[1] / "quickstart.py").write_text(text.replace(f":{FIRST_PORT}", f":{port}"))
+        expected = re.findall(r"print\(.*\)  # (.*)", text)
+        if shell("python quickstart.py", programs, port).splitlines() != expected:
+            sys.exit(f"the quickstart shows another output: {expected}")
 
 
 def try_server(package: Path, scratch: Path, *, compiled: bool = False) -> Path:

@@ -144,7 +144,7 @@ async def workflow_step(cluster, record):
 
 WAYS = {
     "A put": [put, partial(put, retry_writes=False)],  # with and without an idempotency key
-    "Any other write": [partial(put, prev_kv=True), partial(put, prev_kv=True, retry_writes=False)],
+    "The general path": [partial(put, prev_kv=True), partial(put, prev_kv=True, retry_writes=False)],
     "A linearizable read": [read],
     "A watch event": [watch],
     "A query of the history": [history],

@@ -93,9 +93,10 @@ def _check(required: list[Job], reported: list[Job], records: Records, code: str
         for name in record.failures:
             print(f"    {name}")
     finished = [records[job.name] for job in required if job not in missing]
-    if repeated := [record.job for record in finished if record.has_failed_before]:
-        print(f"repeated after a failure on this code, whose cause is in git: {' '.join(repeated)}")
-    others = [records[job.name] for job in reported if job not in required and job.name in records]
+    known = [records[job.name] for job in reported if job.name in records]
+    if repeated := [record.job for record in known if record.has_failed_before and record.release == RELEASE]:
+        print(f"repeated after a failure on the same code, whose cause is in git: {' '.join(repeated)}")
+    others = [records[job.name] for job in reported if job.exercises and job.name in records]
     if earlier := sorted({record.job.partition("-")[0] for record in others if record.release != RELEASE}):
         print(f"measured on an earlier release, wholly or in part: {' '.join(earlier)}")
     hours, minutes = divmod(round(elapsed_seconds(finished) / 60), 60)

@@ -76,20 +76,11 @@ def read(folder: Path, pattern: str = "*.jsonl") -> Records:
 
 
 def save(folder: Path, record: Record) -> None:
-    _write(folder / record.file_name, read(folder, record.file_name) | {record.job: record})
-
-
-def remove(folder: Path, record: Record) -> None:
-    family = read(folder, record.file_name)
-    del family[record.job]
-    _write(folder / record.file_name, family)
-
-
-def _write(path: Path, family: Records) -> None:
-    path.parent.mkdir(exist_ok=True)
-    new = path.with_name("new")
+    family = read(folder, record.file_name) | {record.job: record}
+    folder.mkdir(exist_ok=True)
+    new = folder / "new"
     new.write_text("".join(family[job].line for job in sorted(family)))
-    new.replace(path)
+    new.replace(folder / record.file_name)
 
 
 def is_committed(folder: Path, record: Record) -> bool:

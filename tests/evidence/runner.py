@@ -7,7 +7,7 @@ import platform
 import subprocess
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Self
@@ -15,7 +15,7 @@ from zlib import crc32
 
 from tests.evidence.job import Job
 from tests.evidence.keeper import CUT_SHORT
-from tests.evidence.records import FAILED, PASSED, RELEASE, Record, Records, code_hash, read, remove, save
+from tests.evidence.records import FAILED, PASSED, RELEASE, Record, Records, code_hash, read, save
 from tests.jepsen.apart import END_SECONDS
 from tests.support.figures import FILE_VARIABLE
 
@@ -72,10 +72,10 @@ class Runner:
     def run(self, jobs: list[Job]) -> None:
         # A job that is repeated must pass again, even if this run ends before the job has a verdict.
         code = code_hash(self._root)
-        self._earlier = {job: record for job, record in read(self._folder).items() if record.code == code}
+        self._earlier = {job: record for job, record in read(self._folder).items() if record.code.startswith(code)}
         for job in jobs:
             if job.name in self._earlier and self._earlier[job.name].result == PASSED:
-                remove(self._folder, self._earlier[job.name])
+                save(self._folder, replace(self._earlier[job.name], code=f"{code} before a repeat"))
 
         waiting = list(jobs)
         while waiting or self._running:

@@ -129,6 +129,7 @@ def test_repeat_without_a_verdict_voids_the_earlier_pass(root):
     assert evidence(root, [Job("packages", 1, "true")]) == 0
     jobs = [Job("packages", 1, "true", needs=("no-such-program",))]
     assert evidence(root, jobs, "packages", "--again") == evidence(root, jobs, "--check") == 1
+    assert results(root) == {"packages": "passed"}  # its figures are kept
 
 
 def test_each_release_and_each_job_has_other_seeds(root, monkeypatch):
