@@ -30,7 +30,7 @@ del os.register_at_fork, os.fork, os.pread, os.pwrite, os.pwritev, os.fdatasync,
 del signal.SIGKILL, signal.SIGUSR1, signal.SIGURG, signal.SIGALRM, signal.SIGPIPE, signal.SIGHUP
 """
 MACOS = """
-import fcntl, os, socket, sys, sysconfig
+import fcntl, os, socket, sys, sysconfig, urllib.request
 sysconfig.get_config_vars()
 sys.platform = "darwin"
 fcntl.F_FULLFSYNC, control = 51, fcntl.fcntl
