@@ -1,6 +1,7 @@
 """The choice of the event loop that members and workers run on."""
 
 import asyncio
+import warnings
 
 
 def loop_factory() -> type[asyncio.AbstractEventLoop] | None:
@@ -9,4 +10,12 @@ def loop_factory() -> type[asyncio.AbstractEventLoop] | None:
         import uvloop
     except ImportError:
         return None
-    return uvloop.Loop
+
+    class Loop(uvloop.Loop):
+        def close(self) -> None:
+            # A closed TLS connection stays open until its peer answers, so the loop may have to close it. uvloop warns
+            # before it does so, and never returns if that warning is an error.
+            with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+                super().close()
+
+    return Loop
