@@ -78,7 +78,8 @@ def try_git_url(checkout: Path, scratch: Path) -> None:
 
 def shell(command: str, programs: Path, port: int = FIRST_PORT) -> str:
     """Run a command beside the environment of `programs`, and print it with its output."""
-    variables = (f"PATH={programs}:/usr/bin:/bin", f"KVSTORE_URL=kvstore://127.0.0.1:{port}")
+    variables = [f"PATH={programs}:/usr/bin:/bin", f"KVSTORE_URL=kvstore://127.0.0.1:{port}", "no_proxy=127.0.0.1"]
+    variables.append(f"XDG_CONFIG_HOME={programs.parents[1]}")  # the user's kvctl.yaml may name a real cluster
     output = run("env", *variables, "bash", "-ec", command, folder=programs.parents[1])
     print(f"$ {command}\n{output}", end="", flush=True)
     return output

@@ -19,7 +19,7 @@ from typing import Final, NoReturn, ParamSpec, TypeVar, final
 from kvstore.cli.process import end
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError
-from kvstore.common.event_loop import loop_factory
+from kvstore.common.event_loop import allow_open_connections, loop_factory
 from kvstore.tasks import Worker
 from kvstore.tasks.worker.command import run_until_done, run_worker
 from kvstore.tasks.worker.reload import Sources
@@ -68,6 +68,7 @@ def run(worker: Worker, sources: Sources | None) -> int:
     has_stuck_tasks = worker.has_running_threads or worker.abandoned
     if has_stuck_tasks or not run_until_done(loop, _clean_up()):
         _exit_now(code)  # a normal exit would wait forever for a task function that hangs
+    allow_open_connections()
     loop.close()
     # Python waits for all non-daemon threads before it exits. The watchdog limits that wait.
     watchdog = threading.Timer(EXIT_SECONDS, _exit_despite_threads, [code])

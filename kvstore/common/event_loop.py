@@ -1,4 +1,4 @@
-"""The choice of the event loop that members and workers run on."""
+"""The event loop that members and workers run on."""
 
 import asyncio
 import warnings
@@ -10,12 +10,13 @@ def loop_factory() -> type[asyncio.AbstractEventLoop] | None:
         import uvloop
     except ImportError:
         return None
+    return uvloop.Loop
 
-    class Loop(uvloop.Loop):
-        def close(self) -> None:
-            # A closed TLS connection stays open until its peer answers, so the loop may have to close it. uvloop warns
-            # before it does so, and never returns if that warning is an error.
-            with warnings.catch_warnings(action="ignore", category=ResourceWarning):
-                super().close()
 
-    return Loop
+def allow_open_connections() -> None:
+    """Call this before a process closes its loop and exits. It changes the warnings of all threads.
+
+    A closed TLS connection stays open until its peer answers, so the loop may have to close it. uvloop warns before it
+    does so, and never returns if that warning is an error.
+    """
+    warnings.filterwarnings("ignore", "unclosed resource", ResourceWarning)

@@ -15,7 +15,7 @@ from functools import cache
 import structlog
 
 from kvstore.common import descriptors, hangups
-from kvstore.common.event_loop import loop_factory
+from kvstore.common.event_loop import allow_open_connections, loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
 from kvstore.member import exits, logs, memory, mounts, preflight, umask
 from kvstore.member.diagnostics import open_admin
@@ -54,7 +54,10 @@ def run(config: ServerConfig) -> int:
 
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            runner.run(_serve_until_signal(config))
+            try:
+                runner.run(_serve_until_signal(config))
+            finally:
+                allow_open_connections()
             return 0
     except BootstrapError as error:
         log.error(explain(error))

@@ -6,11 +6,12 @@ import sys
 # Like a TLS connection whose peer has not answered its closure, this one is still open when the loop is closed.
 PROGRAM = """
 import asyncio, socket
-from kvstore.common.event_loop import loop_factory
+from kvstore.common.event_loop import allow_open_connections, loop_factory
 
 ours, theirs = socket.socketpair()
 with theirs, asyncio.Runner(loop_factory=loop_factory()) as runner:
     runner.run(runner.get_loop().create_connection(asyncio.Protocol, sock=ours))
+    allow_open_connections()
 """
 
 

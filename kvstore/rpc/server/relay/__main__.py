@@ -15,7 +15,7 @@ import sys
 from functools import partial
 from typing import Any, Final, cast, final
 
-from kvstore.common.event_loop import loop_factory
+from kvstore.common.event_loop import allow_open_connections, loop_factory
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.live_tls import LiveTls
 from kvstore.rpc.server.accepting import Listener
@@ -199,3 +199,4 @@ if __name__ == "__main__":
         signal.signal(ignored, signal.SIG_IGN)
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(relay(pickle.load(sys.stdin.buffer)))
+        allow_open_connections()
