@@ -5,6 +5,7 @@ import ipaddress
 import json
 import socket
 import ssl
+import sys
 import urllib.error
 import urllib.request
 from collections.abc import Callable
@@ -411,3 +412,19 @@ def test_tls_options_that_grpcio_does_not_support_prevent_startup(tmp_path: Path
     assert "--rpc=grpcio does not support" in member.log()
     assert "Traceback" not in member.log()
     assert not member.data_dir.exists()
+
+
+def test_member_exits_beside_a_silent_tls_client_even_if_warnings_are_errors(
+    make_cluster: Callable[..., Cluster], certificates: Certificates
+) -> None:
+    context = client_context(certificates.ca)
+    context.load_cert_chain(certificates.client.cert, certificates.client.key)
+    context.set_alpn_protocols(["h2"])
+    program = [sys.executable, "-W", "error::ResourceWarning", "-m", "kvstore", "serve"]
+    with make_cluster(1, tls=certificates, program=program) as cluster:
+        [member] = cluster.members
+        connection = socket.create_connection(("127.0.0.1", member.client_port), timeout=60)
+        with context.wrap_socket(connection, server_hostname="127.0.0.1") as silent:
+            silent.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+            assert silent.recv(1)  # the member has begun to serve this connection
+            assert member.stop() == 0
