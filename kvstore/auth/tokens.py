@@ -4,8 +4,8 @@
 
 The member that has checked the password writes the SHA-256 of the random text into the log, and every member knows the
 token once it has applied that entry. So nobody can find a token in a log or a snapshot. Tokens are looked up by a hash,
-so the time of a look-up reveals nothing about them. The log index tells a member that is behind how far it must apply
-before it can know the token.
+so the time of a look-up reveals nothing about them. The log index tells a member whether it may be too far behind to
+know the token.
 
 Tokens are not part of the state. A token expires when it has not been used for the TTL, when the member restarts or
 installs a snapshot, when its user is deleted or gets a new password, and when authentication is switched off. The TTL

@@ -18,7 +18,6 @@ from kvstore.auth import tokens
 from kvstore.auth.settings import AuthSettings
 from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.auth.tokens import SimpleTokens
-from kvstore.common import timeouts
 from kvstore.errors import (
     INVALID_AUTH_TOKEN,
     LOGINS_OFF,
@@ -28,8 +27,7 @@ from kvstore.errors import (
 from kvstore.rpc.server.base import Caller
 from kvstore.server.auth.jwt_keys import JwtKeys
 from kvstore.server.auth.login import Login
-from kvstore.server.replica import Replica
-from raft.errors import Stopped
+from kvstore.server.replica import Replica, try_linearizable
 
 if TYPE_CHECKING:
     from kvstore.auth.oidc import Verified
@@ -207,7 +205,7 @@ class Callers:
         return index
 
     async def wait_for_token(self, caller: Caller) -> None:
-        """Wait until this member has the entry or the key that issued the caller's token. May give up silently."""
+        """Wait until this member knows the caller's token, if that is valid. May give up silently."""
         if not self.table.enabled or not self.is_token_ahead(caller) or self._waiting_calls >= WAITING_MAX:
             return
         self._waiting_calls += 1
@@ -216,10 +214,8 @@ class Callers:
             if self._issuers is not None and self._issuers.of(token).lacks_key(token):
                 await self._issuers.of(token).refreshed()  # the issuer may have published a new signing key
                 return
-            async with timeouts.timeout(TOKEN_WAIT_SECONDS):
-                await self._replica.node.wait_applied(self._issuing_index(caller))
-        except (TimeoutError, Stopped):
-            return
+            # The token's own index is not awaited, because a restored cluster may not reach it for a long time.
+            await try_linearizable(self._replica, TOKEN_WAIT_SECONDS)
         finally:
             self._waiting_calls -= 1
 

@@ -132,6 +132,7 @@ class FakeServer:
         self.read_error: KvError | None = None
         self.write_error: KvError | None = None
         self.barriers = 0
+        self.leader_commit_index = 0  # `linearizable` waits until the store has applied it
         self.entries = 0
         self.moved_to: list[int] = []
         self.proposed: list[Proposal] = []
@@ -277,6 +278,7 @@ class FakeServer:
         self.barriers += 1
         if self.read_error is not None:
             raise self.read_error
+        await self.wait_applied(self.leader_commit_index)
 
     async def move_leader(self, to: int) -> None:
         self.moved_to.append(to)

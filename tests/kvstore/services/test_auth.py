@@ -25,7 +25,7 @@ from kvstore.pb.history_pb2_grpc import HistoryStub
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub, LeaseStub, WatchStub
 from kvstore.rpc.server.base import Stream
 from kvstore.server import auth as auth_module
-from kvstore.server.auth import callers
+from kvstore.server.auth import callers, guard
 from kvstore.server.auth.authenticator import Authenticator
 from kvstore.server.passwords import Passwords
 from kvstore.services.reads.long_reads import LONG_READS_MAX
@@ -274,10 +274,11 @@ async def test_read_is_authorized_again_after_its_read_barrier(
 
 
 def early_token(server: FakeServer) -> tuple[str, TokenChange]:
-    """Return a token that the next log entry will make valid, and that entry's token change."""
+    """Commit one more log entry at the leader. Return the token that it makes valid, and its token change."""
+    server.leader_commit_index = server.store.applied_index + 1
     random_part = tokens.draw()
     change = TokenChange("root", tokens.digest(random_part), server.store.last_entry_time)
-    return f"{random_part}.{server.store.applied_index + 1}", change
+    return f"{random_part}.{server.leader_commit_index}", change
 
 
 async def apply_one(server: FakeServer) -> None:
@@ -317,11 +318,21 @@ async def test_lagging_member_waits_for_the_log_entry_of_a_token(peer: Peer) -> 
     assert (watch.created, watch.canceled) == (True, False)
 
 
-async def test_requests_whose_token_has_a_future_index_time_out_and_only_a_few_may_wait(
+async def test_token_from_beyond_the_leaders_log_is_refused_without_waiting_for_its_index(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(callers, "TOKEN_WAIT_SECONDS", 3600)
+    call = peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=(("token", f"nonsense.{2**60}"),), timeout=30)
+    assert await refused(call) == errors.INVALID_AUTH_TOKEN
+
+
+async def test_requests_time_out_at_a_member_that_stays_behind_their_token_and_only_a_few_may_wait(
     peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     get = pb.RangeRequest(key=b"k")
-    metadata = (("token", f"nonsense.{2**60}"),)
+    token, _ = early_token(peer.server)
+    metadata = (("token", token),)
+    monkeypatch.setattr(guard, "AUTHORIZE_SECONDS", 0.1)
     monkeypatch.setattr(callers, "TOKEN_WAIT_SECONDS", 0.1)
     assert await refused(peer.kv.Range(get, metadata=metadata)) == errors.INVALID_AUTH_TOKEN
     monkeypatch.setattr(callers, "TOKEN_WAIT_SECONDS", 3600)
