@@ -285,8 +285,9 @@ async def apply_one(server: FakeServer) -> None:
     await server.propose_one(Op.AUTH_ROLE_ADD, pb.AuthRoleAddRequest(name="x").SerializeToString(), "root")
 
 
-async def test_lagging_member_waits_for_the_log_entry_of_a_token(peer: Peer) -> None:
+async def test_lagging_member_waits_for_the_log_entry_of_a_token(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     """A client can present a token before this member has applied its entry. Every kind of call must wait."""
+    monkeypatch.setattr(guard, "AUTHORIZE_SECONDS", 0.01)  # or the wait for permissions would let the token arrive too
     server = peer.server
     token, change = early_token(server)
     metadata = (("token", token),)
