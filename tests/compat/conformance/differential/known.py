@@ -206,6 +206,12 @@ KNOWN: Final = {
         "Responds",
         "Does not respond before that revision (etcd#20221)",
     ),
+    "next progress": Known(
+        "A progress request while a watch has the next revision as its start revision",
+        "Does not respond before that revision",
+        "Responds, like etcd 3.5.1",
+        references=NEW,
+    ),
     "empty progress": Known(
         "A progress request on a stream without watches",
         "Does not respond",

@@ -115,15 +115,22 @@ class Stream:
         elif kind == "cancel_request":
             self._cancel(request)
         elif kind == "progress_request":
-            self.sync()
-            if not self._live and self._play.reference in KNOWN["empty progress"].references:
-                self._play.coverage.excused["empty progress"] += 1
-            elif all(watcher.next_revision <= self._play.revision + 1 for watcher in self._live.values()):
-                self._exchange(request, 1)
-            else:
-                self._play.coverage.excused["future progress"] += 1
+            self._request_progress(request)
         else:
             self._exchange(request, 0)
+
+    def _request_progress(self, request: pb.WatchRequest) -> None:
+        self.sync()
+        play = self._play
+        last_start = max((watcher.request.start_revision for watcher in self._live.values()), default=0)
+        if not self._live and play.reference in KNOWN["empty progress"].references:
+            play.coverage.excused["empty progress"] += 1
+        elif last_start > play.revision + 1:
+            play.coverage.excused["future progress"] += 1
+        elif last_start == play.revision + 1 and play.reference in KNOWN["next progress"].references:
+            play.coverage.excused["next progress"] += 1
+        else:
+            self._exchange(request, 1)
 
     def _create(self, request: pb.WatchRequest) -> None:
         create = request.create_request
