@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.v3election_pb2 import LeaderRequest
 from tests.compat.conformance.differential.cases import Case
 from tests.compat.conformance.differential.sides import LOST_SECONDS, UNANSWERED_SECONDS, Side, is_late, text
 from tests.support.waiting import wait_for
@@ -17,6 +18,7 @@ SECTIONS = {  # each kind of leftover state, and the RPCs that can create it
     "downgrade": {"Downgrade"},
     "members": {"MemberAdd", "MemberUpdate"},
     "leases": {"LeaseGrant", "Lock", "Campaign"},
+    "observers": {"Observe"},
 }
 
 
@@ -108,10 +110,25 @@ def _leases(side: Side) -> None:
                 raise
 
 
+def _observers(side: Side) -> None:
+    """Close etcd's internal watch stream, which all observers share, and which keeps the user who has opened it.
+
+    It can stay open if its last observer is cancelled before its watch exists. This observer has received an event.
+    """
+    leader = pb.PutRequest(key=b"reset/1")
+    side.ask("Put", leader)
+    responses = side.ask("Observe", LeaderRequest(name=b"reset"))
+    next(responses)
+    side.ask("Put", leader)
+    next(responses, None)  # etcd ends this call if the internal stream is already closing
+    responses.cancel()
+
+
 _CLEANERS: dict[str, Callable[[Any], None]] = {
     "auth": _auth,
     "alarms": _alarms,
     "downgrade": _downgrade,
     "members": _members,
     "leases": _leases,
+    "observers": _observers,
 }
