@@ -12,7 +12,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.space import jobs, task_pruning
+from kvstore.server.space import jobs, task_pruning, topic_keys
 
 QUOTA = 4_000_000
 VALUE = bytes(20_000)
@@ -32,6 +32,7 @@ async def test_keys_tasks_and_messages_pass_through_the_store(quotas, minute, mo
     monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", task_pruning.TASK_AGE_MS_MIN * minute // 60)
     # Or the rest after a step that the machine has delayed would last as long as many of these faster rounds.
     monkeypatch.setattr(jobs, "SCAN_REST_FACTOR", jobs.SCAN_REST_FACTOR * minute / 60)
+    monkeypatch.setattr(topic_keys, "SEARCH_PAUSE_FACTOR", topic_keys.SEARCH_PAUSE_FACTOR * minute / 60)
     round_seconds = minute * len(VALUE) / (QUOTA / 2)
     largest = 0
     with Member(quota_backend_bytes=QUOTA) as member:
