@@ -127,8 +127,8 @@ class Stream:
             play.coverage.excused["empty progress"] += 1
         elif last_start > play.revision + 1:
             play.coverage.excused["future progress"] += 1
-        elif last_start == play.revision + 1 and play.reference in KNOWN["next progress"].references:
-            play.coverage.excused["next progress"] += 1
+        elif last_start and play.reference in KNOWN["dropped progress"].references:
+            play.coverage.excused["dropped progress"] += 1  # no client can tell when a watch on etcd has caught up
         else:
             self._exchange(request, 1)
 
