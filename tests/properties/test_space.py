@@ -200,6 +200,8 @@ async def test_the_three_rules_hold(seed, monkeypatch):
     with Member(quota_backend_bytes=rng.choice([1, 2]) << (20 if is_small else 30)) as member:
         async with Client(member.address, timeout=60) as client, AsyncExitStack() as stack:
             await client.set_unread_retention(1 << 30)
+            # If a message to a group came before any task, refusals would be late at first (docs/operations/quotas.md).
+            await client.tasks.submit([Task(queue="first")])
             load = Load(client, rng, is_small)
             await load.set_limits()
             await load.connect(stack)
