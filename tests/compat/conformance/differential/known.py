@@ -200,7 +200,6 @@ KNOWN: Final = {
         "A progress request while a watch is catching up",
         "Responds immediately (etcd#15220)",
         "Responds once the watch has caught up, like etcd 3.6",
-        references=OLD,
     ),
     "future progress": Known(
         "A progress request while a watch waits for a future revision",
