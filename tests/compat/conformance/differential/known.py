@@ -199,17 +199,17 @@ KNOWN: Final = {
     "progress": Known(
         "A progress request while a watch is catching up",
         "Responds immediately (etcd#15220)",
-        "Responds once the watch has caught up, like etcd 3.6",
+        "Does not respond, like etcd 3.6",
     ),
     "future progress": Known(
         "A progress request while a watch waits for a future revision",
         "Responds",
         "Does not respond before that revision (etcd#20221)",
     ),
-    "dropped progress": Known(
-        "A progress request while a watch is catching up, or has the next revision as its start revision",
-        "Does not respond",
-        "Responds once the watch has caught up",
+    "next progress": Known(
+        "A progress request while a watch has the next revision as its start revision",
+        "Does not respond before that revision",
+        "Responds, like etcd 3.5.1",
         references=NEW,
     ),
     "empty progress": Known(

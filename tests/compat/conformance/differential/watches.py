@@ -122,13 +122,16 @@ class Stream:
     def _request_progress(self, request: pb.WatchRequest) -> None:
         self.sync()
         play = self._play
-        last_start = max((watcher.request.start_revision for watcher in self._live.values()), default=0)
+        starts = [watcher.request.start_revision for watcher in self._live.values()]
+        last_start = max(starts, default=0)
         if not self._live and play.reference in KNOWN["empty progress"].references:
             play.coverage.excused["empty progress"] += 1
         elif last_start > play.revision + 1:
             play.coverage.excused["future progress"] += 1
-        elif last_start and play.reference in KNOWN["dropped progress"].references:
-            play.coverage.excused["dropped progress"] += 1  # no client can tell when a watch on etcd has caught up
+        elif last_start == play.revision + 1 and play.reference in KNOWN["next progress"].references:
+            play.coverage.excused["next progress"] += 1
+        elif any(0 < start <= play.revision for start in starts):  # no client can tell whether it is still catching up
+            play.coverage.excused["progress"] += 1
         else:
             self._exchange(request, 1)
 
