@@ -40,7 +40,7 @@ async def test_a_store_under_load_stops_growing(tmp_path: Path) -> None:
             await asyncio.sleep(0.01)
         sizes.append(store.engine.size_bytes())
     print([size >> 20 for size in sizes])
-    half = ROUNDS // 2
-    assert max(sizes[half:]) < 1.2 * max(sizes[:half])
+    # The size is a sawtooth. Its peaks depend on when RocksDB merges, so growth shows in the troughs.
+    assert min(sizes[40:]) < min(sizes[10:30]) + BUDGET, "300 MB of writes lie between these rounds"
     assert max(sizes) < 8 * BUDGET, "keys, history, 96 MB in memory, and what is not merged yet"
     state.close()
