@@ -70,6 +70,8 @@ def url(kvstore):
 def app(url):
     with make_app(url) as app:
         yield app
+        # This waits for the deferred writes. One that outlived its store would block the recorder in all later tests.
+        worker_shutdown.send(None)
 
 
 @pytest.fixture
