@@ -41,6 +41,6 @@ async def test_a_store_under_load_stops_growing(tmp_path: Path) -> None:
         sizes.append(store.engine.size_bytes())
     print([size >> 20 for size in sizes])
     # The size is a sawtooth. Its peaks depend on when RocksDB merges, so growth shows in the troughs.
-    assert min(sizes[40:]) < min(sizes[10:30]) + BUDGET, "300 MB of writes lie between these rounds"
+    assert min(sizes[40:]) < min(sizes[10:30]) + BUDGET, "over 100 MB of writes lie between the troughs"
     assert max(sizes) < 8 * BUDGET, "keys, history, 96 MB in memory, and what is not merged yet"
     state.close()

@@ -130,7 +130,7 @@ class Stream:
             play.coverage.excused["future progress"] += 1
         elif last_start == play.revision + 1 and play.reference in KNOWN["next progress"].references:
             play.coverage.excused["next progress"] += 1
-        elif any(0 < start <= play.revision for start in starts):  # no client can tell whether it is still catching up
+        elif any(0 < start <= play.revision for start in starts):  # a watch from the past may still be catching up
             play.coverage.excused["progress"] += 1
         else:
             self._exchange(request, 1)
