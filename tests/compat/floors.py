@@ -10,7 +10,7 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
 TESTS = {
-    "celery": "tests/kvstore/contrib/test_celery.py",
+    "celery": "tests/kvstore/contrib/celery",
     "django": "tests/kvstore/contrib/test_django.py",
     "eventsourcing": "tests/kvstore/contrib/test_eventsourcing.py",
     "keyvalue": "tests/kvstore/contrib/test_stores.py",
