@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ c3cf1ee281b86dfb
+# Written by `make manifests` from chart/ 9bbd0015d764e1bc
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
@@ -165,7 +165,7 @@ spec:
               app.kubernetes.io/component: member
       containers:
         - name: kvstore
-          image: kvstore:0.7.0
+          image: kvstore:0.8.0.dev0
           imagePullPolicy: IfNotPresent
           command: [sh, -ec]
           args:
@@ -255,7 +255,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: kvstore-bind-72814f
+  name: kvstore-bind-e6e801
   labels:
     app.kubernetes.io/name: kvstore
     app.kubernetes.io/instance: kvstore
@@ -278,7 +278,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: bind
-          image: kvstore:0.7.0
+          image: kvstore:0.8.0.dev0
           imagePullPolicy: IfNotPresent
           command: ["true"]
           securityContext:
@@ -324,7 +324,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: kvstore:0.7.0
+              image: kvstore:0.8.0.dev0
               imagePullPolicy: IfNotPresent
               env:
                 - name: KVCTL_ENDPOINTS
