@@ -2,13 +2,12 @@
 
 import inspect
 import re
-from typing import Any
+from typing import Any, Unpack, get_args, get_origin
 
 import pytest
 
 from kvstore.client import Client, Election, Lock, Session
 from kvstore.client.auth import AuthCalls
-from tests.public_names import parameters
 
 EXPLAINED_BY_THE_CLASS = {"timeout"}  # the class docstring explains the timeout of a call
 
@@ -20,6 +19,17 @@ def methods(*classes: type) -> list[Any]:
         for name, value in inspect.getmembers(cls)
         if not name.startswith("_") and (callable(value) or isinstance(value, property))
     ]
+
+
+def arguments(method: Any) -> list[str]:
+    """Return the names of a method's arguments, including those that an `Unpack` declares."""
+    names = []
+    for parameter in inspect.signature(method).parameters.values():
+        if get_origin(parameter.annotation) is Unpack:
+            names += get_args(parameter.annotation)[0].__annotations__
+        elif parameter.name != "self":
+            names.append(parameter.name)
+    return names
 
 
 @pytest.mark.parametrize(("name", "method"), methods(Client, AuthCalls, Election, Lock, Session))
@@ -37,7 +47,7 @@ def test_no_part_of_the_client_hides_a_method_of_another() -> None:
 
 @pytest.mark.parametrize(("name", "method"), methods(Client))
 def test_every_argument_is_explained(name: str, method: Any) -> None:
-    taken = re.findall(r"(\w+)(?:=0)?[,)]", parameters(method, bound=True))
+    taken = arguments(method) if callable(method) else []
     text = inspect.getdoc(method) or ""
     unexplained = [one for one in taken if one not in EXPLAINED_BY_THE_CLASS and not re.search(rf"\b{one}\b", text)]
     assert not unexplained, f"{name}: {unexplained}"
