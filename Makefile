@@ -70,7 +70,7 @@ chosen = $(or $(filter $(1)-$(2) $(2),$(call targets,$(1):)),list-$(1))
 .PHONY: help $(call targets,)
 
 help:
-	@awk -F ':.*## ' '/^##@ /{print substr($$0, 5)} /^[a-z0-9-]+:.*## / && $$2 !~ /^[a-z]+: /{printf "  %-14s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^##@ /{print substr($$0, 5)} /^[a-z0-9-]+:.*## / && $$2 !~ /^[a-z]+: /{printf "  %-15s %s\n", $$1, $$2}' Makefile
 	@echo; echo 'WHAT=list prints the names that a target takes. Most targets take ARGS="...".'
 
 list-%:
@@ -145,14 +145,14 @@ mutants: $(DEV_READY) ## inject known bugs, each of which the simulator must fin
 
 spec: $(call chosen,spec,$(or $(WHAT),traces)) ## check Raft against its formal specification; WHAT=name
 
-jepsen: $(call chosen,jepsen,$(or $(WHAT),run)) ## inject faults into real members (root); variants with WHAT=name
+jepsen: $(call chosen,jepsen,$(or $(WHAT),run)) ## inject faults into real members (root); others with WHAT=name
 
 properties: $(DEV_READY) ## test apply and user isolation with new seeds, for MINUTES
 	$(BIN)/python -m tests.properties.isolation --minutes $(MINUTES) & \
 		$(BIN)/python -m tests.properties.apply --minutes $(MINUTES); result=$$?; wait $$! && exit $$result
 
-promises: $(DEV_READY) ## run the programs of RELEASE=commit on today's code
-	$(SCRATCH) $(BIN)/python -m tests.promises $(RELEASE) --workers $(WORKERS) $(if $(PACKAGE),--package $(PACKAGE)) $(ARGS)
+previous-manual: $(DEV_READY) ## run the previous release's manual on today's code
+	$(SCRATCH) $(BIN)/python -m tests.previous_manual -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
 fuzz: MINUTES = 20
 fuzz: $(DEV_READY) build/atheris ## fuzz each parser for MINUTES (TARGET="hpack http2")
@@ -166,10 +166,6 @@ bench: $(call chosen,bench,$(or $(WHAT),rows)) ## compare with etcd (ROW=go-put-
 
 evidence: $(DEV_READY) ## run and record a release's jobs (JOBS=sim; ARGS=--list)
 	@SCRATCH="$(SCRATCH)" exec $(BIN)/python -m tests.evidence $(JOBS) $(ARGS)
-
-# An earlier name, which scripts may still use.
-.PHONY: test-fast
-test-fast: test
 
 build: $(DEV_READY) ## a wheel with a compiled hot path (C compiler, Python headers)
 	$(BIN)/python -m tools.build_compiled

@@ -18,7 +18,7 @@ def stray_commits(text: str) -> list[str]:
 
 
 def test_only_a_command_may_name_a_commit_and_only_that_of_a_release() -> None:
-    assert stray_commits("git reset 786f80fd\n`make promises RELEASE=62fce67` 8388608 defaced") == []
+    assert stray_commits("git reset 786f80fd\n`git show 62fce67` 8388608 defaced") == []
     assert stray_commits("`make bench`, at 786f80fd") == ["786f80fd"]
     assert stray_commits("git reset dfadbdd0") == ["dfadbdd0"]
 

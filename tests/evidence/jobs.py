@@ -109,7 +109,7 @@ def suite(name: str, minutes: float, module: str, build: str) -> Job:
 
 
 TIMED = "TestWatchDelay"  # these tests of etcd measure time
-PROMISES = f"{PYTHON} tests.promises {previous_commit()} --workers=1"
+PREVIOUS_MANUAL = f"CI=true {PYTHON} tests.previous_manual"  # as in CI, a test that lacks a tool fails
 PREVIOUS_COPY = f"build/release-{previous_commit()}"
 README_ROWS = ",".join(row.measure for row in HEADLINES)
 AGAINST = f"python -m bench.against {PREVIOUS_COPY} --build=both --turns=6 --seconds=1 --row={README_ROWS}"
@@ -139,7 +139,7 @@ RELEASE_JOBS = [
     Job("upgrade", 4, f"{PYTEST} --capture=no {UPGRADE}"),
     *times(2, Job("simulators", 4.5, f"{PYTHON} tests.sim.levels {{seed}} --minutes=3")),
     *times(12, Job("sim", 3, f"{PYTHON} tests.sim.member.long_run 2 --jobs=1 --first={{seed}}")),
-    *parts(5, Job("promises", 6, PROMISES, ("go", "npm", "rclone", "chromium"))),
+    Job("previous-manual", 10, PREVIOUS_MANUAL, ("grpcurl", "rclone", NETNS)),
     *each((1, 3), Job(f"differential-{ETCD}", 3, f"{RANDOM_CASES} --reference={ETCD}", ("go",), "make etcd")),
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
     *(job for name in TESTS if name not in ("turnover", "jepsen") for job in pytest_jobs(name)),

@@ -1,12 +1,10 @@
-"""Tests that the jobs' programs report what has failed, and what they have left out."""
+"""Tests that the jobs' programs report what has failed."""
 
 import json
 
 import pytest
 
 from tests.jepsen import availability
-from tests.promises.__main__ import note_outcomes
-from tests.promises.results import Result
 from tests.support.figures import FILE_VARIABLE
 
 
@@ -29,10 +27,3 @@ def test_availability_fails_unless_kvstore_passes_each_verdict(monkeypatch, note
     monkeypatch.setattr(availability, "run", run)
     assert availability.main(["--rounds=1"]) == code
     assert bool(noted("failures")) == bool(code)
-
-
-def test_skipped_promise_is_missing_unless_it_does_not_apply(noted):
-    note_outcomes(
-        [Result("a", "passed"), Result("b[1]", "skipped", "no mvn"), Result("c", "skipped", "not applicable: etcd")]
-    )
-    assert noted("missing") == ["b"]

@@ -16,9 +16,14 @@ def releases() -> dict[str, str]:
     return dict(ROW.findall(PAGE.read_text()))
 
 
+def previous_version() -> str:
+    """Return the newest release before this version."""
+    return next(release for release in releases() if release != VERSION)
+
+
 def previous_commit() -> str:
-    """Return the commit of the newest release before this version, as the table has it."""
-    return next(commit for release, commit in releases().items() if release != VERSION)
+    """Return the commit of the previous release, as the table has it."""
+    return releases()[previous_version()]
 
 
 def previous_release() -> str:
