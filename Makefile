@@ -17,7 +17,7 @@ WORKERS ?= $(shell nproc 2>/dev/null | awk '{cores = $$1} END {print (cores > 8 
 # A file's tests stay together, since they share fixtures. xdist's own order would put the files with one long test last.
 PARALLEL = $(SCRATCH) $(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 COMPILED_TESTS := tests/test_builds.py tests/raft/test_codec.py $(addprefix tests/kvstore/, client/test_keyed_writes.py \
-	state/test_determinism.py state/test_ttls.py state/test_plain_puts.py services/test_subscriptions.py mvcc/test_watch.py)
+	state/test_determinism.py state/test_ttls.py state/test_receipts.py services/test_subscriptions.py mvcc/test_watch.py)
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)

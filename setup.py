@@ -68,9 +68,8 @@ MODULES: Final = {
     "kvstore/services/reads": "long_reads read_requests small_reads",
     "kvstore/services/tasks": "changes checks completions new_tasks old_levels service waiters workers write_requests",
     "kvstore/services/tasks/worker": "attempt_encoder connection outbox reports stream subscription_notices",
-    "kvstore/state": "applier checks command counters expiry operations origins plain_puts receipts task_admission "
-    "task_routing",
-    "kvstore/state/apply": "batch_applier request_applier run_applier run_parser shortcuts task_shortcuts",
+    "kvstore/state": "applier checks command counters expiry operations origins receipts task_admission task_routing",
+    "kvstore/state/apply": "batch_applier request_applier shortcuts task_shortcuts",
     "kvstore/state/tasks": "lifecycle rows task_store tasks timer_rows",
     "kvstore/state/tasks/admission": "quotas",
     "kvstore/state/tasks/commands": "appends attempts backoff cancellation configuration duplicates failures "

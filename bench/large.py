@@ -25,7 +25,7 @@ from bench.report import commit, markdown
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders
-from kvstore.state.origins import encode_author, encode_plain_origin, encode_record
+from kvstore.state.origins import encode_origin, encode_record
 from tests.support.figures import note_row
 
 MEMORY_BYTES: Final = 2 << 30
@@ -78,11 +78,10 @@ async def put_directly(store: MvccStore, values: dict[bytes, bytes]) -> None:
     """Write what an entry of plain puts would write."""
     group = WriteGroup(store, emit_events=False)
     group.read_ahead(list(values))
-    author = encode_author(1, "")
     origins = []
     for at, (key, value) in enumerate(values.items()):
         group.put_plain(key, value)
-        origins.append(encode_plain_origin(group.revision_varint, at, author))
+        origins.append(encode_origin(group.revision_varint, at, member=1, user="", request_id=""))
     group.put_record(encode_record(store.applied_index, store.applied_term, group.entry_time, origins))
     await group.settle()
     group.commit(store.applied_index, store.applied_term)

@@ -101,19 +101,6 @@ class ReceiptRows:
         shared_row = self._store.get(SHARED + name[:_HEAD_BYTES]) or b""
         return _find_receipt(shared_row, name[_HEAD_BYTES:]) is not None or self._store.get(OVERFLOW + name) is not None
 
-    def has_any(self, names: list[bytes]) -> bool:
-        """Whether any of these names has a receipt. This is much faster than calling `receipt` for each."""
-        heads = {name[:_HEAD_BYTES] for name in names}
-        unread_heads = [head for head in heads if head not in self._shared_rows]
-        rows = self._store.engine.get_uncached([SHARED + head for head in unread_heads])
-        for head, row in zip(unread_heads, rows):  # noqa: B905 (`strict` is slow when compiled)
-            self._shared_rows[head] = row or b""
-
-        heads_with_rows = {head for head in heads if self._shared_rows[head]}
-        if not heads_with_rows:
-            return False
-        return any(self.receipt(name) for name in names if name[:_HEAD_BYTES] in heads_with_rows)
-
     def response(self, name: bytes) -> bytes | None:
         row_key = RESPONSES + name
         if row_key in self._responses:

@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.common.histogram import REQUESTS, Histogram
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, Code, KvError
-from kvstore.pb.rpc_pb2 import CompactionRequest, RangeRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import CompactionRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
@@ -35,7 +35,6 @@ from kvstore.services.reads.small_reads import SmallReads
 from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_range
 from kvstore.state.command import Op
-from kvstore.state.plain_puts import is_compare_and_set, is_plain_put
 
 COMPACTION_POLL_SECONDS: Final = 0.02
 
@@ -64,6 +63,15 @@ def is_serializable(request: TxnRequest) -> bool:
     """Whether the txn asks to be served without a read barrier. Unlike in etcd, an empty txn needs the barrier."""
     ops = [*request.success, *request.failure]
     return bool(ops) and all(op.request_range.serializable for op in ops)
+
+
+def _is_plain_put(raw: bytes) -> bool:
+    """Whether the bytes are a valid put that keeps neither the value nor the lease of its key."""
+    try:
+        put = PutRequest.FromString(raw)
+    except DecodeError:
+        return False
+    return bool(put.key) and not put.ignore_value and not put.ignore_lease
 
 
 def _side_lane_of(message: type[RangeRequest] | type[TxnRequest], call: Call) -> str:
@@ -98,8 +106,8 @@ class KvService:
     # Writes
 
     def put(self, calls: list[Call]) -> None:
-        # Plain puts need neither parsing nor checks, unless the store is close to its quota.
-        if not self._server.quota.tight and all(is_plain_put(call.request) for call in calls):
+        # The general checks take ten times as long, and can refuse a plain put only if the store is nearly full.
+        if not self._server.quota.tight and all(_is_plain_put(call.request) for call in calls):
             self._writes.propose(Op.PUT, calls)
         else:
             self._writes.check_and_propose(Op.PUT, calls)
@@ -134,13 +142,6 @@ class KvService:
             call.reply(self._server.header(result.revision) + result.body)
 
     def txn(self, calls: list[Call]) -> None:
-        # Like a plain put, a compare-and-set needs neither parsing nor checks.
-        allows_one_op = self._server.config.max_txn_ops > 0  # a limit of 0 refuses even a compare-and-set
-        may_skip_checks = allows_one_op and not self._server.quota.tight
-        if may_skip_checks and all(is_compare_and_set(call.request) for call in calls):
-            self._writes.propose(Op.TXN, calls)
-            return
-
         local: Reads = []
         linearizable: Reads = []
         read_only_txns = self._writes.check_and_propose(Op.TXN, calls)

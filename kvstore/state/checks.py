@@ -90,8 +90,8 @@ def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
 
     max_ops: --max-txn-ops, which all levels of nesting share; None for no limit.
     """
-    success: list[AnyOp] = list(request.success)
-    failure: list[AnyOp] = list(request.failure)
+    success: list[AnyOp] = list(request.success[:])  # a slice is much faster to iterate than protobuf's container
+    failure: list[AnyOp] = list(request.failure[:])
     branches_with_several_ops = [branch for branch in (success, failure) if _has_several_ops(branch)]
     # Otherwise the txn has no nesting, and the limit on each of its lists already bounds the total.
     if branches_with_several_ops and max_ops is not None:
@@ -141,7 +141,7 @@ def _check_ops_and_count_reads(request: AnyTxn, success: list[AnyOp], failure: l
 
     The caller passes `success` and `failure`, since fetching them from the message again would be slow.
     """
-    compares = request.compare
+    compares = request.compare[:]
     compare_count = len(compares)
     max_nested_ops = None
     if max_ops is not None:

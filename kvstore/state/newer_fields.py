@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.common import levels
 from kvstore.mvcc.encoding import field
-from kvstore.pb.command_pb2 import EncodedFields
+from kvstore.pb.command_pb2 import EncodedFields, RequestBatch
 from kvstore.state.command import Op
 from raft.varint import varint, varint_at
 
@@ -102,6 +102,8 @@ _DEPTH_MAX: Final = 128  # protobuf does not parse messages that are nested more
 
 def without_newer_fields(batch: bytes, level: int) -> bytes:
     """Return an encoded RequestBatch without the fields that were added after this feature level."""
+    if _has_only_etcd_writes(batch):  # their values may look like the tags below, and walking through them is slow
+        return batch
     for added_in, paths in _PATHS.items():
         if level >= added_in:
             continue
@@ -110,6 +112,15 @@ def without_newer_fields(batch: bytes, level: int) -> bytes:
         if any(tag in batch for tag in tags):
             batch = _strip(batch, {_REQUESTS: paths}, _DEPTH_MAX)
     return batch
+
+
+def _has_only_etcd_writes(batch: bytes) -> bool:
+    """Whether the batch can be parsed, and has only puts and txns, to which no level has added a field."""
+    try:
+        requests = RequestBatch.FromString(batch).requests[:]
+    except DecodeError:
+        return False
+    return all(request.WhichOneof("op") in ("put", "txn") for request in requests)
 
 
 def _strip(raw: bytes, paths: Paths, depth_left: int) -> bytes:

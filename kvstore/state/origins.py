@@ -8,7 +8,6 @@ from struct import Struct
 from typing import Final
 
 from kvstore.mvcc.encoding import field
-from kvstore.pb.command_pb2 import Request
 from raft.varint import varint
 
 _FIXED64: Final = Struct("<Q")
@@ -23,28 +22,14 @@ _USER_TAG: Final = b"\x22"
 _REQUEST_ID_TAG: Final = b"\x2a"
 
 
-def encode_author(member: int, user: str) -> bytes:
-    """Encode Origin.member and Origin.user."""
-    author = _MEMBER_TAG + _FIXED64.pack(member)
-    if user:
-        author += field(_USER_TAG, user.encode())
-    return author
-
-
-def encode_origin(revision: bytes, position: int, request: Request) -> bytes:
+def encode_origin(revision: bytes, position: int, member: int, user: str, request_id: str) -> bytes:
     """Encode one of EntryRecord.origins. `revision` is already a varint."""
-    author = encode_author(request.member, request.user)
-    request_id = request.request_id
+    origin = b"".join((_REVISION_TAG, revision, _POSITION_TAG, varint(position), _MEMBER_TAG, _FIXED64.pack(member)))
+    if user:
+        origin += field(_USER_TAG, user.encode())
     if request_id:
-        author += field(_REQUEST_ID_TAG, request_id.encode())
-    return encode_plain_origin(revision, position, author)
-
-
-def encode_plain_origin(revision: bytes, position: int, author: bytes) -> bytes:
-    """Like `encode_origin`, with an author that is already encoded."""
-    encoded_position = varint(position)
-    size = varint(2 + len(revision) + len(encoded_position) + len(author))  # each of the two tags takes one byte
-    return b"".join((_ORIGIN_TAG, size, _REVISION_TAG, revision, _POSITION_TAG, encoded_position, author))
+        origin += field(_REQUEST_ID_TAG, request_id.encode())
+    return field(_ORIGIN_TAG, origin)
 
 
 def encode_record(index: int, term: int, time_ns: int, origins: list[bytes]) -> bytes:

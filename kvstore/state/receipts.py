@@ -38,15 +38,15 @@ RESPONSES_BYTES_MAX: Final = 128 << 20  # maximum total size of separately store
 RESPONSE_PARTS: Final = 64
 
 # Where the parts of a tag begin.
-GENERATION_AT: Final = DIGEST_BYTES
-_KEY_AT: Final = GENERATION_AT + GENERATION_BYTES
+_GENERATION_AT: Final = DIGEST_BYTES
+_KEY_AT: Final = _GENERATION_AT + GENERATION_BYTES
 
 _GENERATION_NS: Final = RETENTION_MS * 1_000_000
 # DIGEST KIND REVISION. `pack` accepts a whole tag for the digest, since it keeps only the first DIGEST_BYTES.
-RECEIPT_HEAD: Final = Struct(f">{DIGEST_BYTES}sBQ")
+_RECEIPT_HEAD: Final = Struct(f">{DIGEST_BYTES}sBQ")
 # The two KINDs of an applied request. No error has either as its status code.
-INLINE: Final = 0
-SEPARATE: Final = 255
+_INLINE: Final = 0
+_SEPARATE: Final = 255
 _NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
 # What an error says about the compares, by the REST of a SEPARATE receipt. REST is empty if there was no txn.
 _COMPARES_TEXT: Final = {b"": "", b"\0": " (its compares failed)", b"\1": " (its compares succeeded)"}
@@ -60,10 +60,6 @@ def generation_of(time_ms: int) -> bytes:
     return (time_ms // RETENTION_MS).to_bytes(GENERATION_BYTES, "big")
 
 
-def user_suffix(user: str) -> bytes:
-    return b"\0" + user.encode()  # unambiguous, since an idempotency key has no zero bytes
-
-
 @final
 class Receipts:
     """Looks up and stores receipts. Apply calls `recall` before a request, and a `remember` method after a new one."""
@@ -71,7 +67,7 @@ class Receipts:
     def __init__(self, store: MvccStore) -> None:
         self.rows = ReceiptRows(store)
         self._generation_number = -1  # the number of the current generation, or -1 before the first entry
-        self.live_generations: list[bytes] = []  # the ids of the previous, current and next generation
+        self._live_generations: list[bytes] = []  # the ids of the previous, current and next generation
         # Counts since this process started, for /metrics.
         self.repeats = 0
         self.reused = 0
@@ -83,21 +79,21 @@ class Receipts:
         if number != self._generation_number:
             self._generation_number = number
             start_times_ms = [max(0, number + step) * RETENTION_MS for step in (-1, 0, 1)]
-            self.live_generations = [generation_of(start_ms) for start_ms in start_times_ms]
-            self.rows.keep_only(self.live_generations)
+            self._live_generations = [generation_of(start_ms) for start_ms in start_times_ms]
+            self.rows.keep_only(self._live_generations)
 
-    def possible_names(self, tag: bytes, user: str = "") -> list[bytes]:
+    def _possible_names(self, tag: bytes, user: str) -> list[bytes]:
         """Return the row names under which the tag's receipt may be stored. A new receipt gets the first name.
 
         The list is empty if the timestamp in the idempotency key is too old or too far in the future.
         """
-        generation = tag[GENERATION_AT:_KEY_AT]
-        user_tag = tag + user_suffix(user) if user else tag
+        generation = tag[_GENERATION_AT:_KEY_AT]
+        user_tag = tag + b"\0" + user.encode() if user else tag  # an idempotency key has no zero bytes
         if generation != OPAQUE:
-            return [user_tag[GENERATION_AT:]] if generation in self.live_generations else []
+            return [user_tag[_GENERATION_AT:]] if generation in self._live_generations else []
 
         # An opaque key does not say when it was first applied.
-        previous, current, _ = self.live_generations
+        previous, current, _ = self._live_generations
         key = user_tag[_KEY_AT:]
         if self.rows.has_generation(previous):
             return [current + key, previous + key]
@@ -105,7 +101,7 @@ class Receipts:
 
     def recall(self, tag: bytes, user: str) -> bytes | AppliedResult | KvError:
         """Look up a tag. Return the name for its receipt if its key is new, or else the stored result or an error."""
-        names = self.possible_names(tag, user)
+        names = self._possible_names(tag, user)
         if not names:
             self.out_of_time += 1
             return KEY_OUT_OF_TIME
@@ -123,16 +119,16 @@ class Receipts:
 
     def has_receipt(self, tag: bytes, user: str) -> bool:
         """Whether apply would take a request with this tag for a repeat."""
-        if not self.live_generations:
+        if not self._live_generations:
             return False  # no entry has been applied since the start
-        return any(map(self.rows.is_stored, self.possible_names(tag, user)))
+        return any(map(self.rows.is_stored, self._possible_names(tag, user)))
 
     def _result_of(self, name: bytes, receipt: bytes) -> AppliedResult | KvError:
-        _, kind, revision = RECEIPT_HEAD.unpack_from(receipt)
-        rest = receipt[RECEIPT_HEAD.size :]
-        if kind == INLINE:
+        _, kind, revision = _RECEIPT_HEAD.unpack_from(receipt)
+        rest = receipt[_RECEIPT_HEAD.size :]
+        if kind == _INLINE:
             return AppliedResult(revision, rest)
-        if kind == SEPARATE:
+        if kind == _SEPARATE:
             response = self.rows.response(name)
             if response is None:
                 return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES_TEXT[rest])
@@ -148,7 +144,7 @@ class Receipts:
     def remember_refusal(self, name: bytes, tag: bytes, error: KvError) -> None:
         """Store a refusal, so that a duplicate still in flight cannot succeed after the caller has seen the error."""
         if error.code not in _TRANSIENT_CODES and error != errors.AUTH_OLD_REVISION:
-            self.rows.put_receipt(name, RECEIPT_HEAD.pack(tag, int(error.code), 0) + error.message.encode())
+            self.rows.put_receipt(name, _RECEIPT_HEAD.pack(tag, int(error.code), 0) + error.message.encode())
 
     def remember(
         self, name: bytes, tag: bytes, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
@@ -161,7 +157,7 @@ class Receipts:
         if body is not None:
             fits_inline = not has_values and len(body) <= INLINE_BYTES_MAX
             if fits_inline:
-                self.rows.put_receipt(name, RECEIPT_HEAD.pack(tag, INLINE, revision) + body)
+                self.rows.put_receipt(name, _RECEIPT_HEAD.pack(tag, _INLINE, revision) + body)
                 return
             fits_separately = len(body) <= self.response_bytes_max(name)
             if fits_separately:
@@ -169,4 +165,4 @@ class Receipts:
 
         # The receipt is the same whether or not the response has got a row, since an erasure may remove that anyway.
         compares = b"" if succeeded is None else bytes([succeeded])
-        self.rows.put_receipt(name, RECEIPT_HEAD.pack(tag, SEPARATE, revision) + compares)
+        self.rows.put_receipt(name, _RECEIPT_HEAD.pack(tag, _SEPARATE, revision) + compares)

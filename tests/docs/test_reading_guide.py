@@ -62,12 +62,12 @@ def recording(cluster, calls):
 # Each way prepares, and then does inside `with record()` what the guide describes.
 
 
-async def put(cluster, record, retry_writes=True, prev_kv=False):
+async def put(cluster, record, retry_writes=True, ignore_lease=False):
     async with Client(cluster.leader.address, retry_writes=retry_writes) as client:
         await client.put("color", "green")
         await asyncio.sleep(QUIET_SECONDS)
         with record():
-            await client.put("color", "blue", prev_kv=prev_kv)
+            await client.put("color", "blue", ignore_lease=ignore_lease)
             await asyncio.sleep(QUIET_SECONDS)
 
 
@@ -144,7 +144,7 @@ async def workflow_step(cluster, record):
 
 WAYS = {
     "A put": [put, partial(put, retry_writes=False)],  # with and without an idempotency key
-    "The general path": [partial(put, prev_kv=True), partial(put, prev_kv=True, retry_writes=False)],
+    "The general path": [partial(put, ignore_lease=True), partial(put, ignore_lease=True, retry_writes=False)],
     "A linearizable read": [read],
     "A watch event": [watch],
     "A query of the history": [history],

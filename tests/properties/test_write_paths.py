@@ -16,8 +16,7 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp, KeysTxnRequest
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
-from kvstore.state.apply import batch_applier, shortcuts
-from kvstore.state.apply.run_applier import RunApplier
+from kvstore.state.apply import shortcuts
 from kvstore.state.command import Op, encode_batch, encode_request
 from kvstore.state.receipts import OPAQUE
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, state_hash
@@ -136,21 +135,14 @@ async def check_shortcuts(tmp_path, monkeypatch, run_in):
     """Compare a run with shortcuts to one without. Returns its results, and the users whose requests took each."""
     taken = set()
     try_request = shortcuts.try_request
-    try_runs = RunApplier.try_apply
 
     def noting_request(group, tasks, request, answer):
         if result := try_request(group, tasks, request, answer):
             taken.add((request.WhichOneof("op"), request.user))
         return result
 
-    def noting_runs(applier, entry, runs):
-        taken.update(("entry", run.who.user) for run in runs)
-        return try_runs(applier, entry, runs)
-
     monkeypatch.setattr(shortcuts, "try_request", noting_request)
-    monkeypatch.setattr(RunApplier, "try_apply", noting_runs)
     fast = await run_in(tmp_path / "fast")
-    monkeypatch.setattr(batch_applier, "runs_to_apply", lambda *_: [])
     monkeypatch.setattr(shortcuts, "try_request", lambda *_: None)
     assert await run_in(tmp_path / "general") == fast
     return fast[0], taken
@@ -174,7 +166,7 @@ async def test_shortcuts_give_the_same_result_as_the_general_path(tmp_path, monk
 
     run_in = partial(run, seed=seed, carry=alone_or_task, level=level, events_min=30, has_users=has_users)
     results, taken = await check_shortcuts(tmp_path, monkeypatch, run_in)
-    assert {(kind, "ann" * has_users) for kind in ("entry", "put", "txn", "task")} <= taken
+    assert {(kind, "ann" * has_users) for kind in ("put", "txn", "task")} <= taken
     assert ("keys", "ann" * has_users) in taken or level < schema.LEVEL_WRITES
     assert not has_users or all(error in results for error in (PERMISSION_DENIED, AUTH_OLD_REVISION, USER_EMPTY))
 

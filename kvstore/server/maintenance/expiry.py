@@ -33,7 +33,7 @@ RETRY_DELAY: Final = 1.0  # the pause after a failed proposal
 
 # While expired keys are left, a proposal for *_KEYS of them is made every *_INTERVAL.
 BUSY_KEYS: Final = 48  # deleting them delays each write in flight by 0.5 ms
-BUSY_INTERVAL: Final = 0.02  # long enough that most log entries have no deletion, and are applied on the fast path
+BUSY_INTERVAL: Final = 0.02  # long enough that most log entries have no deletion
 IDLE_KEYS: Final = 128
 IDLE_INTERVAL: Final = 0.004
 IDLE_AFTER: Final = 0.1  # the cluster counts as idle after this long without another request

@@ -19,8 +19,6 @@ from kvstore.mvcc.schema import LEVEL_WRITES
 from kvstore.mvcc.store import READ_AHEAD
 from kvstore.pb.command_pb2 import Request
 from kvstore.state.apply.request_applier import EntryContext, RequestApplier
-from kvstore.state.apply.run_applier import RunApplier, runs_to_apply
-from kvstore.state.apply.run_parser import time_of
 from kvstore.state.checks import single_key
 from kvstore.state.command import decode_batch_unchecked
 from kvstore.state.newer_fields import ALL_FIELDS_LEVEL, without_newer_fields
@@ -36,38 +34,27 @@ class BatchApplier:
         self._requests = requests
         self._member_id = member_id
         self._boot = boot
-        self._runs = RunApplier(requests, member_id, boot)
 
     async def apply(self, group: WriteGroup, index: int, term: int, data: bytes) -> list[tuple[int, Result]]:
         """Apply an entry. Returns (sequence number, result) for each request whose client waits on this member."""
+        if group.feature_level < ALL_FIELDS_LEVEL:
+            data = without_newer_fields(data, group.feature_level)
+        batch = decode_batch_unchecked(data)
+        group.begin_entry(batch.time)
+        self._requests.receipts.begin_entry(group.entry_time)
+        self._requests.tasks.begin_entry(group)
+
         entry = EntryContext(group, term)
-        is_applied = False
-        # There is a faster path for an entry that consists of *runs*: consecutive plain puts from one member and user.
-        runs = [] if self._requests.active_alarms else runs_to_apply(group, data)
-        if runs:
-            self._begin_entry(group, time_of(data))
-            is_applied = await self._runs.try_apply(entry, runs)
-        if not is_applied:
-            if group.feature_level < ALL_FIELDS_LEVEL:
-                data = without_newer_fields(data, group.feature_level)
-            batch = decode_batch_unchecked(data)
-            self._begin_entry(group, batch.time)  # harmless if the faster path has begun the entry and then declined
-            await self._apply_one_by_one(entry, batch.requests[:])
+        await self._apply_requests(entry, batch.requests[:])
 
         # If the entry has created revisions, the history records which request is the origin of each.
         if entry.origins:
             group.put_record(encode_record(index, term, group.entry_time, entry.origins))
         return entry.results
 
-    def _begin_entry(self, group: WriteGroup, time: int) -> None:
-        group.begin_entry(time)
-        self._requests.receipts.begin_entry(group.entry_time)
-        self._requests.tasks.begin_entry(group)
-
-    async def _apply_one_by_one(self, entry: EntryContext, requests: list[Request]) -> None:
+    async def _apply_requests(self, entry: EntryContext, requests: list[Request]) -> None:
         group = entry.group
         time_budget = group.budget()  # how long to work before yielding to the event loop
-        newest_applied: dict[int, tuple[int, int]] = {}  # (boot, sequence) by member
         for position, request in enumerate(requests):
             if position % READ_AHEAD == 0:
                 await _prefetch(group, requests[position : position + READ_AHEAD])
@@ -76,16 +63,15 @@ class BatchApplier:
             boot = request.boot
             sequence = request.sequence
             is_ours = member == self._member_id and boot == self._boot  # its client waits on this member
-            if member not in newest_applied:
-                newest_applied[member] = group.seen(member)  # as of the previous entry
             request_number = (boot, sequence)
-            if request_number <= newest_applied[member]:
+            if request_number <= group.seen(member):
                 if is_ours:
                     entry.results.append((sequence, errors.TIMEOUT))  # tells the client that the outcome is unknown
                 continue
-            newest_applied[member] = request_number
+            group.see(member, request_number)
 
             entry.position = position
+            entry.member = member
             group.user = request.user
             result: Result | None
             # The client has sent an idempotency key.
@@ -100,9 +86,6 @@ class BatchApplier:
             if time_budget.spent():
                 await time_budget.pause()
 
-        for member, request_number in newest_applied.items():
-            group.see(member, request_number)  # stores it for the next entry
-
 
 async def _prefetch(group: WriteGroup, requests: list[Request]) -> None:
     """Save time in two ways: threads *warm* RocksDB's cache from the disk, and *reading ahead* batches the lookups."""
@@ -110,16 +93,13 @@ async def _prefetch(group: WriteGroup, requests: list[Request]) -> None:
     if cold_reads.is_active():  # recent reads had to wait for the disk
         await cold_reads.warm_for_apply(_named_keys(requests))
     if len(requests) > 1:
-        _read_ahead(group, requests)
+        keys = [request.put.key or _first_compared_key(request) for request in requests]
+        group.read_ahead([key for key in keys if key])
 
 
-def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
-    """Read the key of each put, or the first compared key of each txn, depending on the first request's type."""
-    if requests[0].HasField("put"):
-        group.read_ahead([request.put.key for request in requests])
-    elif requests[0].HasField("txn"):
-        compared = [request.txn.compare for request in requests]
-        group.read_ahead([compares[0].key for compares in compared if compares])
+def _first_compared_key(request: Request) -> bytes:
+    compares = request.txn.compare
+    return compares[0].key if compares else b""
 
 
 def _named_keys(requests: list[Request]) -> list[bytes]:

@@ -46,8 +46,15 @@ class EntryContext:
         self.group = group  # collects the changes
         self.term = term
         self.position = 0  # of the current request within the entry
+        self.member = 0  # the member that has received the current request
         self.origins: list[bytes] = []  # for the history: which request has created each of the entry's revisions
         self.results: list[tuple[int, Result]] = []  # (sequence number, result) for the clients of this member
+
+    def add_origin(self, request: Request) -> None:
+        """Note that the current request has created the newest revision."""
+        group = self.group
+        origin = encode_origin(group.revision_varint, self.position, self.member, group.user, request.request_id)
+        self.origins.append(origin)
 
 
 @final
@@ -80,7 +87,7 @@ class RequestApplier:
         result = await apply_operation(group, self.tasks, request, txn, entry.term, needs_response)
         has_new_revision = group.end_request()
         if has_new_revision:
-            entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
+            entry.add_origin(request)
 
         if request.HasField("alarm"):
             self.active_alarms = alarms.raised(group)
@@ -118,7 +125,7 @@ class RequestApplier:
             await workers.end_lost_attempts(self.tasks.lifecycle, group, lease)
             has_new_revision = group.end_request()
             if has_new_revision:
-                entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
+                entry.add_origin(request)
         return AppliedResult(group.current_revision, b"")
 
     def try_shortcut(self, entry: EntryContext, request: Request, needs_response: bool) -> Result | None:
@@ -129,7 +136,7 @@ class RequestApplier:
         revision = group.current_revision
         result = shortcuts.try_request(group, self.tasks, request, needs_response)
         if group.current_revision > revision:
-            entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
+            entry.add_origin(request)
         return result
 
     async def apply_once(self, entry: EntryContext, request: Request, is_ours: bool) -> Result:

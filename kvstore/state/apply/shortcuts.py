@@ -7,16 +7,12 @@ A shortcut stays only if it saves at least 3 % of the members' CPU time on its w
 for applying one request in the compiled build. The gain is the saved share of the total CPU time of three members.
 
     shortcut              workload                                without    with   gain
-    run_applier.py        puts, 50 connections                      12 us    8 us    5 %
-    run_applier.py        Kubernetes' updates                       24 us   15 us    3 %
-    put_plain             puts, of which a tenth have an option     25 us   16 us    7 %
-    try_compare_and_set   puts of keys that must not exist          47 us   22 us   18 %
+    _put_plain            puts, of which a tenth have an option     25 us   16 us    7 %
+    _try_compare_and_set  puts of keys that must not exist          47 us   22 us   18 %
     _try_single_key       increments                                30 us   16 us   14 %
     try_submit            submissions, 20 at a time                 91 us   46 us   20 %
     try_complete          completions, 20 at a time                 59 us   37 us    9 %
     try_complete          steps of 20 workflows                     59 us   36 us   11 %
-
-Without run_applier.py, `bench.against` measures 3 to 7 % fewer puts of 50 clients, updates of Kubernetes and messages.
 
 A shortcut returns None to leave a request to the general path.
 """
@@ -37,7 +33,7 @@ from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.state.apply.task_shortcuts import try_complete, try_submit
-from kvstore.state.checks import check_op
+from kvstore.state.checks import check_op, check_range
 from kvstore.state.counters import increment
 from kvstore.state.tasks.tasks import Tasks
 from kvstore.state.txn.compares import holds_for_key, holds_for_missing_key
@@ -59,7 +55,7 @@ def try_request(group: WriteGroup, tasks: Tasks, request: Request, needs_respons
             put = request.put
             is_allowed = who is None or refuse_put(table, who, put) is None
             if is_allowed and _is_plain(group, put):
-                return put_plain(group, put.key, put.value, needs_response)
+                return _put_plain(group, put.key, put.value, needs_response)
         elif request.HasField("task"):
             command = request.task  # the shortcuts of tasks check permissions themselves
             kind = command.WhichOneof("command")
@@ -81,7 +77,7 @@ def try_request(group: WriteGroup, tasks: Tasks, request: Request, needs_respons
     return None
 
 
-def has_quota(group: WriteGroup, key: bytes) -> bool:
+def _has_quota(group: WriteGroup, key: bytes) -> bool:
     return group.quotas is not None and bool(group.quotas.covering(key))
 
 
@@ -90,10 +86,10 @@ def _is_plain(group: WriteGroup, put: AnyPut) -> bool:
     if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease:
         return False
     key = put.key
-    return bool(key) and not has_quota(group, key)
+    return bool(key) and not _has_quota(group, key)
 
 
-def put_plain(group: WriteGroup, key: bytes, value: bytes, needs_response: bool) -> AppliedResult:
+def _put_plain(group: WriteGroup, key: bytes, value: bytes, needs_response: bool) -> AppliedResult:
     revision = group.put_plain(key, value)
     return AppliedResult(revision, b"") if needs_response else _NO_RESULT
 
@@ -103,22 +99,22 @@ def _try_txn(group: WriteGroup, request: TxnRequest, needs_response: bool) -> Ap
     success = request.success
     if len(success) != 1:
         return None
-    for failure_op in request.failure:
+    for failure_op in request.failure[:]:  # a slice is much faster to iterate than protobuf's container
         if not failure_op.HasField("request_range"):
             return None
-        check_op(failure_op, max_nested_ops=None)  # raises if it is invalid, which leaves the shortcut
+        check_range(failure_op.request_range)  # raises if it is invalid, which leaves the shortcut
 
     put = success[0].request_put  # for any other operation, this is an empty put, which is not plain
     if _is_plain(group, put):
-        return try_compare_and_set(group, request.compare, put.key, put.value, needs_response)
+        return _try_compare_and_set(group, request.compare[:], put.key, put.value, needs_response)
     delete = success[0].request_delete_range
     deletes_one_key = bool(delete.key) and not delete.range_end
     if not deletes_one_key or delete.prev_kv:
         return None
-    return try_compare_and_set(group, request.compare, delete.key, value=None, needs_response=needs_response)
+    return _try_compare_and_set(group, request.compare[:], delete.key, value=None, needs_response=needs_response)
 
 
-def try_compare_and_set(
+def _try_compare_and_set(
     group: WriteGroup, conditions: Sequence[Compare], key: bytes, value: bytes | None, needs_response: bool
 ) -> AppliedResult | None:
     """Put the key, or delete it if `value` is None, provided that all compares are of single keys and hold."""
@@ -175,7 +171,7 @@ def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
     if not key:
         return None  # it is neither a put nor an increment
     is_put = op.HasField("request_put")
-    is_simple = _is_plain(group, op.request_put) if is_put else not has_quota(group, key)
+    is_simple = _is_plain(group, op.request_put) if is_put else not _has_quota(group, key)
     if not is_simple:
         return None
 

@@ -24,7 +24,6 @@ from kvstore.pb.tasks_pb2 import TaskCompleteManyRequest
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.apply.response_size import are_small, reads_of
-from kvstore.state.apply.run_parser import runs_of
 from kvstore.state.command import encode_batch, encode_request
 from kvstore.state.receipts import RESPONSES_BYTES_MAX
 from tests.kvstore.server.erasing_support import rows_with
@@ -121,19 +120,10 @@ async def test_repeat_within_one_entry_is_applied_once(pair: Pair, request_: pb.
     assert (second, third, pair.store.current_revision) == (first, KEY_REUSED, 2)
 
 
-async def test_fast_path_stores_the_same_receipt_as_the_general_path(pair: Pair) -> None:
-    await pair.apply((PUT, "a"), (PUT, ""), (PUT, "k" * 128))
-    assert [run.idempotent_puts for run in runs_of(pair.entries[-1].data)] == [[0, 2]]
-    await pair.apply((PUT, "b"), (pb.DeleteRangeRequest(key=b"none"), ""))
-    fast, general = [pair.store.get(row) or b"" for row in pair.rows()[:2]]
-    assert fast[:-1] + bytes([5]) == general  # only the revision differs
-
-
 async def test_puts_around_an_acknowledgement_get_receipts_with_their_own_revisions(pair: Pair) -> None:
     await pair.one(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
     ack = (TaskCompleteManyRequest(is_ack=True), "")
     first = await pair.apply(ack, (PUT, "a"), (PUT, ""), ack, (PUT, "b"), (PUT, "c"))
-    assert [run.idempotent_puts for run in runs_of(pair.entries[-1].data)] == [[], [0], [0, 1]]
     assert await pair.apply((PUT, "a"), (PUT, "b"), (PUT, "c")) == [first[1], *first[4:]]
 
 

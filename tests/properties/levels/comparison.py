@@ -54,7 +54,7 @@ def at_level(log, level):
         for request in raises:
             request.level = min(request.level, level)
             has_upgrade |= bool(entries)
-        entries.append(batch.SerializeToString() if raises else data)  # the fast paths depend on the exact encoding
+        entries.append(batch.SerializeToString() if raises else data)
 
     first = RequestBatch(format=batch.format, time=decode_batch(log[0]).time)
     first.requests.add(member=2**63, boot=1, sequence=1, feature_level={"level": level})

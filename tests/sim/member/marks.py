@@ -60,5 +60,4 @@ MARKS: Final = {
     "auth_changed": "a user or a role was changed",
     "txn_failed": "a comparison failed",
     "member_joined": "a member was admitted with --join",
-    "compare_and_set_fast": "an entry with Kubernetes' txns had the form that the fast path takes",
 }

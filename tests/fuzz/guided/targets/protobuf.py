@@ -10,14 +10,11 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvstore.mvcc import encoding
-from kvstore.pb.command_pb2 import RequestBatch
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvstore.services.kv import KvService
 from kvstore.state import command
-from kvstore.state.apply.run_parser import runs_of, time_of
 from kvstore.state.command import Op
-from kvstore.state.plain_puts import is_compare_and_set, is_plain_put
 from raft import codec, messages, packed
 from raft.errors import MalformedMessage
 from raft.pb.peer_pb2 import MessageBatch
@@ -25,8 +22,6 @@ from raft.types import Entry, EntryKind
 from raft.varint import varint
 
 MODULES = (
-    "kvstore.state.plain_puts",
-    "kvstore.state.apply.run_parser",
     "kvstore.state.command",
     "kvstore.mvcc.encoding",
     "raft.codec",
@@ -40,11 +35,7 @@ M = TypeVar("M", bound=Message)
 
 def seeds() -> list[bytes]:
     put = PutRequest(key=b"k", value=b"v")
-    txn = _compare_and_set(b"k", b"v", 300)
     kv = KeyValue(key=b"k", value=b"v", lease=-1)
-    requests = [put, PutRequest(key=b"k" * 130, value=b"v"), txn, _compare_and_set(b"k", b"v", 0, has_get=True)]
-    raw = [(Op.TXN if isinstance(one, TxnRequest) else Op.PUT, one.SerializeToString()) for one in requests]
-    wrapped = [command.encode_request(op, data, 7, 1 + at // 2, at + 1) for at, (op, data) in enumerate(raw)]
     entries = [Entry(5, 2, b"a", EntryKind.COMMAND), Entry(6, 3, b"", EntryKind.NOOP)]
     peers = [
         messages.AppendEntries(1, 2, 3, 4, 2, entries, 4, 1, 2),
@@ -60,19 +51,15 @@ def seeds() -> list[bytes]:
         messages.Forward(1, 2, 3, [b"a"]),
     ]
     return [
-        *(data for _, data in raw),
         *(one.SerializeToString() for one in (kv, RangeRequest(key=b"k"), RangeRequest(key=b"k", serializable=True))),
-        command.encode_batch(9, wrapped),
-        command.encode_batch(9, [command.encode_request(*raw[0], 7, 1, 1, tag=b"tag")]),
+        command.encode_batch(9, [command.encode_request(Op.PUT, put.SerializeToString(), 7, 1, 1, tag=b"tag")]),
         *(encode([one]) for one in peers for encode in (codec.encode_batch, packed.pack)),
     ]
 
 
 def check(data: bytes) -> bool:
     # Also wrap the input in a batch, so that the fuzzer need not guess the enclosing length fields.
-    batches = [command.encode_batch(9, [command.encode_request(op, data, 7, 1, 1)]) for op in (Op.PUT, Op.TXN)]
-    accepted = [_check_batch(one) for one in (data, command.encode_batch(9, [data]), *batches)]
-    assert accepted[2:] == [is_plain_put(data), is_compare_and_set(data)]
+    accepted = [_check_batch(batch) for batch in (data, command.encode_batch(9, [data]))]
     return any([*accepted, _check_range(data), _check_key_value(data), _check_frame(data), _check_packed(data)])
 
 
@@ -83,49 +70,12 @@ def _parsed(kind: type[M], data: bytes) -> M | None:
         return None
 
 
-def _compare_and_set(key: bytes, value: bytes, revision: int, has_get: bool = False) -> TxnRequest:
-    return TxnRequest(
-        compare=[Compare(key=key, target=Compare.MOD, mod_revision=revision)],
-        success=[RequestOp(request_put=PutRequest(key=key, value=value))],
-        failure=[RequestOp(request_range=RangeRequest(key=key))] * has_get,
-    )
-
-
 def _check_batch(data: bytes) -> bool:
-    runs = runs_of(data)
-    if not runs:
-        try:
-            command.decode_batch(data)
-        except command.CommandError:
-            return False
+    """Decoding a log entry raises nothing but a CommandError."""
+    try:
+        return bool(command.decode_batch(data).requests)
+    except command.CommandError:
         return False
-    batch = RequestBatch.FromString(data)
-    expected = RequestBatch(format=command.FORMAT, time=time_of(data))
-    for run in runs:
-        tags = dict(zip(run.idempotent_puts, run.idempotency_tags, strict=True))
-        for at, (sequence, key, value) in enumerate(zip(run.sequences, run.keys, run.values, strict=False)):
-            assert key
-            request = expected.requests.add(
-                member=run.member, boot=run.boot, sequence=sequence, idempotency_tag=tags.get(at)
-            )
-            request.user, request.auth_revision = run.who
-            if condition := run.conditions.get(at):
-                whole = condition.request()
-                revision = Compare.FromString(condition.compare).mod_revision
-                request.txn.CopyFrom(_compare_and_set(key, value, revision, bool(whole.txn.failure)))
-                assert whole == request
-            else:
-                request.put.CopyFrom(PutRequest(key=key, value=value))
-        if run.trailing_request is not None:
-            assert (run.trailing_request.member, run.trailing_request.boot, run.trailing_request.sequence) == (
-                run.member,
-                run.boot,
-                run.sequences[-1],
-            )
-            assert run.trailing_request.HasField("ack") or run.trailing_request.task.HasField("feed")
-            expected.requests.append(run.trailing_request)
-    assert batch == expected
-    return True
 
 
 def _check_range(data: bytes) -> bool:

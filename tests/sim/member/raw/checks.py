@@ -24,7 +24,6 @@ from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, 
 from kvstore.pb import history_pb2, keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2_grpc import HistoryStub
-from kvstore.state.apply.run_parser import runs_of
 from kvstore.state.command import decode_batch
 from raft.testing.loop import SECOND
 from raft.types import Entry, EntryKind
@@ -59,7 +58,6 @@ class Truth:
         self.repeated = 0
         self.stale_revokes = 0
         self.repeated_keys = 0
-        self.compare_and_sets = 0  # conditional puts that qualify for apply's fast path
         self._keys: set[str] = set()
         self._time = 0
         seen: dict[int, tuple[int, int]] = {}
@@ -70,7 +68,6 @@ class Truth:
         for index in indexes:
             if log[index].kind == EntryKind.COMMAND:
                 batch = decode_batch(log[index].data)
-                self.compare_and_sets += sum([len(run.conditions) for run in runs_of(log[index].data)])
                 self._time = self.model.now = max(self._time, batch.time)
                 for request in batch.requests:
                     self._add(request, seen, log[index])
@@ -371,7 +368,6 @@ def _mark_history(world: World, operations: list[Asked], truth: Truth) -> None:
             world.mark("refused_in_apply")
     world.marks["repeated"] += truth.repeated
     world.marks["key_repeated"] += truth.repeated_keys
-    world.marks["compare_and_set_fast"] += truth.compare_and_sets
     world.marks["stale_revoke"] += truth.stale_revokes
     world.marks["expired_key_replaced"] += truth.model.replaced
     world.marks["lease_expired"] += sum([1 for ends in truth.lease_ends.values() if ends[0][1]])

@@ -186,7 +186,7 @@ class Client:
             asked.wrote = {}
 
     async def update_as_kubernetes(self) -> None:
-        """Send compare-and-swap txns as Kubernetes does, in the form that apply's fast path accepts."""
+        """Send compare-and-swap txns as Kubernetes does."""
         world = self._world
         rng = self._rng
         known: dict[bytes, int] = {}  # key: the last mod_revision seen

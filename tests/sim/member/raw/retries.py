@@ -62,7 +62,6 @@ class Retrier:
         asked.wrote = {request.key: request.value}
         if not (self._is_time_steady and rng.chance(0.5)):
             asked.request_id = timed_key(time_ms, asked.request_id)
-        # The idempotency key replaces the request ID, because a put with a request ID cannot take the fast path.
         metadata = {"request-id": "", IDEMPOTENCY_KEY: asked.request_id}
         while (response := await client.finish(asked, "Put", pb.PutResponse, metadata=metadata)) is None:
             assert asked.error is not None
