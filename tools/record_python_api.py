@@ -1,6 +1,6 @@
 """Writes docs/reference/python-api.md from signatures and docstrings: `python -m tools.record_python_api`.
 
-tests/docs/test_python_api.py checks that the page is current. Former names that remain as aliases are left out.
+tests/docs/test_python_api.py checks that the page is current.
 """
 
 import ast
@@ -80,7 +80,6 @@ INTERNAL: Final = {  # names without an underscore that only the client itself u
 }
 INTRODUCED: Final = {"kvstore.client.txn", "kvstore.tasks.workflows"}  # the modules whose docstrings are shown
 WITHOUT_METHODS: Final = {"SyncClient", "SyncApp", "Transaction"}  # see Client, App and Change
-FORMER_ARGUMENTS: Final = {"at_once", "in_process"}
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -105,9 +104,7 @@ def markdown(docstring: str) -> str:
             parts.append(f"```py\n{textwrap.dedent(paragraph)}\n```")
         elif re.match(r"[a-z_, ]+: ", paragraph):
             items = [line.split(": ", 1) for line in re.sub(r"\n +", " ", paragraph).splitlines()]
-            lines = [
-                f"- `{names.replace(', ', '`, `')}`: {text}" for names, text in items if names not in FORMER_ARGUMENTS
-            ]
+            lines = [f"- `{names.replace(', ', '`, `')}`: {text}" for names, text in items]
             parts.append("\n".join(wrapped(line, "  ") for line in lines))
         else:
             parts.append(wrapped(paragraph))
@@ -129,7 +126,7 @@ def signature(name: str, function: Any, node: Function) -> str:
     for one in inspect.signature(function).parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
             words.append("*")
-        if one.name not in ("self", *FORMER_ARGUMENTS):
+        if one.name != "self":
             words.append(parameter(one, annotations).replace(" ", "\0"))
     # The decorator `awaited` hides a coroutine function, while `blocking` turns it into an ordinary one.
     is_async = inspect.iscoroutinefunction(function) or "awaited" in map(ast.unparse, node.decorator_list)
@@ -152,13 +149,13 @@ def attributes(node: ast.ClassDef, lines: list[str]) -> Iterator[str]:
         else:
             continue
         name = MODULE_PREFIX.sub("", name.removeprefix("self."))
-        if not name.startswith("_") and "former name" not in comment:
+        if not name.startswith("_"):
             yield wrapped(f"- `{name}`: {comment}" if comment else f"- `{name}`", "  ")
 
 
 def is_documented(node: Function) -> bool:
     text = ast.get_docstring(node)
-    return bool(text) and not node.name.startswith("_") and node.name not in INTERNAL and "The former" not in str(text)
+    return bool(text) and not node.name.startswith("_") and node.name not in INTERNAL
 
 
 def lineage(cls: type) -> list[type]:

@@ -34,7 +34,7 @@ class Members:
 
     async def share(self, readers: int, topic: str, note: Note) -> None:
         for _ in range(readers):
-            messages = await Client(self._target).consume(topic, topic=topic, at_once=AT_ONCE // readers).__aenter__()
+            messages = await Client(self._target).consume(topic, topic=topic, prefetch=AT_ONCE // readers).__aenter__()
             self.readers.append(self._group.create_task(_read(messages, note)))
 
 

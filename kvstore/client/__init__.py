@@ -3,10 +3,8 @@
 Names are imported on first use, so that `import kvstore.client.errors` does not import grpc.
 """
 
-import sys
 from typing import TYPE_CHECKING
 
-from kvstore.client.former_names import FormerNames
 from kvstore.client.lazy import lazy_exports
 
 if TYPE_CHECKING:
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
         CaughtUp,
         Difference,
         Differences,
-        HistoryBudget,
         HistoryRetention,
         KeptHistory,
         PastKeys,
@@ -79,8 +76,6 @@ if TYPE_CHECKING:
     )
     from kvstore.client.watch import Watch
 
-# This finder must come first. Otherwise a module that is imported by its former name could be loaded a second time.
-sys.meta_path.insert(0, FormerNames())
 
 __all__ = [
     "Alarm",
@@ -107,7 +102,6 @@ __all__ = [
     "GetResult",
     "HashKv",
     "Header",
-    "HistoryBudget",
     "HistoryRetention",
     "KeptHistory",
     "IncrementResult",

@@ -46,8 +46,6 @@ class ClusterCalls:
                 urls += member.client_urls
         self._pool.learn(urls)
 
-    sync = refresh_endpoints  # the former name
-
     async def peers(self, *, timeout: float | None = None) -> types.PeerList:
         """Return each member's reachability and replication lag, and the autopilot's next action for it.
 

@@ -42,18 +42,13 @@ __all__ = [
     "PREFETCH",
     "Consumer",
     "DeadLetter",
-    "Parked",
     "SubscriptionOptions",
     "dead_letters",
-    "parked",
     "subscription_request",
 ]
 
 REMEMBERED_SECONDS: Final = 60.0  # how long the cluster recognizes a repeated `done`
 RETRY_SECONDS: Final = 0.2
-
-Parked = DeadLetter  # the former name
-parked = dead_letters  # the former name
 
 
 def _may_be_forgotten(sent_at: float | None) -> bool:

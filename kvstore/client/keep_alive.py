@@ -149,9 +149,3 @@ class KeepAlive:
             return RESPONSE_SECONDS_MAX
         # This leaves time to try another member before the lease expires.
         return min(RESPONSE_SECONDS_MAX, self.ttl / (2 * RENEWALS_PER_TTL))
-
-    # Former names
-    ask = send_renewal
-    answered = on_response
-    waits = is_renewal_pending
-    patience = response_timeout

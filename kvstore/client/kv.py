@@ -10,7 +10,6 @@ from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.commits import commit, with_upgrade_hint
 from kvstore.client.durations import Duration
 from kvstore.client.errors import Unimplemented
-from kvstore.client.former_names import client_alias
 from kvstore.client.lease import LeaseCalls
 from kvstore.client.range_streams import ResumableRange
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
@@ -307,6 +306,3 @@ class KeysAndLeases(KeyCalls, LeaseCalls):
     _pool: EndpointPool
     # Creates a second client, for another event loop. It is None if the caller passed `make_channel`.
     _connect_again: Callable[[], AbstractAsyncContextManager[LeaseCalls]] | None
-
-
-__getattr__ = client_alias(__name__)  # provides `KvClient`

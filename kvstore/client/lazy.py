@@ -4,7 +4,6 @@ import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from importlib.util import find_spec
-from types import ModuleType
 from typing import Any
 
 
@@ -22,7 +21,10 @@ def lazy_exports(package_name: str, sources: Sequence[str]) -> tuple[Callable[[s
                 if hasattr(module, name):
                     return getattr(module, name)
 
-        return load_submodule(package_name, name)
+        is_public = name.isidentifier() and not name.startswith("_")
+        if is_public and find_spec(f"{package_name}.{name}"):
+            return import_module(f"{package_name}.{name}")
+        raise AttributeError(f"module {package_name!r} has no attribute {name!r}")
 
     def list_attributes() -> list[str]:
         from pkgutil import iter_modules
@@ -31,12 +33,3 @@ def lazy_exports(package_name: str, sources: Sequence[str]) -> tuple[Callable[[s
         return sorted({*vars(package), *package.__all__, *submodules})
 
     return get_attribute, list_attributes
-
-
-def load_submodule(module_name: str, name: str) -> ModuleType:
-    """Return a submodule for a module's `__getattr__`. Raises AttributeError if there is none of that name."""
-    is_package = "__path__" in vars(sys.modules[module_name])
-    is_public = name.isidentifier() and not name.startswith("_")
-    if is_package and is_public and find_spec(f"{module_name}.{name}"):
-        return import_module(f"{module_name}.{name}")
-    raise AttributeError(f"module {module_name!r} has no attribute {name!r}")

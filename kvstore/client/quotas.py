@@ -11,14 +11,11 @@ from typing import SupportsIndex, final
 
 from kvstore.client.calls import Calls
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.former_names import client_alias
-from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.pb import quota_pb2 as pb
 
 
 @final
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class PrefixQuota:
     """The limits and the usage of the keys that begin with a prefix. A limit of 0 means no limit."""
@@ -71,7 +68,6 @@ class UserQuota:
 
 
 @final
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class TopicLimits:
     """A topic's retention limits. The oldest messages are dropped when one is exceeded. 0 means no limit."""
@@ -102,7 +98,6 @@ class ClusterLimits:
 
 
 @final
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Quotas:
     """The result of `Client.quotas`."""
@@ -258,6 +253,3 @@ def _check_limits(bits: int, **limits: object) -> None:
             raise TypeError(f"{name} must be an integer, not {limit!r}")
         if not 0 <= int(limit) < 1 << bits:
             raise ValueError(f"{name} must be between 0 and {(1 << bits) - 1}, not {limit}")
-
-
-__getattr__ = client_alias(__name__)  # provides `QuotaClient`

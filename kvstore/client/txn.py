@@ -328,11 +328,6 @@ def _set_operation(op: rpc_pb2.RequestOp | keys_pb2.KeysOp, operation: Operation
         field.MergeFromString(operation.SerializeToString())
 
 
-def for_tasks(request: AnyTxn | None) -> AnyTxn | None:
-    """Return the transaction unchanged. Kept for compatibility: any transaction can be committed with tasks."""
-    return request
-
-
 def reads_only(request: AnyTxn) -> bool:
     """Return whether a transaction is read-only in all its branches, including nested ones."""
     return all(op.WhichOneof("request") in ("request_range", "request_time_to_live") for op in all_ops(request))

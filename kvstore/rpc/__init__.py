@@ -1,6 +1,6 @@
 """Create gRPC servers and channels for clients and peers.
 
-There are two interchangeable implementations: `native` (the default; `nghttp2` is its former name) and `grpcio`. The
+There are two interchangeable implementations: `native` (the default) and `grpcio`. The
 variable KVSTORE_RPC selects one for a process, `kvstore serve --rpc` for a member, and the argument `front` for a
 single server or channel.
 """
@@ -37,7 +37,6 @@ log = LazyLogger(__name__)
 FRONTS: Final = ("native", "grpcio")
 DEFAULT_FRONT: Final = "native"
 FRONT_VARIABLE: Final = "KVSTORE_RPC"
-_NATIVE_NAMES: Final = ("native", "nghttp2")
 
 _chosen: list[str] = []  # holds the name of this process's default implementation, once it is chosen
 # The IDs of the processes that have created a grpcio channel. A forked child inherits the set, and so can tell that
@@ -50,7 +49,7 @@ def choose_front(name: str) -> None:
 
     Raises ValueError if the name is unknown.
     """
-    if name in _NATIVE_NAMES:
+    if name == "native":
         _chosen[:] = [_native_or_fallback()]
     elif name in FRONTS:
         _chosen[:] = [name]

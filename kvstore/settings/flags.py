@@ -78,7 +78,6 @@ _MEMBER: Final = [
         "choice:native|grpcio",
         "",
         "The gRPC implementation. Default: native, or grpcio if native cannot be loaded.",
-        former_choices=("nghttp2",),
     ),
     Setting(
         "relays",

@@ -40,7 +40,6 @@ class Setting:
     instead: str = ""  # what to use in place of an unsupported setting
     ignored: bool = False  # any value is accepted, and has no effect
     alias: str = ""  # the real flag, if this is only another name
-    former_choices: tuple[str, ...] = ()  # still accepted, but not shown in help texts and errors
 
 
 def variables(prefix: str, environment: Mapping[str, str]) -> RawValues:
@@ -112,7 +111,7 @@ class Values:
         text = self._raw_values[flag].text if flag in self._raw_values else setting.default
         if setting.kind.startswith("choice:"):
             choices = setting.kind.removeprefix("choice:").split("|")
-            if text not in (*choices, *setting.former_choices, setting.default):
+            if text not in (*choices, setting.default):
                 raise SettingsError(f"{self._origin(flag)}={text}: must be one of {', '.join(choices)}")
         return text
 

@@ -38,7 +38,6 @@ async function go() {
   leaving = new AbortController();
   const { signal } = leaving;
   [name, query] = parsed(location.hash);
-  if (name === "rates") name = "metrics"; // the view's former name, in bookmarks
   if (!Object.hasOwn(VIEWS, name)) name = NAMES[0];
   Object.assign(screen, { poll: null, search: "", confirming: null });
   update();

@@ -292,7 +292,6 @@ def test_http_url_alongside_https_is_accepted_with_a_note() -> None:
 def test_rpc_implementation_is_chosen_by_a_flag_or_a_variable() -> None:
     assert resolve({"rpc": "grpcio"}, {}).rpc == "grpcio"
     assert resolve({}, {"KVSTORE_RPC": "native"}).rpc == "native"
-    assert resolve({}, {"KVSTORE_RPC": "nghttp2"}).rpc == "nghttp2"  # an alias that kvstore.rpc accepts
     assert resolve({}, {}).rpc == ""
 
 

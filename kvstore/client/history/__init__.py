@@ -8,10 +8,9 @@ etcd does not have these calls. A time is a timezone-aware datetime or Unix time
 resumes on another member after the last item.
 """
 
-from kvstore.client.former_names import client_alias
 from kvstore.client.history.following import CaughtUp, follow_lists
 from kvstore.client.history.history_calls import ChangeKind, HistoryCalls
-from kvstore.client.history.retention import Ages, HistoryBudget, HistoryRetention, KeptHistory
+from kvstore.client.history.retention import Ages, HistoryRetention, KeptHistory
 from kvstore.client.history.states import Difference, Differences, Past, PastKeys, T
 from kvstore.client.history.times import Time, nanoseconds
 
@@ -21,7 +20,6 @@ __all__ = [
     "ChangeKind",
     "Difference",
     "Differences",
-    "HistoryBudget",
     "HistoryCalls",
     "HistoryRetention",
     "KeptHistory",
@@ -32,6 +30,3 @@ __all__ = [
     "follow_lists",
     "nanoseconds",
 ]
-
-
-__getattr__ = client_alias(__name__)  # provides `HistoryClient`

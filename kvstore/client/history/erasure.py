@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import final
 
 from kvstore.client.calls import Calls
-from kvstore.client.former_names import client_alias
 from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, key_range
 from kvstore.pb import history_pb2 as pb
@@ -133,6 +132,3 @@ class ErasureCalls:
             for progress in response.members
         ]
         return Erasures(tuple(map(Erasure.of, response.erasures)), tuple(members))
-
-
-__getattr__ = client_alias(__name__)  # provides `ErasureClient`

@@ -260,9 +260,6 @@ class HistoryCalls:
         """
         return await self._retention(pb.HistoryBudgetRequest(stop_keeping=_kept_prefix(prefix, topic)), timeout)
 
-    history_budget = history_retention  # the former name
-    set_history_budget = set_history_retention  # the former name
-
     async def history_digest(
         self, endpoint: str, from_revision: int, to_revision: int, *, timeout: float | None = None
     ) -> bytes:

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TypeAlias, final
 
-from kvstore.client.pickles import accepts_older_pickles
 from kvstore.pb import history_pb2 as pb
 
 Ages: TypeAlias = dict[bytes, timedelta]
@@ -21,7 +20,6 @@ class KeptHistory:
 
 
 @final
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class HistoryRetention:
     """The history's retention policy and current size."""
@@ -58,6 +56,3 @@ class HistoryRetention:
             kept=tuple(KeptHistory(kept.prefix, kept.from_revision, kept.bytes) for kept in message.kept),
             kept_bytes=message.kept_bytes,
         )
-
-
-HistoryBudget = HistoryRetention  # the former name

@@ -14,7 +14,6 @@ from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.errors import Unavailable
 from kvstore.client.logs import warn
-from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.range_streams import RangeCursor
 from kvstore.client.types import KeyValue
 from kvstore.pb import history_pb2 as pb
@@ -22,7 +21,6 @@ from kvstore.pb import history_pb2 as pb
 T = TypeVar("T")
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Difference:
     """A key whose value differs between two revisions. `before` or `after` is None if the key did not exist."""

@@ -184,10 +184,6 @@ class LockBase(ABC):
     def _not_held(self) -> Exception: ...
 
 
-Claim = Contender  # the former name
-Claimant = LockBase  # the former name
-
-
 async def first(client: KeysAndLeases, name: Bytes) -> GetResult:
     """Return the oldest key, whose owner holds the lock or is the leader."""
     return await client.get(_prefix_of(name), **_OLDEST_KEY)

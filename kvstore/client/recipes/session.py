@@ -174,5 +174,3 @@ class Session:
                 if self.is_lost or self._is_client_closed:
                     raise SessionExpired("the session expired while the cluster was unreachable") from None
             await asyncio.sleep(RETRY_SECONDS)
-
-    ask = retry  # the former name

@@ -205,12 +205,6 @@ class SyncClient(Blocking[Client], FixedSettings):
     defragment = blocking(Client.defragment)
     downgrade = blocking(Client.downgrade)
 
-    # Former names
-    history_budget = history_retention
-    set_history_budget = set_history_retention
-    parked = dead_letters
-    sync = refresh_endpoints
-
     def lock(
         self, name: Bytes, ttl: int = LOCK_TTL, *, session: SyncSession | None = None, timeout: Duration | None = None
     ) -> SyncLock:

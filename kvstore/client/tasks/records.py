@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass, field
 
-from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.task_states import FINISHED
 from kvstore.client.types import TxnResult
 from kvstore.common.topics import UNREAD_MAX
@@ -10,7 +9,6 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import TaskState
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Submitted:
     """The result of `TaskCalls.submit`."""
@@ -21,7 +19,6 @@ class Submitted:
     duplicates: tuple[str, ...] = ()  # requested IDs of tasks skipped because their ID or unique key was taken
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Completed:
     """The result of `TaskCalls.complete`."""
@@ -32,7 +29,6 @@ class Completed:
     unread_signals: int = 0  # as in `TaskInfo`
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class TaskInfo:
     """A task and its current state."""
@@ -130,7 +126,6 @@ class CancelledTasks:
         return len(self.reasons)
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Deleted:
     """The result of `TaskCalls.delete` and `TaskCalls.delete_all`."""
@@ -184,7 +179,6 @@ class JournalEntry:
         )
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class QueueInfo:
     """A queue's limits and task counts. `dead` is the number of dead-lettered tasks."""
@@ -202,7 +196,6 @@ class QueueInfo:
     key_concurrency: int = 0  # the maximum number of started and unfinished tasks of one key, or 0 for no limit
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class ScheduleInfo:
     """A schedule, which creates a recurring task."""
@@ -242,7 +235,6 @@ class ScheduleInfo:
         )
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class SubscriptionInfo:
     """A consumer group or an ordered subscription, and its backlog."""
@@ -254,8 +246,8 @@ class SubscriptionInfo:
     waiting: int  # unassigned messages; a lower bound if `has_more` is set
     running: int  # messages assigned to consumers
     delayed: int  # failed messages that wait for a retry
-    parked: int  # the former name of `dead_letters`
-    readers: int  # the former name of `consumers`
+    dead_letters: int  # dead-lettered messages
+    consumers: int  # the consumers in the group
     revision: int  # the offset: messages up to this revision are processed or in the group's queue
     missed_revision: int  # unread messages before this revision were pruned; 0 if none were
     is_ordered: bool = False  # if True and only older clients have used it, its key range and `waiting` are unknown
@@ -264,16 +256,6 @@ class SubscriptionInfo:
     backoff: float | None = None  # seconds
     run_timeout: float | None = None  # seconds
     has_more: bool = False  # the count of `waiting` has stopped at about 10,000, or run out of time
-
-    @property
-    def dead_letters(self) -> int:
-        """The number of dead-lettered messages."""
-        return self.parked
-
-    @property
-    def consumers(self) -> int:
-        """The number of consumers in the group."""
-        return self.readers
 
     @staticmethod
     def of(message: pb.Subscription) -> "SubscriptionInfo":
@@ -286,8 +268,8 @@ class SubscriptionInfo:
             waiting=queue.waiting + message.unread,
             running=queue.running,
             delayed=queue.delayed,
-            parked=queue.dead,
-            readers=queue.workers,
+            dead_letters=queue.dead,
+            consumers=queue.workers,
             revision=message.place.revision,
             missed_revision=message.missed_revision,
             is_ordered=message.is_ordered,

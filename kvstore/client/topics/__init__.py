@@ -8,10 +8,6 @@ ordered/          the parts of an ordered subscription
 """
 
 from kvstore.client.errors import VersionConflict
-from kvstore.client.former_names import client_alias
 from kvstore.client.topics.publishing import ID_SECONDS, Published, TopicCalls
 
 __all__ = ["ID_SECONDS", "Published", "TopicCalls", "VersionConflict"]
-
-
-__getattr__ = client_alias(__name__)  # provides `TopicClient`

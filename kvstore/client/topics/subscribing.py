@@ -89,7 +89,6 @@ class SubscriptionCalls:
         *,
         prefetch: int = PREFETCH,
         ttl: int = LOCK_TTL,
-        at_once: int | None = None,
         on_gap: OnGap | None = None,
         **options: Unpack[SubscriptionOptions],
     ) -> "kvstore.client.consumer.Consumer":
@@ -101,7 +100,6 @@ class SubscriptionCalls:
 
         name: the name of the consumer group.
         prefetch: the maximum number of unacknowledged messages that this consumer holds.
-        at_once: the former name of `prefetch`.
         ttl: the seconds after which the messages of an unreachable consumer are reassigned.
         on_gap: a function that is called, instead of raising `MessagesPruned`, if unread messages were pruned.
 
@@ -132,7 +130,6 @@ class SubscriptionCalls:
         from kvstore.client.consumer import Consumer
 
         request = subscription_request(name, key, keep=True, **options)
-        prefetch = prefetch if at_once is None else at_once
         return Consumer(cast(KeysAndLeases, self), self.tasks, request, prefetch, ttl, self._calls.timeout, on_gap)
 
     async def set_subscription(
@@ -178,5 +175,3 @@ class SubscriptionCalls:
         from kvstore.client.consumer import dead_letters
 
         return dead_letters(cast(HistoryCalls, self), self.tasks, name, *ids)
-
-    parked = dead_letters  # the former name

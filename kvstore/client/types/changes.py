@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, cast
 
 from kvstore.client.logs import warn
-from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.types.events import Event
 from kvstore.common import topics
 
@@ -14,7 +13,6 @@ if TYPE_CHECKING:
     from kvstore.pb import history_pb2, tasks_pb2
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class TtlChange:
     """A change of a key's TTL by `Client.expire`. Such a change creates no revision."""
@@ -30,7 +28,6 @@ class TtlChange:
         return cls(ttl, message.user, message.time, message.follows_gap)
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Change:
     """An event from the history, with its time and author."""

@@ -5,14 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.types.keys import Header, KeyValue
 
 if TYPE_CHECKING:
     from kvstore.pb import kv_pb2
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Event:
     """A put or delete of one key."""

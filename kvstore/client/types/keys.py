@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvstore.client.pickles import accepts_older_pickles
-
 if TYPE_CHECKING:
     from kvstore.pb import kv_pb2, rpc_pb2
 
@@ -25,7 +23,6 @@ class Header:
         return cls(message.cluster_id, message.member_id, message.revision, message.raft_term)
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class KeyValue:
     """A key with its value and metadata."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from kvstore.client.pickles import accepts_older_pickles
 from kvstore.client.types.keys import Header
 
 if TYPE_CHECKING:
@@ -50,16 +49,10 @@ class PeerLink:
     """The state of the connection from one member to another."""
 
     member_id: int  # the member at the other end
-    answers: bool  # the former name of `is_reachable`
+    is_reachable: bool  # the other member responds over this link
     seconds: float  # how long the link has been in this state
 
-    @property
-    def is_reachable(self) -> bool:
-        """Whether the other member responds over this link."""
-        return self.answers
 
-
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Shipping:
     """The status of log shipping, which a member determines by listing the shipped files."""
@@ -76,15 +69,14 @@ class Shipping:
         return cls(message.is_standby, message.restorable_time, lag, message.is_stale, message.problem)
 
 
-@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Peer:
     """A member's health, as reported by `Client.peers`."""
 
     member: Member
     is_leader: bool
-    answers: bool  # the former name of `is_reachable`
-    version: str  # `version`, `zone`, `lag` and `links` are empty if the member is unreachable or too old
+    is_reachable: bool  # the serving member, or any other member that it queried, can reach this member
+    version: str  # `version`, `zone`, `lag` and `links` are empty if the member is unreachable
     zone: str
     lag: int  # the number of log entries by which it trails the most advanced member
     links: tuple[PeerLink, ...]  # its links to all other members
@@ -92,11 +84,6 @@ class Peer:
     shipping: Shipping | None = None  # None if the member does not ship the log, or does not report it
     unfit: str = ""  # why the member is not fit, such as "slow: fsync takes 620 ms"; empty if it is
     is_promoted_by_hand: bool = False  # as a learner, it gets no vote automatically; False if it does not report this
-
-    @property
-    def is_reachable(self) -> bool:
-        """Whether the serving member, or any other member that it queried, can reach this member."""
-        return self.answers
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +140,7 @@ def _peer_of(message: peer_pb2.PeerStatus, leader_id: int) -> Peer:
     return Peer(
         member=Member.of(message.member),
         is_leader=leader_id == message.member.ID,
-        answers=message.answers,
+        is_reachable=message.answers,
         version=report.version,
         zone=report.zone,
         lag=message.lag,

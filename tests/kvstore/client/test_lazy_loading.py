@@ -3,14 +3,13 @@
 import asyncio
 import importlib
 import inspect
-import pickle
 import subprocess
 import sys
 import typing
 
 import pytest
 
-from kvstore.client import Client, SyncClient, types
+from kvstore.client import Client, SyncClient
 from tests.kvstore.client.fake import FakeMember
 
 PROGRAM = """
@@ -71,12 +70,6 @@ def test_package_lists_and_provides_its_names(name: str) -> None:
     assert set(package.__all__) <= set(dir(package))
     assert all(hasattr(package, attribute) for attribute in dir(package))
     assert not hasattr(package, "missing")
-
-
-def test_result_that_was_pickled_under_the_name_of_the_package_is_loaded() -> None:
-    alarm = types.Alarm(7, "NOSPACE")
-    pickled = pickle.dumps(alarm, protocol=2).replace(types.Alarm.__module__.encode(), b"kvstore.client.types")
-    assert pickle.loads(pickled) == alarm
 
 
 @pytest.mark.parametrize("client_class", [Client, SyncClient])

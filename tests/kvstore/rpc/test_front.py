@@ -67,14 +67,13 @@ def test_idle_connections_may_ping_every_five_seconds() -> None:
     assert arguments["grpc.keepalive_permit_without_calls"] == 1
 
 
-@pytest.mark.parametrize("name", ["native", "nghttp2"])
-async def test_nghttp2_is_an_alias_of_the_native_implementation(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_argument_overrides_the_implementation_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "_chosen", [])
-    monkeypatch.setenv("KVSTORE_RPC", name)
+    monkeypatch.setenv("KVSTORE_RPC", "native")
     assert rpc.default_front() == "native"
     rpc.choose_front("grpcio")
-    assert isinstance(make_server(front=name), NativeServer)
-    async with rpc.make_channel("127.0.0.1:1", front=name) as channel:
+    assert isinstance(make_server(front="native"), NativeServer)
+    async with rpc.make_channel("127.0.0.1:1", front="native") as channel:
         assert isinstance(channel, Channel)
 
 
