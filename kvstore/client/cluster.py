@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Final, Literal
 
 from kvstore.client import types
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.errors import DataLoss, Unavailable, Unimplemented
+from kvstore.client.errors import DataLoss, Unimplemented, UpgradeRequired
 from kvstore.client.logs import warn
 from kvstore.pb import peer_pb2, rpc_pb2
 
@@ -52,15 +52,7 @@ class ClusterCalls:
         This call needs neither a leader nor a quorum.
         """
         request = peer_pb2.ListPeersRequest()
-        try:
-            return types.PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout))
-        except Unimplemented:  # an older member; during an upgrade, other members may support the call
-            for endpoint in self._pool.endpoints:
-                with suppress(Unimplemented, Unavailable):
-                    return types.PeerList.of(
-                        await self._calls.read(lambda e: e.peers.List, request, timeout, endpoint.url)
-                    )
-            raise
+        return types.PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout))
 
     async def set_voters(self, voters: int | None, *, timeout: float | None = None) -> None:
         """Set the target number of voters. The cluster promotes learners or demotes voters to reach it.
@@ -85,7 +77,13 @@ class ClusterCalls:
 
     async def check_feature_level(self, level: int, *, timeout: float | None = None) -> None:
         """Raise `UpgradeRequired`, with the reason, unless the cluster has this level or could be raised to it."""
-        await self._calls.require_level(level, "its features", timeout)
+        request = peer_pb2.FeaturesRequest(needed_level=level, only_check=True)
+        try:
+            features = await self._calls.read_small(lambda e: e.peers.Features, request, timeout)
+        except Unimplemented as error:
+            raise UpgradeRequired(f"the server has no feature level ({error.message})") from None
+        if max(features.level, features.usable_level) < level:
+            raise UpgradeRequired(f"cannot use feature level {level} yet: this member runs an older release")
 
     async def raise_feature_level(self, *, timeout: float | None = None) -> int:
         """Raise the feature level to the newest and return it. No member can be rolled back afterwards. Requires root.

@@ -1,12 +1,11 @@
-"""Sends a transaction through the oldest RPC that can carry it, so that etcd and older members can serve it.
+"""Sends a transaction through the simplest RPC that can carry it, so that etcd can serve it if possible.
 
     The transaction has        RPC             Request
     only etcd's operations     KV.Txn          TxnRequest
     TTLs, increments, appends  Keys.Txn        KeysTxnRequest
     tasks to submit            Tasks.Submit    the tasks, and one of those two requests for the other operations
 
-Tasks.Complete embeds a transaction in the same way as Tasks.Submit. A cluster's *feature level* says which features all
-of its members support. The client checks the level first, because an older member would ignore an unknown field.
+Tasks.Complete embeds a transaction in the same way as Tasks.Submit.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -17,12 +16,9 @@ from typing import Any, TypeVar
 from kvstore.client import tracing
 from kvstore.client import txn as ops
 from kvstore.client.calls import Calls
-from kvstore.client.calls.needed_levels import needs_of_txn
 from kvstore.client.errors import Unimplemented
 from kvstore.client.task_ids import is_generated, warn_if_reused
 from kvstore.client.types import Header, SubmitResult, TxnResult
-from kvstore.common import levels
-from kvstore.common.task_rules import newest_option
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
@@ -43,7 +39,6 @@ async def commit(
     then = list(then)
     key_operations, tasks = split_tasks(then)
     transaction = ops.txn(when, key_operations, otherwise)  # a KeysTxnRequest only if an operation needs that
-    await require_features(calls, tasks, transaction, timeout)
     if tasks:
         response = await _submit_with_transaction(calls, tasks, transaction, idempotency_key, timeout)
         return _result_with_tasks(then, response)
@@ -54,7 +49,7 @@ async def commit(
 
     with tracing.sending(transaction, calls, has_idempotency_key=idempotency_key is not None):
         if isinstance(transaction, KeysTxnRequest):
-            call = with_upgrade_hint(send(lambda e: e.keys.Txn, transaction, timeout))
+            call = with_etcd_hint(send(lambda e: e.keys.Txn, transaction, timeout))
         else:
             call = send(lambda e: e.kv.Txn, transaction, timeout)
         return TxnResult.of(await call)
@@ -64,7 +59,6 @@ async def _submit_with_transaction(
     calls: Calls, tasks: Sequence[Task], transaction: AnyTxn, idempotency_key: str | None, timeout: float | None
 ) -> TaskSubmitResponse:
     """Submit the tasks if the transaction's comparisons hold. A task that exists already is skipped."""
-    await calls.require_level(levels.TRANSACTIONS, "tasks in `txn`", timeout)
     request = TaskSubmitRequest(tasks=tasks, skip_duplicates=True, **txn_field(transaction))
     for task in request.tasks:
         if idempotency_key and is_generated(task.id):
@@ -78,13 +72,6 @@ async def _submit_with_transaction(
     if has_succeeded and response.duplicates:
         warn_if_reused(request.tasks[task_index] for task_index in response.duplicates)
     return response
-
-
-async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:
-    """Raise `UpgradeRequired` if the cluster is too old for an option of the tasks, or an operation of `request`."""
-    level, feature = max([newest_option(tasks), *needs_of_txn(request)])
-    if level:
-        await calls.require_level(level, feature, timeout)
 
 
 def split_tasks(
@@ -139,12 +126,12 @@ def txn_result(response: TaskSubmitResponse | TaskCompleteResponse) -> TxnResult
     return TxnResult(Header.of(response.header), result.succeeded, result.responses)
 
 
-async def with_upgrade_hint(call: Awaitable[T]) -> T:
+async def with_etcd_hint(call: Awaitable[T]) -> T:
     """Await a call of the Keys service. If the server lacks that service, raise an error that explains why."""
     try:
         return await call
     except Unimplemented as error:
         raise Unimplemented(
-            f"TTLs on keys and increments need a newer kvstore on all members; etcd has neither ({error.message})",
+            f"TTLs on keys and increments need kvstore; etcd has neither ({error.message})",
             outcome_unknown=error.outcome_unknown,
         ) from None

@@ -172,23 +172,11 @@ class Consumer:
             )
 
     async def _batches(self, size: int) -> AsyncIterator[list[Message]]:
-        await self._require_batches()
         while (item := await self._next_batch(size)) is not None:
             if isinstance(item, PendingGap):
                 await item.report()
             else:
                 yield item
-
-    async def _require_batches(self) -> None:
-        """Raise `UpgradeRequired` before a batch is handled, since an error from `done` would count against it."""
-        failures = 0
-        while True:
-            try:
-                return await retry_rate_limited(self._tasks._require_batches)
-            except OUTAGE_ERRORS as error:
-                self._inbox.raise_if_client_closed()
-                failures = count_and_log_failure(failures, self._request.subscription.name, error)
-                await asyncio.sleep(RETRY_SECONDS)
 
     async def _next_batch(self, size: int) -> list[Message] | PendingGap | None:
         batch = await self._inbox.next_batch(size)

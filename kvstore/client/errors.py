@@ -174,7 +174,7 @@ class IdempotencyKeyExpired(PreconditionFailed):
 
 
 class UpgradeRequired(PreconditionFailed):
-    """The request needs a feature that at least one member is too old to support."""
+    """The cluster's feature level is too low for the request. The message says how to raise it."""
 
 
 class PermissionDenied(ClientError):
@@ -190,7 +190,7 @@ class Unauthenticated(ClientError):
 
 
 class Unimplemented(ClientError):
-    """The server does not support the call, because it is etcd or an earlier version."""
+    """The server does not support the call, for example because it is etcd."""
 
     code = Code.UNIMPLEMENTED
 

@@ -7,7 +7,7 @@ from typing import Any, Final, Unpack
 from kvstore.client import txn as ops
 from kvstore.client.calls import Calls, with_header
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.commits import commit, with_upgrade_hint
+from kvstore.client.commits import commit, with_etcd_hint
 from kvstore.client.durations import Duration
 from kvstore.client.errors import Unimplemented
 from kvstore.client.lease import LeaseCalls
@@ -114,7 +114,7 @@ class KeyCalls:
         if ttl is not None or keep_ttl:
             expiring: Any = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
             call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
-            return PutResult.of(await with_upgrade_hint(call))
+            return PutResult.of(await with_etcd_hint(call))
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout, idempotency_key))
 
@@ -166,20 +166,20 @@ class KeyCalls:
         self, request: keys_pb2.IncrementRequest, idempotency_key: str | None, timeout: float | None = None
     ) -> keys_pb2.IncrementResponse:
         call = self._calls.mutate(lambda e: e.keys.Increment, request, timeout, idempotency_key)
-        return await with_upgrade_hint(call)
+        return await with_etcd_hint(call)
 
     async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires, or None if it has no TTL or does not exist.
 
         key: the key. Its lease, if it has one, is not considered.
         """
-        response = await with_upgrade_hint(self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
+        response = await with_etcd_hint(self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
         return TtlResult.of(response).ttl
 
     async def find_ttl(self, prefix: Bytes, *, timeout: float | None = None) -> bytes | None:
         """Return the first key under a prefix that has a TTL, or None.
 
-        prefix: the prefix, which may be empty. etcd and earlier versions have no TTLs, so the result is None there.
+        prefix: the prefix, which may be empty. etcd has no TTLs, so the result is None there.
         """
         key, range_end = key_range(prefix, range_end=None, prefix=True, from_key=False)
         request = keys_pb2.FindTtlRequest(key=key, range_end=range_end)
@@ -200,7 +200,7 @@ class KeyCalls:
         """
         request = ops.expire(key, ttl)
         call = self._calls.mutate(lambda e: e.keys.Expire, request, timeout, idempotency_key)
-        return (await with_upgrade_hint(call)).exists
+        return (await with_etcd_hint(call)).exists
 
     async def txn(
         self,
@@ -276,7 +276,7 @@ class KeyCalls:
 
         If the connection breaks, the stream resumes on another member. If its revision is compacted after the first
         key, it continues from kvstore's history, unless that is pruned. A compaction before the first key, or on etcd,
-        makes it fail. Older servers raise `Unimplemented`.
+        makes it fail. Older versions of etcd raise `Unimplemented`.
         """
         timeout = timeout or self._calls.timeout
         # A read of the current state must omit expired keys, even though it is pinned to a revision below.

@@ -68,7 +68,7 @@ class LeaseCalls:
         """
         request = rpc_pb2.LeaseLeasesRequest()
         if only_readable:
-            with suppress(Unimplemented):  # etcd, or an older member
+            with suppress(Unimplemented):  # etcd
                 return types.LeaseList.of(await self._calls.read(lambda e: e.keys.Leases, request, timeout))
         return types.LeaseList.of(await self._calls.read(lambda e: e.lease.LeaseLeases, request, timeout))
 

@@ -38,7 +38,7 @@ from typing import Any, Final, TypeAlias
 from kvstore.client.calls import Calls
 from kvstore.client.calls.kept_keys import Kept, kept_keys
 from kvstore.client.logs import Logger, log_once
-from kvstore.common import levels, topics
+from kvstore.common import topics
 from kvstore.common.task_rules import HANDLER_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX
 from kvstore.common.transactions import AnyPut, AnyTxn, all_ops, txn_of
 from kvstore.pb.rpc_pb2 import PutRequest
@@ -137,15 +137,14 @@ def sending(request: _Request, calls: Calls, *, has_idempotency_key: bool = Fals
     Headers that would take the request, a task or a failure handler past its limit are left out.
 
     has_idempotency_key: the program may repeat the request in another trace, and the cluster requires the two
-        requests to be equal. So add a context only where the cluster ignores it: to tasks, from feature level 7 on.
+        requests to be equal. So add a context only where the cluster ignores it: to tasks.
     """
     if tracer() is None:
         return UNTRACED
 
-    traces_tasks = not has_idempotency_key or calls.is_at_level(levels.TASK_INDEX)
     # Headers change the stored value of a message, so a message does not start a trace of its own.
     traces_messages = not has_idempotency_key and is_in_trace()
-    tasks = _untraced_tasks(request) if traces_tasks else {}
+    tasks = _untraced_tasks(request)
     messages = _untraced_messages(request) if traces_messages else {}
 
     item_count = sum(map(len, tasks.values())) + sum(map(len, messages.values()))

@@ -213,7 +213,7 @@ def append(stream: Bytes, *events: Bytes, expected: int | None = None) -> keys_p
     """Build an operation that appends events to a stream. The arguments are those of `Client.append`.
 
     If the stream's version is not `expected`, the whole transaction raises `VersionConflict` and commits nothing. Each
-    event counts as one operation of the transaction. It needs feature level 10.
+    event counts as one operation of the transaction.
 
     Its result has the new `version`. The stream's *version key* is "kvstore/streams/STREAM". These rules apply:
 
@@ -231,8 +231,6 @@ def append(stream: Bytes, *events: Bytes, expected: int | None = None) -> keys_p
 
     - The search for the last event counts towards the limit on comparisons. It reads about 40 events at most, and those
     other keys that sort between the version and "STREAM/0001".
-
-    - The cluster has the feature level.
     """
     if not isinstance(stream, str | bytes):
         raise InvalidOption(f"stream must be a str, not {type(stream).__name__}")

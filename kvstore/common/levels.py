@@ -83,5 +83,8 @@ OTHER_WORKERS: Final = 10
 # taking a slot, that a refused task does not fit.
 WORKER_CODE: Final = 11
 
+# A member replays the log of any level, but serves only from this one on (server/members/levels/floor.py).
+FLOOR: Final = 11
+
 # The store's formats follow from this, so a level is declared by its constant above and nowhere else.
 NEWEST: Final[int] = max(level for name, level in dict(globals()).items() if name.isupper())

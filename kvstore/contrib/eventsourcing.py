@@ -11,7 +11,7 @@ Only current keys are read, so neither compaction nor pruning affects an applica
 
 Since each event is stored twice, a save holds 64 events by default, or 63 with a tracking record. A larger one raises
 `DataError`, which names the members' flag. A conflict raises `IntegrityError`. Other failures raise `OperationalError`,
-which is also an instance of the client's error. The module needs feature level 10.
+which is also an instance of the client's error.
 
 A view in kvstore subclasses `KvstoreTrackingRecorder`, and writes with `insert_tracking(tracking, operations)`.
 

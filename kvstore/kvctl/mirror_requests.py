@@ -69,7 +69,7 @@ class Destination:
             ]
             try:
                 return await self.client.txn(then=operations)
-            except (errors.Unimplemented, errors.UpgradeRequired):  # the cluster is etcd, or some members are too old
+            except errors.Unimplemented:  # the cluster is etcd
                 self.warn(f"{TTLS_UNSUPPORTED} once the mirror stops")
                 self.stores_ttls = False
 

@@ -77,7 +77,7 @@ def _native_or_fallback() -> str:
 
 
 def _is_native(front: str | None) -> bool:
-    return (front or default_front()) in _NATIVE_NAMES
+    return (front or default_front()) == "native"
 
 
 def make_server(options: ServerOptions | None = None, front: str | None = None) -> "RpcServer":

@@ -4,7 +4,7 @@ sender.py        `Calls`, through which every request goes
 in_flight.py     bounds the calls in flight, and queues the others
 dispatch.py      the fast path for a call's first attempt; put_batches.py combines concurrent puts
 attempts.py      retries; kinds.py, keyed_write.py and idempotency.py make them safe for writes
-needed_levels.py the feature level that each attempt of a write must find
+level_check.py   keeps requests from a cluster that would misread them
 kept_keys.py     the idempotency keys of retry loops outside this package
 endpoints.py     chooses a member; endpoint.py has the connections to one
 hedge.py         a second attempt beside a slow one; sick/ finds out whether that helps

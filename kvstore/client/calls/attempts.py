@@ -11,7 +11,8 @@ An attempt passes through these layers, each of which adds one thing:
     _attempt              decides whether the attempt may be hedged
     _hedged_round_trip    races it against a hedge
     _round_trip           logs in again if necessary, and converts the errors
-    _send                 sends two copies while a member hangs behind a load balancer
+    _send                 checks the feature level if the connection has not reported it
+    _send_copies          sends two copies while a member hangs behind a load balancer
     _send_once            makes the RPC
 
 `Call` is an ordinary read. Its subclasses in kinds.py and keyed_write.py are the other reads, and the writes.
@@ -29,6 +30,7 @@ from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint, L
 from kvstore.client.calls.endpoints import EndpointPool, cancellations
 from kvstore.client.calls.hedge import POLL_SECONDS, Hedge, hedge_delay
 from kvstore.client.calls.in_flight import give_up_place
+from kvstore.client.calls.level_check import check_level, must_check_level
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
 from kvstore.client.calls.retry_rules import is_refused_by_learner, rate_limit_delay
 from kvstore.client.calls.sick.balancer import send_pair
@@ -218,6 +220,15 @@ class Call(Generic[Q, R]):
         return response
 
     def _send(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
+        if must_check_level(self._request, endpoint):
+            return self._check_level_and_send(endpoint, seconds)
+        return self._send_copies(endpoint, seconds)
+
+    async def _check_level_and_send(self, endpoint: Endpoint, seconds: float) -> R:
+        await check_level(endpoint, seconds)
+        return await self._send_copies(endpoint, min(seconds, self._seconds_left))
+
+    def _send_copies(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         """Send the request. While a member hangs behind a load balancer, send two copies, so that one gets past it."""
         self._was_sent = True
         if self.may_be_hedged and endpoint.balancer.has_hung_member():
@@ -240,6 +251,7 @@ class Call(Generic[Q, R]):
         """Avoid an endpoint that cannot serve the call, and restart `dial_timeout` if the connection itself works."""
         if isinstance(error, Unavailable):
             self._last_outage = error
+            endpoint.link.level = 0  # a proxy keeps its connection while the cluster behind it is replaced
         if isinstance(error, Unavailable) or is_refused_by_learner(error, self._pool):
             self._pool.failed(endpoint)
 

@@ -16,10 +16,11 @@ from kvstore.client.calls.attempts import Call, FirstAttempt
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import hedge_delay
-from kvstore.client.calls.idempotency import KeySource, key_level
+from kvstore.client.calls.idempotency import KeySource, takes_key
 from kvstore.client.calls.kept_keys import kept_keys
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.kinds import Write
+from kvstore.client.calls.level_check import must_check_level
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
 from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER
 from kvstore.errors import Code
@@ -62,7 +63,7 @@ class Dispatcher:
     def write_class(self, request: Any, is_idempotent: bool) -> type[Write[Any, Any]]:
         """Return the class of call for a write. If it may be sent twice, it gets an idempotency key if possible."""
         may_be_sent_twice = self.retry_writes or is_idempotent or kept_keys.get() is not None
-        if may_be_sent_twice and key_level(request.__class__):
+        if may_be_sent_twice and takes_key(request.__class__):
             return KeyedWrite
         return Write
 
@@ -82,7 +83,7 @@ class Dispatcher:
         endpoint = pool.pick()
         rpc = fast_path_rpc(endpoint, method, timeout)
         wants_key = call_class is KeyedWrite
-        must_query = call_class.is_write and not key_source.knows_enough_for(request, endpoint, wants_key)
+        must_query = (wants_key and not key_source.is_fresh(endpoint)) or must_check_level(request, endpoint)
         if rpc is None or must_query:
             return await self.new_call(call_class, method, request, timeout, is_idempotent).run()
 
@@ -90,9 +91,8 @@ class Dispatcher:
         idempotency_key = ""  # no key
         may_be_hedged = not call_class.is_write
         if wants_key and key_source.is_supported:
-            may_be_hedged = key_source.is_honoured_by_all(request)
-            if may_be_hedged or is_idempotent:  # as in `KeyedWrite._choose_key`
-                idempotency_key = key_source.key_for(request)
+            may_be_hedged = True
+            idempotency_key = key_source.key_for(request)
         cluster_id = key_source.cluster_id
         has_user = pool.credentials is not None and pool.credentials.token != ""
 

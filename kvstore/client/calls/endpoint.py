@@ -47,6 +47,7 @@ class Link:
     def __init__(self) -> None:
         self.is_redialled = False
         self.session: Any = None  # the HTTP/2 connection, if the channel is native
+        self.level = 0  # the feature level that the member has reported
 
     @property
     def is_open(self) -> bool:
@@ -209,7 +210,9 @@ class Connection:
         link = self.link
         rpc: Any = self.peers.Features
         if not hasattr(rpc, "begin"):  # grpcio hides its connections, so only `dial` notices a new one
-            return await rpc(request, timeout=timeout), link
+            features = await rpc(request, timeout=timeout)
+            link.level = features.level
+            return features, link
 
         stream = rpc.begin(request, timeout, timeout, None, "")
         try:
@@ -218,6 +221,7 @@ class Connection:
             if stream.session is not None and stream.session is not self.link.session:
                 self._end_link()
                 self.link.session = stream.session
+        self.link.level = features.level
         return features, self.link
 
     async def query_cluster_id(self, timeout: float, *, needs_quorum: bool = False) -> int:

@@ -1,10 +1,9 @@
 """Finds out what the cluster supports, and makes idempotency keys (kvstore/common/idempotency.py).
 
-etcd and older members ignore a key, and would apply a retried write again. So before the first attempt, the client
-queries a member for the cluster's features, and it retries the write only if the whole cluster honours keys. The query
-never raises the cluster's feature level.
+etcd ignores a key, and would apply a retried write again. So before the first attempt, the client queries a member for
+the cluster's features, and it retries the write only if the whole cluster honours keys.
 
-A response holds only for the connection that carried it, since the next one may lead to a cluster that was rolled back.
+A response holds only for the connection that carried it, since the next one may lead to another cluster.
 """
 
 import asyncio
@@ -16,16 +15,14 @@ from typing import Any, Final, NamedTuple, final
 
 from kvstore.client.calls.endpoint import Endpoint, Link
 from kvstore.client.calls.kept_keys import kept_keys
-from kvstore.client.calls.needed_levels import needed_level
 from kvstore.client.calls.statuses import has_no_route, rpc_error, to_client_error
-from kvstore.client.errors import Overloaded, Unavailable, Unimplemented, UpgradeRequired
-from kvstore.common import levels
+from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common.idempotency import KEY_LENGTH_MAX, is_out_of_time, timed_key
-from kvstore.common.rpcs import RPCS
+from kvstore.common.rpcs import KEYED_METHODS
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
 
-# How long a member's features and time are cached. Refreshing them limits clock drift, and detects an upgrade, or a
-# rollback behind a proxy.
+# How long a member's features and time are cached. Refreshing them limits clock drift, and detects another cluster
+# behind a proxy.
 REFRESH_SECONDS: Final = 60.0
 # Number of random digits in a generated key, at four bits each. A key only has to be unique per user and millisecond,
 # so this is enough.
@@ -67,7 +64,6 @@ class KeySource:
     def __init__(self) -> None:
         self.is_supported = False
         self.cluster_id = 0
-        self.level = 0  # the feature level
         self.limits = NO_LIMITS
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
@@ -87,42 +83,8 @@ class KeySource:
     def is_fresh(self, endpoint: Endpoint) -> bool:
         return self.holds_for(endpoint) and time.monotonic() < self._fresh_until
 
-    def knows_enough_for(self, request: Any, endpoint: Endpoint, wants_key: bool = False) -> bool:
-        """Return whether the endpoint is known to have the level that a write needs, and whether it honours keys."""
-        is_fresh = self.is_fresh(endpoint)
-        if is_fresh and self.level >= levels.NEWEST:
-            return True
-        needed, _ = needed_level(request)
-        if is_fresh:
-            return needed <= self.level
-        return not needed and not wants_key
-
-    def is_honoured_by_all(self, request: Any) -> bool:
-        """Return whether every member honours a key on this request. Some RPCs need a later level than the others."""
-        level = key_level(request.__class__)
-        return self.is_supported and (level <= levels.WRITES or level <= self.level)
-
     def forget(self) -> None:
         self._link = None
-
-    async def require_level(self, endpoint: Endpoint, level: int, feature: str, timeout: float) -> None:
-        """Raise `UpgradeRequired` unless a connected member reports this level, or that a request can raise it."""
-        query = functools.partial(
-            endpoint.query_features, FeaturesRequest(needed_level=level, only_check=True), timeout
-        )
-        reason = "see `kvctl feature-level`"
-        try:
-            features, link = await endpoint.call_with_login(lambda: endpoint.balancer.send_query(query), timeout)
-        except rpc_error() as failure:
-            error = to_client_error(failure, endpoint.url, mutation=False)
-            if not isinstance(error, UpgradeRequired | Unimplemented):
-                raise error from None
-            reason = error.message
-        else:
-            self._note(features, link)
-            if max(features.level, features.usable_level) >= level:
-                return
-        raise UpgradeRequired(f"cannot use {feature}: all members must run kvstore at feature level {level} ({reason})")
 
     async def refresh(self, endpoint: Endpoint, timeout: float) -> None:
         """Query a connected member for its features. Raises Unavailable or Overloaded if it cannot respond now."""
@@ -145,7 +107,7 @@ class KeySource:
             is_never_routed = has_no_route(failure) and not self.is_supported
             if isinstance(error, Unavailable | Overloaded) and not is_never_routed:
                 raise error from None
-            # This is etcd, an older member, or a proxy that passes only etcd's API.
+            # This is etcd, or a proxy that passes only etcd's API.
             self._note(FeaturesResponse(), endpoint.link)
         else:
             endpoint.balancer.sample(features)
@@ -153,7 +115,6 @@ class KeySource:
 
     def _note(self, features: FeaturesResponse, link: Link) -> None:
         self.is_supported = features.retention_ms > 0  # `retention_ms` is how long the cluster remembers keys
-        self.level = features.level
         self.limits = Limits(features.max_txn_ops, features.max_request_bytes)
         if features.HasField("header"):  # calls under way still need the earlier id and time
             self.cluster_id = features.header.cluster_id
@@ -198,15 +159,14 @@ class KeySource:
 
 
 @functools.cache
-def key_level(request_type: Any) -> int:
-    """Return the feature level from which the RPC with this request type honours a key, or 0 if it takes none."""
+def takes_key(request_type: Any) -> bool:
+    """Return whether the RPC with this request type honours an idempotency key."""
     message = request_type.DESCRIPTOR
-    for service in message.file.services_by_name.values():
-        for method in service.methods:
-            rpc = RPCS.get(f"/{service.full_name}/{method.name}")  # the RPCs between members have no row
-            if rpc is not None and method.input_type is message:
-                return rpc.key_level or 0
-    return 0
+    return any(
+        method.input_type is message and f"/{service.full_name}/{method.name}" in KEYED_METHODS
+        for service in message.file.services_by_name.values()
+        for method in service.methods
+    )
 
 
 def check_key(key: str) -> None:

@@ -37,7 +37,7 @@ OWN_KEY_SECONDS_MAX: Final = 0.8 * RETENTION_MS / 1000
 
 NOT_SUPPORTED: Final = (
     "the write was not sent, because the cluster would ignore its idempotency key: "
-    "keys need kvstore at feature level 3 (see `kvctl feature-level`)"
+    "it is etcd, or its feature level is too low (see `kvctl feature-level`)"
 )
 
 
@@ -103,9 +103,9 @@ class KeyedWrite(Write[Q, R]):
     def _must_query_support(self, endpoint: Endpoint) -> bool:
         """Return whether the member must first confirm that the cluster supports idempotency keys."""
         if self._retry_relies_on_key:
-            return True  # the cluster may have been downgraded since the first attempt
+            return True  # the cluster may have been replaced since the first attempt
         if self._own_key and not self._key_source.is_supported:
-            return True  # the cluster may have been upgraded
+            return True  # the cluster's feature level may have been raised
         return not self._key_source.is_fresh(endpoint)
 
     async def _query_and_attempt(self, endpoint: Endpoint) -> R:
@@ -145,13 +145,12 @@ class KeyedWrite(Write[Q, R]):
             # This member may only be lagging, so the call goes on to the next one.
             raise Unavailable(f"{endpoint.url} does not support idempotency keys")
         if not self._may_have_been_applied:
-            self.may_be_hedged = self._key_source.is_honoured_by_all(self._request)
+            self.may_be_hedged = self._key_source.is_supported
             self._key = self._choose_key()
         return super()._attempt(endpoint)
 
     def _choose_key(self) -> str | None:
-        # An idempotent write is retried in any case, so it gets a key even if only some members may honour it.
-        if self.may_be_hedged or (self.is_idempotent and self._key_source.is_supported):
+        if self._key_source.is_supported:
             return self._own_key or self._key_source.key_for(self._request)
         if self._own_key:
             raise Unimplemented(NOT_SUPPORTED)

@@ -6,7 +6,7 @@ LongPoll    a wait for a task's result   is expected to be slow
 Write       a put to etcd                is never hedged; after an unknown outcome, it is retried only if idempotent
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import TYPE_CHECKING, final
 
 from kvstore.client.calls.attempts import Call
@@ -14,9 +14,8 @@ from kvstore.client.calls.endpoint import Connection, Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.idempotency import KeySource
 from kvstore.client.calls.methods import Method, Q, R
-from kvstore.client.calls.needed_levels import needed_level
 from kvstore.client.calls.statuses import to_client_error
-from kvstore.client.errors import ClientError, DeadlineExceeded, Unavailable, UpgradeRequired
+from kvstore.client.errors import ClientError, DeadlineExceeded, Unavailable
 
 if TYPE_CHECKING:
     from grpc.aio import AioRpcError
@@ -71,20 +70,6 @@ class Write(Call[Q, R]):
     ) -> None:
         Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
         self._key_source = keys
-
-    def _send(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
-        if self._key_source.knows_enough_for(self._request, endpoint):
-            return super()._send(endpoint, seconds)
-        return self._check_level_and_send(endpoint, seconds)
-
-    async def _check_level_and_send(self, endpoint: Endpoint, seconds: float) -> R:
-        level, feature = needed_level(self._request)
-        try:
-            await self._key_source.require_level(endpoint, level, feature, seconds)
-        except UpgradeRequired as error:
-            error.outcome_unknown = self._may_have_been_applied
-            raise
-        return await super()._send(endpoint, min(seconds, self._seconds_left))
 
     def _note_failure(self, error: ClientError, endpoint: Endpoint) -> None:
         if isinstance(error, Unavailable) and self._key_source.holds_for(endpoint):

@@ -98,7 +98,7 @@ class PutBatch:
         while call.code is None:
             await call.waiter()  # a cancellation leaves the call running, because the other puts need it
 
-        lacks_put_many = call.code is Code.UNIMPLEMENTED  # as with an older server, or a proxy
+        lacks_put_many = call.code is Code.UNIMPLEMENTED  # a proxy may not pass it
         is_unapplied = lacks_put_many or call.session is None  # `session` is the connection that has taken the call
         if is_unapplied and not self.endpoint.is_connected:
             # Unlike an RPC error, this tells the caller that the put has certainly not been applied.

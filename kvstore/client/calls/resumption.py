@@ -23,7 +23,7 @@ from kvstore.client.calls.retry_rules import is_refused_by_learner, is_temporary
 from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.sick.silence import POLLS_PER_HEARTBEAT, SilenceTimer
 from kvstore.client.calls.statuses import rpc_error, to_client_error
-from kvstore.client.errors import ClientError, NotConnected, QuotaExceeded, RateLimited, Unavailable
+from kvstore.client.errors import ClientError, NotConnected, QuotaExceeded, RateLimited, Unavailable, UpgradeRequired
 from kvstore.common.reserved import FREQUENT, HEARTBEAT_SECONDS, HEARTBEATS
 from kvstore.errors import Code, Reason
 
@@ -130,7 +130,7 @@ class Resumption:
                         raise Unavailable(f"{endpoint.url} belongs to another cluster")
                     is_heartbeat = not message.ListFields()
                     if is_heartbeat:
-                        self._silence.note_heartbeat(message)
+                        self._silence.note_heartbeat()
                     else:
                         self._silence.note_message()
                         yield message
@@ -179,7 +179,8 @@ class Resumption:
             await wait_for_quota(error)  # the broken stream may still count towards the quota
             await self._back_off()
             return True
-        if is_temporary(error) or is_refused_by_learner(error, self._pool):
+        is_level_too_low = isinstance(error, UpgradeRequired)  # an outage that ends when the level is raised
+        if is_temporary(error) or is_level_too_low or is_refused_by_learner(error, self._pool):
             await self._fail_over(error)
             return True
         return await self._wait_for_new_token(error)

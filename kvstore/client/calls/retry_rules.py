@@ -4,7 +4,15 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.client.calls.endpoints import EndpointPool, with_jitter
-from kvstore.client.errors import ClientError, IdempotencyKeyExpired, NoSpace, Overloaded, RateLimited, Unavailable
+from kvstore.client.errors import (
+    ClientError,
+    IdempotencyKeyExpired,
+    NoSpace,
+    Overloaded,
+    RateLimited,
+    Unavailable,
+    UpgradeRequired,
+)
 from kvstore.common.idempotency import KEY_OUT_OF_TIME
 from kvstore.errors import Code, KvError, Reason
 
@@ -29,8 +37,9 @@ def is_final_error(error: BaseException, is_idempotent: bool) -> bool:
         return True
     if error.reason_code == Reason.APPLIED:  # the write was applied, and only its response was dropped
         return True
-    # "Delete too large" is not final: an earlier attempt may have matched fewer keys, and succeeded.
-    if error.reason_code == Reason.DELETE_TOO_LARGE:
+    # "Delete too large" is not final: an earlier attempt may have matched fewer keys, and succeeded. Nor is the
+    # refusal of a feature level, which keeps only this attempt from being sent.
+    if error.reason_code == Reason.DELETE_TOO_LARGE or isinstance(error, UpgradeRequired):
         return False
     if error.code not in _FINAL_CODES:
         return False

@@ -28,6 +28,7 @@ from kvstore.client.calls.kinds import LongPoll, Renewal, SmallRead
 from kvstore.client.calls.methods import Headers, Method, Q, R
 from kvstore.client.calls.put_batches import PutBatcher
 from kvstore.client.calls.stream import Stream
+from kvstore.pb.peer_pb2 import FeaturesRequest
 
 
 class Calls:
@@ -37,7 +38,7 @@ class Calls:
         self.timeout = timeout  # the default for calls without their own timeout
         self._pool = pool
         self._dial_timeout = dial_timeout
-        self._features = KeySource()  # the cluster's feature level, limits and support for idempotency keys
+        self._features = KeySource()  # the cluster's limits, and its support for idempotency keys
         self._dispatcher = Dispatcher(pool, self._features, dial_timeout, retry_writes)
         self._in_flight = CallsInFlight(dial_timeout)
         self._put_batcher = PutBatcher(pool, self._features, self._dispatcher)
@@ -56,37 +57,16 @@ class Calls:
         """The member's limits on a transaction. They are unknown until the first write over a connection."""
         return self._features.limits if self._features.holds_for(self._pool.preferred) else NO_LIMITS
 
-    def is_at_level(self, level: int) -> bool:
-        """Whether the connection in use has reported this feature level or a higher one."""
-        return self._features.holds_for(self._pool.preferred) and self._features.level >= level
+    async def supports_keys(self, timeout: float | None) -> bool:
+        """Whether the cluster honours idempotency keys, unlike etcd, or a proxy that passes only etcd's API."""
 
-    async def has_level(self, level: int, timeout: float | None) -> bool:
-        """Like `is_at_level`, but query a member if the client's knowledge is old. It never raises the level."""
-
-        async def refresh(endpoint: Endpoint, _request: None, /, *, timeout: float, metadata: Headers) -> None:
+        async def refresh(endpoint: Endpoint, _: FeaturesRequest, /, *, timeout: float, metadata: Headers) -> None:
             await self._features.refresh(endpoint, timeout)
 
-        if not self._has_fresh_features:
-            await self.read_small(lambda endpoint: partial(refresh, endpoint), None, timeout)
-        return self._features.level >= level
-
-    async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
-        """Raise `UpgradeRequired` unless the cluster has this feature level, or the next request can raise it.
-
-        This only refuses early. The attempts of a write check the level themselves (needed_levels.py).
-        """
-
-        async def check(endpoint: Endpoint, _request: None, /, *, timeout: float, metadata: Headers) -> None:
-            await self._features.require_level(endpoint, level, feature, timeout)
-
-        known_level = self._features.level if self._has_fresh_features else 0
-        if known_level < level:
-            await self.read_small(lambda endpoint: partial(check, endpoint), None, timeout)
-
-    @property
-    def _has_fresh_features(self) -> bool:
-        endpoint = self._pool.preferred
-        return self._features.is_fresh(endpoint) and endpoint.is_connected
+        preferred = self._pool.preferred
+        if not (self._features.is_fresh(preferred) and preferred.is_connected):
+            await self.read_small(lambda endpoint: partial(refresh, endpoint), FeaturesRequest(), timeout)
+        return self._features.is_supported
 
     def read(
         self,

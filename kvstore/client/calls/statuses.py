@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 # Errors that have no reason code, and yet are not interruptions.
 _APPLICATION_ERROR_PREFIXES: Final = (
-    # From etcd and older members
+    # From etcd, or through a proxy that drops the trailer
     "etcdserver: ",
     "kvstore: ",
     "grpc: ",

@@ -8,6 +8,7 @@ etcd does not have these calls. A time is a timezone-aware datetime or Unix time
 resumes on another member after the last item.
 """
 
+from kvstore.client.history import erasure
 from kvstore.client.history.following import CaughtUp, follow_lists
 from kvstore.client.history.history_calls import ChangeKind, HistoryCalls
 from kvstore.client.history.retention import Ages, HistoryRetention, KeptHistory
@@ -27,6 +28,7 @@ __all__ = [
     "PastKeys",
     "T",
     "Time",
+    "erasure",
     "follow_lists",
     "nanoseconds",
 ]

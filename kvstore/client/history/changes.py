@@ -5,19 +5,16 @@ from contextlib import aclosing
 from typing import final
 
 from kvstore.client.calls import BREAKS_MAX, Calls
-from kvstore.client.errors import Unavailable, Unimplemented
+from kvstore.client.errors import Unavailable
 from kvstore.client.logs import warn
 from kvstore.client.types import Change
 from kvstore.pb import history_pb2 as pb
 
 
 async def read_changes(
-    calls: Calls, request: pb.ReadHistoryRequest, limit: int, timeout: float, *, has_filters: bool
+    calls: Calls, request: pb.ReadHistoryRequest, limit: int, timeout: float
 ) -> AsyncIterator[Change]:
-    """Yield the items of `Client.history`.
-
-    has_filters: the request has fields that older members would ignore.
-    """
+    """Yield the items of `Client.history`."""
     cursor = _Cursor()
     breaks = 0  # how many consecutive streams have broken without delivering a new change
     while True:
@@ -27,9 +24,6 @@ async def read_changes(
         try:
             async with aclosing(stream.messages(timeout)) as messages:
                 async for message in messages:
-                    # A member that supports the filters always sets `last_revision`.
-                    if has_filters and not message.last_revision:
-                        raise Unimplemented("the member runs an earlier version that does not support history filters")
                     warn(message.warning)
                     for change in map(Change.of, message.changes):
                         if cursor.advance(change):

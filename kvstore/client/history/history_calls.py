@@ -6,7 +6,6 @@ from datetime import timedelta
 from typing import Literal, TypeAlias
 
 from kvstore.client.calls import Calls
-from kvstore.client.errors import Unimplemented
 from kvstore.client.history.changes import read_changes
 from kvstore.client.history.following import CaughtUp, follow_lists
 from kvstore.client.history.retention import HistoryRetention, KeptHistory
@@ -71,9 +70,6 @@ class HistoryCalls:
             from_revision=from_revision,
             to_revision=to_revision,
             serializable=serializable,
-        )
-        # Older members ignore these fields. They are built separately to find out whether any of them is set.
-        filters = pb.ReadHistoryRequest(
             backwards=backwards,
             user=user,
             kind=_wire_kind(only),
@@ -81,9 +77,7 @@ class HistoryCalls:
             to_time=nanoseconds(to_time),
             after=_wire_offset(after),
         )
-        request.MergeFrom(filters)
-        has_filters = filters.ByteSize() > 0
-        return read_changes(self._calls, request, limit, timeout or self._calls.timeout, has_filters=has_filters)
+        return read_changes(self._calls, request, limit, timeout or self._calls.timeout)
 
     async def state_at(
         self,
@@ -231,10 +225,7 @@ class HistoryCalls:
         alone. All such prefixes may together keep as much again as the limit, counting only their own changes. If they
         need more, the largest gets the gap.
         """
-        retention = await self._retention(pb.HistoryBudgetRequest(unread_bytes=size), timeout)
-        if retention.unread_size is None:
-            raise Unimplemented("the member runs an earlier version that does not keep unread messages")
-        return retention
+        return await self._retention(pb.HistoryBudgetRequest(unread_bytes=size), timeout)
 
     async def keep_history(self, prefix: Bytes = b"", *, topic: str = "", timeout: float | None = None) -> KeptHistory:
         """Never prune the history of a prefix or of a topic, whatever the retention policy. Not in etcd.
@@ -246,10 +237,8 @@ class HistoryCalls:
         """
         request = pb.HistoryBudgetRequest(keep=_kept_prefix(prefix, topic))
         retention = await self._retention(request, timeout)
-        for kept in retention.kept:
-            if kept.prefix == request.keep:
-                return kept
-        raise Unimplemented("the member runs an earlier version that cannot keep the history of a prefix")
+        [kept] = (kept for kept in retention.kept if kept.prefix == request.keep)
+        return kept
 
     async def stop_keeping_history(
         self, prefix: Bytes = b"", *, topic: str = "", timeout: float | None = None

@@ -34,7 +34,7 @@ class HistoryRetention:
     disk_full: timedelta | None  # the time until the disk is full at the current growth rate, or None for never
     prefixes: Ages  # the maximum age by each key prefix that the user may read; `size` may prune these keys sooner
     whole_revision: int  # the oldest revision that is retained for all keys
-    unread_size: int | None = None  # extra bytes allowed for unread messages; None if the member is too old
+    unread_size: int  # extra bytes allowed for unread messages
     kept: tuple[KeptHistory, ...] = ()  # the kept prefixes and topics that the user may read
     kept_bytes: int = 0  # the size of the compacted changes of all kept prefixes and topics
 
@@ -51,8 +51,8 @@ class HistoryRetention:
             disk_bytes=message.disk_bytes,
             disk_full=timedelta(seconds=message.full_seconds) if message.full_seconds else None,
             prefixes={rule.prefix: timedelta(seconds=rule.age_seconds) for rule in policy.prefixes},
-            whole_revision=message.whole_revision or message.first_revision,
-            unread_size=message.unread_bytes if message.HasField("unread_bytes") else None,
+            whole_revision=message.whole_revision,
+            unread_size=message.unread_bytes,
             kept=tuple(KeptHistory(kept.prefix, kept.from_revision, kept.bytes) for kept in message.kept),
             kept_bytes=message.kept_bytes,
         )

@@ -132,7 +132,6 @@ class SyncConsumer(_Consuming[Consumer]):
 
     def _batches(self, size: int) -> Iterator[list[Message]]:
         thread, consumer = self._reach()
-        thread.run(consumer._require_batches())
         while (item := thread.run(consumer._next_batch(size))) is not None:
             if isinstance(item, PendingGap):
                 item.report_blocking(thread.run)

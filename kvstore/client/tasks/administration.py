@@ -2,14 +2,12 @@
 
 from typing import Final
 
-from kvstore.client.commits import require_features
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.client.logs import warn
 from kvstore.client.task_ids import is_chosen
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.records import QueueInfo, ScheduleInfo, SubscriptionInfo
-from kvstore.common import levels
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task
 
@@ -44,7 +42,6 @@ class AdministrationCalls(TaskCallsBase):
                 key_concurrency=queue.key_concurrency,
             )
             for queue in response.queues
-            if not names or queue.name in names  # an older member ignores `names` and returns all queues
         ]
 
     async def set_queue(
@@ -78,7 +75,6 @@ class AdministrationCalls(TaskCallsBase):
         return [ScheduleInfo.of(schedule) for schedule in await self._schedules(name, owner, timeout)]
 
     async def _schedules(self, name: str, owner: str, timeout: float | None) -> list[pb.TaskSchedule]:
-        await self._require_owner_support(owner, timeout)
         schedules: list[pb.TaskSchedule] = []
         more = True
         while more:
@@ -87,9 +83,6 @@ class AdministrationCalls(TaskCallsBase):
             response = await self._read(lambda e: e.tasks.Schedules, request, timeout)
             schedules += response.schedules
             more = response.more
-
-        if name:  # an older member ignores `name`
-            return [schedule for schedule in schedules if schedule.name == name]
         return schedules
 
     async def _find_one_schedule(self, name: str, queue: str, timeout: float | None) -> pb.TaskSchedule:
@@ -105,10 +98,6 @@ class AdministrationCalls(TaskCallsBase):
             raise PreconditionFailed(f"several queues have a schedule {name}; give one of these queues: {queues}")
         return schedules[0]
 
-    async def _require_owner_support(self, owner: str, timeout: float | None) -> None:
-        if owner:
-            await self._calls.require_level(levels.TRANSACTIONS, "declared schedules", timeout)
-
     async def pause_schedule(
         self, name: str, paused: bool = True, *, queue: str = "", timeout: float | None = None
     ) -> None:
@@ -116,7 +105,6 @@ class AdministrationCalls(TaskCallsBase):
 
         queue: the schedule's queue. It is needed only if the user sees several schedules with this name.
         """
-        await self._calls.require_level(levels.TRANSACTIONS, "pause_schedule", timeout)
         for tries_left in reversed(range(_PAUSE_TRIES)):
             schedule = await self._find_one_schedule(name, queue, timeout)
             schedule.paused = paused
@@ -171,7 +159,6 @@ class AdministrationCalls(TaskCallsBase):
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each run gets its own id
-        await require_features(self._calls, [task], request=None, timeout=timeout)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
         response = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
 
@@ -192,7 +179,6 @@ class AdministrationCalls(TaskCallsBase):
         owner: raise `PreconditionFailed` unless the app of this name has declared the schedule.
         queue: as for `pause_schedule`.
         """
-        await self._require_owner_support(owner, timeout)
         if queue:
             schedule = await self._find_one_schedule(name, queue, timeout)
             name = schedule.qualified_name or name  # set only if several queues have a schedule of this name

@@ -70,7 +70,7 @@ class CompletionBatcher:
         if isinstance(error, ClientError) and (error.outcome_unknown or isinstance(error, Unavailable)):
             for completion in batch:
                 completion.fail(copy.copy(error))  # raising an error changes its traceback
-        else:  # one request is malformed, or the member predates CompleteMany
+        else:  # one request is malformed
             await asyncio.gather(*[self._send_one(completion) for completion in batch])
 
     async def _send_one(self, completion: "_Completion") -> None:

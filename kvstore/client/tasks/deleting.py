@@ -22,7 +22,6 @@ from kvstore.client.task_states import FINISHED
 from kvstore.client.tasks.deletion import Deletion, DeletionOptions
 from kvstore.client.tasks.finding import FindingCalls, TaskFilters, check_selection, wire_state
 from kvstore.client.tasks.records import Deleted, TaskInfo
-from kvstore.common import levels
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 
@@ -74,7 +73,8 @@ class DeletingCalls(FindingCalls):
         exact: as for `cancel`.
         timeout: applies to each request.
         """
-        deletion = await self._new_deletion(DeletionOptions(dry_run=dry_run, timeout=timeout, concurrency=CONCURRENCY))
+        options = DeletionOptions(dry_run=dry_run, timeout=timeout, concurrency=CONCURRENCY)
+        deletion = Deletion(self, self.dismiss, options)
         await deletion.delete_id(id_, exact)
         await deletion.delete_postponed()
         result = deletion.result()
@@ -120,16 +120,11 @@ class DeletingCalls(FindingCalls):
             finished_before_ms=selection.finished_before_ms,
             spares_dead_letters=selection.spares_dead_letters,
         )
-        deletion = await self._new_deletion(options)
+        deletion = Deletion(self, self.dismiss, options)
         await deletion.delete_each(selection.narrow(candidates))
         await deletion.delete_postponed()
         selection.warn_of_skipped_queues()
         return deletion.result()
-
-    async def _new_deletion(self, options: DeletionOptions) -> Deletion:
-        if not options.dry_run:
-            await self._calls.require_level(levels.TASK_INDEX, "the deletion of tasks", options.timeout)
-        return Deletion(self, self.dismiss, options)
 
 
 @final

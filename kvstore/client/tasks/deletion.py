@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import final
 
-from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
+from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed
 from kvstore.client.task_states import FINISHED, state_word
 from kvstore.client.tasks.deletion_progress import DeletionProgress
 from kvstore.client.tasks.django_errors import delete_django_errors
@@ -140,8 +140,6 @@ class Deletion:
                 await self._delete_with_parts(task, concurrency=1)  # this task is already one of a batch
         except NotFound:
             self._progress.mark_deleted_by_others(task)
-        except UpgradeRequired:  # a subclass of `PreconditionFailed` that concerns all tasks
-            raise
         except (PreconditionFailed, PermissionDenied) as error:
             self._progress.refuse(task.id, error.message)
 

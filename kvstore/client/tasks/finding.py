@@ -5,7 +5,6 @@ from datetime import datetime
 from typing import Final, TypedDict, Unpack
 
 from kvstore.client.durations import InvalidOption, time_ms
-from kvstore.client.errors import UpgradeRequired
 from kvstore.client.logs import warn
 from kvstore.client.task_states import WORDS, api_state
 from kvstore.client.tasks.base import TaskCallsBase
@@ -157,19 +156,9 @@ class FindingCalls(TaskCallsBase):
         """Read until a page has a task or is the last one."""
         while True:
             response = await self._read(lambda e: e.tasks.List, request, timeout)
-            if request.newest_first and not response.is_newest_first:
-                raise UpgradeRequired(
-                    "cannot list tasks newest first, or by name, parent, time or text: the member runs an older release"
-                )
-
             page = [TaskInfo.of(status) for status in response.tasks]
             if only_suspended:
                 page = [task for task in page if task.is_suspended]
-            # A member of 0.5 ignores these two filters, but reports what they select by.
-            if request.key:
-                page = [task for task in page if task.key == request.key]
-            if request.only_astray:
-                page = [task for task in page if task.is_astray]
             if not response.more:
                 return page, ""
             if page:

@@ -36,31 +36,19 @@ async def submit_in_parts(send: _Send, tasks: Sequence[Task], tasks_per_part_max
 
     submission_id = secrets.token_hex(16)  # tells the cluster which requests belong together
     position = GroupPart(group=submission_id)
-    first_response = await send(TaskSubmitRequest(tasks=first_part, part=position))
+    response = await send(TaskSubmitRequest(tasks=first_part, part=position))
     position.offset = len(first_part)
 
-    if first_response.ids:
-        # A cluster with older members creates each part at once, so the later tasks must name their final task.
-        final_id = first_response.ids[0]
-        last_response = await _send_parts(send, later_parts, position, then=final_id)
-    else:
-        # The cluster links the tasks by the submission's id, and reports the final task's id in the last response.
-        last_response = await _send_parts(send, later_parts, position, then="")
-        final_id = last_response.group
-
-    await _drain_pending(send, position, last_response)
-    return SubmittedGroup(final_id, bool(last_response.duplicates))
-
-
-async def _send_parts(send: _Send, parts: list[list[Task]], position: GroupPart, then: str) -> TaskSubmitResponse:
-    """Send one or more parts, advance `position` past them, and return the last response."""
-    for part in parts:
+    # The cluster links the tasks by the submission's id, and reports the final task's id in the last response.
+    for part in later_parts:
         request = TaskSubmitRequest(tasks=part, part=position)
         for task in request.tasks:
-            task.then = then
+            task.then = ""
         response = await send(request)
         position.offset += len(part)
-    return response
+
+    await _drain_pending(send, position, response)
+    return SubmittedGroup(response.group, bool(response.duplicates))
 
 
 async def _drain_pending(send: _Send, end: GroupPart, response: TaskSubmitResponse) -> None:

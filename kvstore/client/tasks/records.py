@@ -4,7 +4,6 @@ from dataclasses import dataclass, field
 
 from kvstore.client.task_states import FINISHED
 from kvstore.client.types import TxnResult
-from kvstore.common.topics import UNREAD_MAX
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import TaskState
 
@@ -250,7 +249,7 @@ class SubscriptionInfo:
     consumers: int  # the consumers in the group
     revision: int  # the offset: messages up to this revision are processed or in the group's queue
     missed_revision: int  # unread messages before this revision were pruned; 0 if none were
-    is_ordered: bool = False  # if True and only older clients have used it, its key range and `waiting` are unknown
+    is_ordered: bool = False  # if True and it is not registered, its key range and `waiting` are unknown
     active_consumer: str = ""  # an ordered subscription's active subscriber: its host and process id, or its lease
     retries: int | None = None  # this field, `backoff` and `run_timeout` are None if they are not set
     backoff: float | None = None  # seconds
@@ -274,7 +273,7 @@ class SubscriptionInfo:
             missed_revision=message.missed_revision,
             is_ordered=message.is_ordered,
             active_consumer=message.active_consumer,
-            has_more=message.has_more_unread or message.unread >= UNREAD_MAX,  # older members lack the flag
+            has_more=message.has_more_unread,
             retries=message.retries if message.HasField("retries") else None,
             backoff=message.backoff_ms / 1000 or None,
             run_timeout=message.run_timeout_ms / 1000 or None,

@@ -4,13 +4,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.client import tracing
-from kvstore.client.commits import require_features, txn_field, txn_result
-from kvstore.client.errors import PreconditionFailed, Unimplemented
+from kvstore.client.commits import txn_field, txn_result
+from kvstore.client.errors import PreconditionFailed
 from kvstore.client.task_ids import mentions_skippable_task_id, new_id, warn_if_reused
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.completions import CompletionBatcher
 from kvstore.client.tasks.records import Completed, state_name
-from kvstore.common import levels
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task
@@ -44,7 +43,7 @@ class ReportingCalls(TaskCallsBase):
         received_signals: for workflow runs, as in `TaskCompleteRequest`.
         took_ms: how long the attempt has run. By default, its time counts from its assignment.
         """
-        if txn is None and not tasks and not acks:  # the common case, which needs no checks and no tracing
+        if txn is None and not tasks and not acks:  # the common case, which needs no tracing
             request = pb.TaskCompleteRequest(
                 id=id_, token=token, result=result, received_signals=received_signals, took_ms=took_ms
             )
@@ -53,9 +52,6 @@ class ReportingCalls(TaskCallsBase):
                 return Completed(completed=True, txn=None, unread_signals=response.unread_signals)
             return _COMPLETED  # no comparison can have failed
 
-        await require_features(self._calls, tasks, txn, timeout)
-        if acks:
-            await self._require_batches(timeout)
         for task in tasks:
             task.id = task.id or new_id()
 
@@ -87,9 +83,6 @@ class ReportingCalls(TaskCallsBase):
         outcome = txn_result(response)
         return Completed(response.completed, outcome, ids, response.unread_signals)
 
-    async def _require_batches(self, timeout: float | None = None) -> None:
-        await self._calls.require_level(levels.EVENTS, "batches of messages", timeout)
-
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
         """Complete up to 1,000 attempts without writes, given as (id, token).
 
@@ -98,13 +91,9 @@ class ReportingCalls(TaskCallsBase):
         request = pb.TaskCompleteManyRequest(is_ack=True)
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)
-        try:
-            response = await self._write(lambda e: e.tasks.CompleteMany, request, timeout=None)
-        except Unimplemented:  # the member predates CompleteMany
-            refused = attempts
-        else:
-            outcomes = zip(attempts, response.attempts, strict=False)  # the cluster may return no outcomes at all
-            refused = [attempt for attempt, outcome in outcomes if outcome.code]
+        response = await self._write(lambda e: e.tasks.CompleteMany, request, timeout=None)
+        outcomes = zip(attempts, response.attempts, strict=False)  # the cluster may return no outcomes at all
+        refused = [attempt for attempt, outcome in outcomes if outcome.code]
 
         for id_, token in refused:
             try:
@@ -157,8 +146,6 @@ class ReportingCalls(TaskCallsBase):
         """Send a checkpoint of a workflow run, which leaves its attempt open. tasks/workflows/store.py calls this."""
         if request.checkpoint.drop:  # this checkpoint only deletes journal entries
             return await self._write(lambda e: e.tasks.Complete, request, timeout=None)
-        if request.tasks or request.HasField("keys_txn"):
-            await require_features(self._calls, request.tasks, request.keys_txn, timeout=None)
         if request.tasks:
             request.stores_ids = mentions_skippable_task_id(request)
         with tracing.sending(request, self._calls):

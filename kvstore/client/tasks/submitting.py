@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from kvstore.client import tracing
-from kvstore.client.commits import require_features, txn_field, txn_result
+from kvstore.client.commits import txn_field, txn_result
 from kvstore.client.durations import InvalidOption
 from kvstore.client.task_ids import new_id
 from kvstore.client.tasks.base import TaskCallsBase
@@ -32,7 +32,6 @@ class SubmittingCalls(TaskCallsBase):
 
         is_under_way: a running task sends these tasks, so quotas and a nearly full store treat them as its follow-ups.
         """
-        await require_features(self._calls, tasks, txn, timeout)
 
         for task in tasks:
             if not task.id:
@@ -47,11 +46,8 @@ class SubmittingCalls(TaskCallsBase):
         if txn is not None:
             txn_outcome = txn_result(response)
 
-        reports_duplicates = response.repeated or response.duplicates
-        is_one_task_with_requested_id = len(tasks) == 1 and ids == (tasks[0].id,)
-        if is_one_task_with_requested_id and not reports_duplicates:  # the common case, which skips `_duplicate_ids`
-            return Submitted(ids, repeated=False, txn=txn_outcome)
-        return Submitted(ids, response.repeated, txn_outcome, _duplicate_ids(tasks, response))
+        duplicates = tuple(tasks[position].id for position in response.duplicates)
+        return Submitted(ids, response.repeated, txn_outcome, duplicates)
 
     async def submit_group(
         self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
@@ -69,7 +65,6 @@ class SubmittingCalls(TaskCallsBase):
         """Return the final task's id, and whether the group existed already."""
         group = [last, *tasks]
         _link_group(tasks, final_task=last)
-        await require_features(self._calls, group, request=None, timeout=timeout)
 
         async def send(request: pb.TaskSubmitRequest) -> pb.TaskSubmitResponse:
             with tracing.sending(request, self._calls):
@@ -96,17 +91,3 @@ def _link_group(members: Sequence[Task], final_task: Task) -> None:
     distinct_ids = {task.id for task in group}
     if len(distinct_ids) < len(group):
         raise InvalidOption("two tasks of the group have the same id")
-
-
-def _duplicate_ids(tasks: Sequence[Task], response: pb.TaskSubmitResponse) -> tuple[str, ...]:
-    """Return the requested ids of the tasks that were skipped, because their id or unique key was taken."""
-    if response.duplicates:
-        return tuple(tasks[position].id for position in response.duplicates)
-
-    # Below feature level 4, the response does not list the duplicates, but has the existing task's id in their place. A
-    # new task has its requested id, perhaps with a prefix.
-    duplicates = []
-    for task, stored_id in zip(tasks, response.ids, strict=False):
-        if response.repeated or not stored_id.endswith(task.id):
-            duplicates.append(task.id)
-    return tuple(duplicates)

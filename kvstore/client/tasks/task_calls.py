@@ -15,7 +15,6 @@ from kvstore.client.tasks.records import JournalEntry
 from kvstore.client.tasks.reporting import ReportingCalls
 from kvstore.client.tasks.submitting import SubmittingCalls
 from kvstore.client.tasks.work import WorkStream
-from kvstore.common import levels
 from kvstore.pb import tasks_pb2 as pb
 
 
@@ -62,7 +61,6 @@ class TaskCalls(SubmittingCalls, ReportingCalls, CancellingCalls, DeletingCalls,
         """
         request = pb.TaskRetryRequest(id=id_, is_exact=exact)
         if from_step is not None:
-            await self._calls.require_level(levels.RUN_STATUS, "from_step", timeout)
             request.from_entry = _first_entry(await self.journal(id_, timeout=timeout), from_step)
         response = await self._write(lambda e: e.tasks.Retry, request, timeout)
         if response.has_compensated and not confirmed:

@@ -7,6 +7,7 @@ from typing import Final, final
 
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.level_check import check_level, has_floor
 from kvstore.client.calls.resumption import Resumption, requests_from
 from kvstore.client.errors import ClientError, Unavailable
 from kvstore.common.task_rules import needs_start
@@ -26,7 +27,8 @@ class WorkStream:
     """The attempts assigned to a worker, from any reachable member. It can be iterated once.
 
     After a reconnect, the member resends all attempts that the worker holds, so an attempt may arrive more than once.
-    While the user's quota has no room for the stream, it logs a warning and keeps trying.
+    While the user's quota has no room for the stream, it logs a warning and keeps trying. It also keeps trying while
+    the cluster's feature level is too low.
     """
 
     def __init__(
@@ -120,6 +122,8 @@ class WorkStream:
             self._resolve_starts(list(self._starts), is_started=False)
 
     async def _follow(self, endpoint: Endpoint) -> AsyncIterator[pb.TaskWorkResponse]:
+        if not has_floor(endpoint.for_workers):
+            await check_level(endpoint.for_workers, CONNECT_SECONDS)
         outbox = self._outbox = asyncio.Queue()
         outbox.put_nowait(self._registration)
         # The member resends these attempts. By the time that a copy arrives, the caller may have finished with it.

@@ -167,7 +167,7 @@ async def _query_pruning(calls: Calls, name: str, after: Offset) -> TaskSkipPrun
     while True:
         try:
             return await calls.read(lambda e: e.tasks.SkipPruned, request, timeout=None)
-        except (Unimplemented, NotFound):  # with older members, the subscription is not registered
+        except (Unimplemented, NotFound):  # the server is etcd, or the subscription is not registered
             return TaskSkipPrunedResponse()
         except (Unavailable, RateLimited):
             await asyncio.sleep(RETRY_SECONDS)

@@ -24,7 +24,6 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
 from kvstore.client.topics.event_streams import EventStream
 from kvstore.client.types import Bytes, GetResult, StreamEvent, TxnResult, prefix_end
-from kvstore.common import levels
 from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
 from kvstore.common.streams import EVENTS_MAX
 from kvstore.common.topics import id_key, split_key
@@ -176,7 +175,7 @@ class TopicCalls:
                 response = await self._calls.read(lambda e: e.keys.Topics, request, timeout)
                 names += response.names
                 more = response.more
-        except Unimplemented:  # etcd, or an older member
+        except Unimplemented:  # etcd
             return await self._topics_by_ranges(timeout)
         return [name.decode(errors="replace") for name in names]
 
@@ -213,10 +212,9 @@ class TopicCalls:
         Without events, it only returns the version. If you never delete events, the last one's `number` is the version
         too.
 
-        It takes one call, however many writers the stream has. With etcd, or if one of the last four rules of
+        It takes one call, however many writers the stream has. With etcd, or if one of the last three rules of
         `txn.append` is not met, the client numbers the events itself, which takes three calls, and three more whenever
-        another writer comes first. It warns if the user may not write the version key, and never raises the feature
-        level.
+        another writer comes first. It warns if the user may not write the version key.
         """
         txn.append(stream, *events)  # checks their types
         if expected is not None:
@@ -225,8 +223,7 @@ class TopicCalls:
         event_stream = EventStream(self._kv, stream, timeout)
         version = None if expected is None else int(expected)
         may_write = bool(events) and (version is None or 0 <= version < EVENTS_MAX)
-        # At a lower level the operation would raise the level, which rules out a rollback.
-        if may_write and await self._calls.has_level(levels.EVENTS, timeout):
+        if may_write and await self._calls.supports_keys(timeout):
             last = await event_stream.append_on_member(events, version)
             if last is not None:
                 return last

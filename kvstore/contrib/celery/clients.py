@@ -12,7 +12,6 @@ from kvstore.client.background_loop import LoopThread, loop_thread
 from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, Unavailable
 from kvstore.client.logs import Logger
-from kvstore.common import levels
 from kvstore.contrib.celery import callers, outcomes
 
 R = TypeVar("R")
@@ -37,28 +36,19 @@ def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, is_result
         try:
             return thread.run(call(client))
         except ClientError as error:
-            if not (is_in_task() and _should_wait(client, error, is_result)):
+            if not (is_in_task() and _should_wait(error, is_result)):
                 raise
             log.warning("task waits for the cluster", reason=error.message)
         outcomes.note_retry()
         time.sleep(TASK_RETRY_SECONDS)
 
 
-def _should_wait(client: Client, error: ClientError, is_result: bool) -> bool:
+def _should_wait(error: ClientError, is_result: bool) -> bool:
     if is_result and isinstance(error, NoSpace | QuotaExceeded):
         return True
     if isinstance(error, NoSpace):
-        # An older cluster keeps no room for the messages of tasks, so all workers of a full queue would wait for ever.
-        return is_under_way() and loop_thread().run(_may_keep_room_for_tasks(client))
+        return is_under_way()
     return isinstance(error, (*OUTAGE_ERRORS, Overloaded))
-
-
-async def _may_keep_room_for_tasks(client: Client) -> bool:
-    try:
-        await client._calls.require_level(levels.UNDER_WAY, "work under way", timeout=None)
-    except ClientError as error:
-        return is_outage(error)
-    return True
 
 
 def is_in_task() -> bool:

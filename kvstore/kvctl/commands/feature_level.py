@@ -57,11 +57,9 @@ async def _say_whether_level_is_held(session: Session) -> None:
     try:
         await session.client.check_feature_level(levels.NEWEST)
     except UpgradeRequired as error:
-        # The message has the form "... yet: REASON", possibly in parentheses. Older members give no reason.
-        _, has_reason, reason = error.message.partition(" yet: ")
-        reason = reason.removesuffix(")") if has_reason else "this member runs an older release"
+        reason = error.message.rpartition(" yet: ")[2]  # the message has the form "cannot use ... yet: REASON"
         say(f"The level stays as it is: {reason}")
     except ClientError as error:
         say(f"Could not check whether the level is held: {error.message}")
     else:
-        say(f"The level is not held. `--raise`, or a request that needs a newer feature, raises it to {levels.NEWEST}.")
+        say(f"The level is not held. `--raise` raises it to {levels.NEWEST}.")

@@ -55,10 +55,7 @@ async def job_run(
 
     if keep is None:
         keep = await _default_keep(session.client)
-    arguments = {"keep": keep}
-    if try_restore:  # sent only if it is set, because older members reject it
-        arguments["try_restore"] = True
-    task = await _run(session.client, BACKUP_QUEUE, "backup", arguments)
+    task = await _run(session.client, BACKUP_QUEUE, "backup", {"keep": keep, "try_restore": try_restore})
 
     row = _result(task)
     texts = {title: escaped(str(value)) for title, value in row.items()}

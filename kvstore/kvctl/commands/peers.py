@@ -43,9 +43,7 @@ async def peers(
         try:
             cluster = await session.client.peers()
         except Unimplemented:
-            raise Failure(
-                "these members are too old for `kvctl peers`; use --endpoints to name an upgraded member"
-            ) from None
+            raise Failure("this server has no `kvctl peers`: it is etcd") from None
         except Unavailable as error:
             if not watch:
                 raise
@@ -106,8 +104,6 @@ def _row(peer: Peer, names: dict[int, str]) -> tuple[str, ...]:
     version = zone = lag = reaches = ""
     if not peer.is_reachable:
         reaches = "does not answer"
-    elif not peer.version:  # an older release does not report its version, zone, lag or links
-        version = "older"
     else:
         version = escaped(peer.version)
         zone = escaped(peer.zone)

@@ -16,7 +16,6 @@ from kvstore.cli.options import duration_option
 from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import from_arguments, point_option
-from kvstore.kvctl.commands.task.arguments import dead_letter_condition
 from kvstore.kvctl.commands.task.output import last_line, record_json
 from kvstore.kvctl.commands.topic import message_json, message_line, message_row
 from kvstore.kvctl.failures import Failure, usage
@@ -64,7 +63,7 @@ async def subscription_list(session: Session) -> None:
 
 
 def _line(subscription: "SubscriptionInfo") -> str:
-    """Return the line for scripts, which keeps the words of earlier releases."""
+    """Return the line for scripts, which has the words "readers" and "parked"."""
     counts = (
         f"{_backlog_text(subscription)} waiting",
         f"{subscription.delayed} delayed",
@@ -120,7 +119,7 @@ def _backlog_text(subscription: "SubscriptionInfo") -> str:
 def _has_unknown_keys(subscription: "SubscriptionInfo") -> bool:
     """Return whether the member did not report which keys the subscription consumes.
 
-    That happens if only older clients have consumed the subscription, or if the user may not read its keys.
+    That happens if the subscription is not registered, or if the user may not read its keys.
     """
     return subscription.is_ordered and not subscription.key
 
@@ -220,7 +219,6 @@ async def subscription_dead_letters(
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
 
-    if_state = await dead_letter_condition(session.client) if discard else ""
     skipped: Counter[str] = Counter()  # the number of refused retries, by reason
     with open_table(session, DEAD_LETTER_TITLES) as add_row:
         async for letter in session.client.dead_letters(name, *(ids or ())):
@@ -234,17 +232,10 @@ async def subscription_dead_letters(
                 except PreconditionFailed as error:
                     skipped[error.message] += 1
             elif discard:
-                await _discard(session, letter, if_state)
+                await session.client.tasks.dismiss(letter.id, if_state="failed")  # unless it has been retried
 
     if skipped:
         raise Failure("; ".join(f"skipped {number}: {reason}" for reason, number in skipped.items()))
-
-
-async def _discard(session: Session, letter: "DeadLetter", if_state: str) -> None:
-    if if_state:  # the member dismisses the message only if it is still a dead letter
-        await session.client.tasks.dismiss(letter.id, if_state=if_state)
-    else:  # the cluster's feature level is too low for such a condition
-        await session.client.tasks.cancel(letter.id)
 
 
 def _dead_letter_row(letter: "DeadLetter") -> tuple[str, ...]:

@@ -41,7 +41,7 @@ async def time(
         seconds_set_back = await session.client.correct_time() if correct else None
         cluster = await session.client.cluster_time()
     except Unimplemented:
-        raise Failure("this member is too old for `kvctl time`: upgrade it") from None
+        raise Failure("this server has no `kvctl time`: it is etcd") from None
 
     if session.is_json:
         document = _json(cluster)

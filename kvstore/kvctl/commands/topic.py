@@ -154,7 +154,7 @@ def _parse_age(text: str | None) -> float | None:
 def _limits_json(limits: "TopicLimits") -> dict[str, Any]:
     fields = asdict(limits)
     if not limits.keep_keys:
-        del fields["keep_keys"]  # scripts get the object that earlier releases print
+        del fields["keep_keys"]  # scripts see this field only if it is set
     return fields
 
 

@@ -104,7 +104,7 @@ class Import:
         if item.deadline is not None:
             try:
                 return await self.client.put(item.key, value, ttl=max(item.deadline - time.time(), TTL_SECONDS_MIN))
-            except (errors.Unimplemented, errors.UpgradeRequired):  # the server is etcd, or some members are too old
+            except errors.Unimplemented:  # the server is etcd
                 self.warn(TTLS_UNSUPPORTED, item.name)
         return await self.client.put(item.key, value)
 

@@ -26,7 +26,6 @@ from kvstore.client.errors import NoSpace, NotFound, Overloaded, QuotaExceeded, 
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
-from kvstore.common import levels
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.log_context import label_records
 from kvstore.tasks.hooks import around, around_async
@@ -204,8 +203,6 @@ class Worker:
     async def _run_session(self) -> None:
         """Take a new lease and work under it. If the lease expires or cannot be granted, return for another try."""
         try:
-            if self._app._behaviour.declared_limits:  # an older member would ignore `supplies_limits`
-                await self._app.client._calls.require_level(levels.WORKER_CODE, "declared_limits", timeout=None)
             if self._must_sync_schedules:
                 await self._sync_schedules()
             async with Session(self._app.client, self._ttl, outlasts_outages=True) as session:

@@ -5,12 +5,6 @@ import { fromBase64, fromUtf8, prefixEnd, toBase64 } from "../lib/bytes.js";
 import { plural } from "../lib/format.js";
 import { readJournal } from "../lib/journal.js";
 import { isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, refusal, statusOf, unless } from "../lib/tasks.js";
-import { featureLevel } from "../lib/writes.js";
-
-const LISTS = 7; // the feature level of `if_state` and of lists by parent
-const NEEDS_LEVEL =
-  `Deleting a completed task needs feature level ${LISTS}. ` +
-  "Once all members are upgraded, run `kvctl feature-level --raise`.";
 
 /** Return all tasks that a request lists for the deletion of the task `id`. */
 async function listParts(id, request, isWanted) {
@@ -74,23 +68,22 @@ async function deleteDjangoErrors(task) {
  * does, so that a repeated deletion finds them. ancestors: the IDs of the runs above it, because reused IDs may form a cycle.
  * spares: a filter has named another state, so dead letters stay.
  */
-export async function deleteTask({ task, state, attempt: attempts }, level, spares = false, ancestors = []) {
+export async function deleteTask({ task, state, attempt: attempts }, spares = false, ancestors = []) {
   const [{ id, is_workflow: isRun, then }, path] = [task, [...ancestors, task.id]];
   if (spares && state === "FAILED") throw refusal(`${id} is kept: it is dead-lettered, unlike ${ancestors[0]}.`);
-  if (state === "DONE" && level < LISTS) throw refusal(NEEDS_LEVEL);
   const current = isRun || task.waits_for ? await statusOf(id) : null;
   if (current && current.state !== state) throw refusal(`The state of ${id} has changed.`);
   const group = current ? await groupOf(current) : [];
   const deleteGroup = async () => {
-    for (const one of group) await deleteTask(one, level, spares, path);
+    for (const one of group) await deleteTask(one, spares, path);
   };
-  if (isRun && level >= LISTS) {
+  if (isRun) {
     const tasks = (await childrenOf(id)).filter((one) => !path.includes(one.task.id));
     const open = tasks.find((one) => !isFinished(one));
     if (open) throw refusal(`The run ${id} is kept, because its child ${open.task.id} is unfinished.`);
-    for (const child of tasks) await deleteTask(child, level, spares, path);
+    for (const child of tasks) await deleteTask(child, spares, path);
   }
-  const request = { id, is_exact: true, dismiss: true, if_state: level >= LISTS ? state : undefined };
+  const request = { id, is_exact: true, dismiss: true, if_state: state };
   if (state === "DONE") await deleteGroup();
   await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
   if (state !== "DONE") await deleteGroup(); // the member keeps them while their final task can be retried
@@ -114,9 +107,8 @@ export const DELETION = {
     return groups + descendants + warning;
   },
   async prepare(request) {
-    const level = await featureLevel();
     const spares = ["DONE", "CANCELLED"].includes(request.state);
-    return (left) => deleteTask(left.pop(), level, spares);
+    return (left) => deleteTask(left.pop(), spares);
   },
   refused: "could not be deleted, or only in part",
 };

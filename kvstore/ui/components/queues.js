@@ -7,7 +7,7 @@ import { count, plural } from "../lib/format.js";
 import { mayAdminister, mayChangeQueue } from "../lib/permissions.js";
 import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, Listing, NOT_FOUND, unless } from "../lib/tasks.js";
-import { featureLevel, perform, write } from "../lib/writes.js";
+import { perform, write } from "../lib/writes.js";
 import { confirmButton } from "./widgets.js";
 
 const retrying = new Map(); // the number of dead letters retried so far, for each queue with a retry in progress
@@ -39,7 +39,7 @@ async function retryAll(queue, filters) {
   let compensated = 0;
   const refusals = [];
   try {
-    const [level, ids, listing] = [await featureLevel(), [], new Listing({ ...filters, queue, state: "FAILED" })];
+    const [ids, listing] = [[], new Listing({ ...filters, queue, state: "FAILED" })];
     await listing.fill(Infinity, Infinity, undefined, () => {
       for (const { task, has_compensated: hasCompensated } of listing.tasks.splice(0)) {
         if (hasCompensated) compensated += 1;
@@ -49,7 +49,7 @@ async function retryAll(queue, filters) {
     for (const id of listing.refusal ? ids : ids.reverse()) {
       try {
         // A dead letter may expire meanwhile.
-        await write("tasks/retry", { id, is_exact: true }, level).catch(unless([NOT_FOUND]));
+        await write("tasks/retry", { id, is_exact: true }).catch(unless([NOT_FOUND]));
         retrying.set(queue, retrying.get(queue) + 1);
       } catch (error) {
         if (error.code !== FAILED_PRECONDITION) throw error;

@@ -11,7 +11,7 @@ import { mayChangeQueue } from "../lib/permissions.js";
 import { groupOf } from "../lib/reserved.js";
 import { address, attempt } from "../lib/screen.js";
 import { durationOf, isFinished, Listing, NOT_FOUND, queueOf, unless } from "../lib/tasks.js";
-import { featureLevel, perform } from "../lib/writes.js";
+import { perform } from "../lib/writes.js";
 import { block, headerList, preview } from "./content.js";
 import { deleteTask } from "./deletion.js";
 import { runTimeline } from "./run-timeline.js";
@@ -163,7 +163,7 @@ export class TaskPage {
 
     const remove = () =>
       attempt(async () => {
-        await deleteTask(status, await featureLevel());
+        await deleteTask(status);
         record(kvctl(["task", "delete"], id));
         location.hash = back;
       });

@@ -57,7 +57,7 @@ export class Listing {
       if (!this.#spare.length) {
         this.#page = await this.#read(this.#isSparse ? PAGE_MAX : missing, signal);
         const { tasks = [], is_newest_first: isFiltered } = this.#page;
-        const matches = (one) => this.#matchesNewFilters(one) && (isFiltered || this.#matches(one));
+        const matches = (one) => isFiltered || this.#matches(one);
         this.#spare = tasks.filter((one) => this.isWanted(one) && matches(one));
         this.#isSparse ||= this.#spare.length < tasks.length;
       }
@@ -72,10 +72,7 @@ export class Listing {
     // Of a consumer group's messages, only the dead letters are in the index.
     if (!this.refusal && (groupOf(queue) === null || state === "FAILED")) {
       try {
-        const page = await call("tasks/list", { ...this.request, newest_first: true, after, limit }, signal);
-        if (page.is_newest_first) return page;
-        // Behind a load balancer, a member of an older release may have responded. It ignores the filters.
-        throw new ApiError({ message: "the member is too old to list tasks by time", code: FAILED_PRECONDITION });
+        return await call("tasks/list", { ...this.request, newest_first: true, after, limit }, signal);
       } catch (error) {
         if (error.code !== FAILED_PRECONDITION || after) throw error;
         this.refusal = error.message;
@@ -84,16 +81,12 @@ export class Listing {
     return call("tasks/list", { queue, state, after, limit }, signal);
   }
 
-  /** Behind a load balancer, a member of 0.5 may have responded. It ignores these filters. */
-  #matchesNewFilters({ task, is_astray: isAstray }) {
-    const { key, only_astray: onlyAstray } = this.request;
-    return (!key || task.key === key) && (!onlyAstray || isAstray);
-  }
-
   /** In ID order, the member filters only by queue and state. */
-  #matches({ task }) {
-    const { name, parent, text, only_workflows: onlyRuns } = this.request;
+  #matches({ task, is_astray: isAstray }) {
+    const { name, parent, text, key, only_workflows: onlyRuns, only_astray: onlyAstray } = this.request;
     return (
+      (!key || task.key === key) &&
+      (!onlyAstray || isAstray) &&
       (!name || task.name === name) &&
       (!parent || task.parent?.id === parent) &&
       (!onlyRuns || task.is_workflow) &&

@@ -1,23 +1,15 @@
 // All writes of the web UI. The footer shows the kvctl command of a write only after the write has succeeded.
 
-import { call, isOutcomeUnknown, keyValue, timeToLive } from "./api.js";
+import { call, isOutcomeUnknown, keyValue } from "./api.js";
 import { toBase64 } from "./bytes.js";
 import { kvctlPut, kvctlTxn, record } from "./commands.js";
 import { id } from "./format.js";
 import { attempt } from "./screen.js";
 
-// Feature levels, as in kvstore/common/levels.py
-const WRITES = 3; // TTLs and idempotency keys
-const TRANSACTIONS = 4; // keep_ttl
-
 let unconfirmed = null; // {text, key}: the last write and its idempotency key, until the member has responded
 
-/** Return the cluster's feature level. Writes adapt to it, because raising it would prevent a rollback. */
-export const featureLevel = async () => (await call("cluster/features")).level ?? 0;
-
 /** Send a write. If its response is lost, the user's retry reuses the idempotency key, so it is applied once. */
-export async function write(path, request, level) {
-  if (level < WRITES) return call(path, request);
+export async function write(path, request) {
   const text = JSON.stringify([path, request]);
   if (unconfirmed?.text !== text) unconfirmed = { text, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
   try {
@@ -33,7 +25,7 @@ export async function write(path, request, level) {
 /** Send a write and then reload the view's data. A failure is shown to the user. */
 export function perform(path, request, command, reload) {
   return attempt(async () => {
-    await write(path, request, await featureLevel());
+    await write(path, request);
     record(command);
     await reload();
   });
@@ -47,8 +39,6 @@ export function perform(path, request, command, reload) {
  * Returns {succeeded, current}. After a conflict, `current` is the key as it is now, or null if it does not exist.
  */
 export async function compareAndSwap(key, base, { value, lease = base ? undefined : "0", ttl = base ? undefined : 0 }) {
-  const level = await featureLevel();
-  if (level < TRANSACTIONS && value !== null) ttl ??= await timeToLive(key);
   const name = toBase64(key);
   const compare = base ? { target: "MOD", mod_revision: base.mod_revision } : { target: "VERSION", version: "0" };
   const [operation, command] = operationOf(base ? ["mod", base.mod_revision] : ["version", 0], key, value, lease, ttl);
@@ -57,7 +47,7 @@ export async function compareAndSwap(key, base, { value, lease = base ? undefine
     success: [operation],
     failure: [{ request_range: { key: name } }],
   };
-  const { succeeded = false, responses } = await write(level >= WRITES || ttl ? "keys/txn" : "kv/txn", request, level);
+  const { succeeded = false, responses } = await write("keys/txn", request);
   if (succeeded) record(command);
   const [current] = responses[0].response_range?.kvs ?? [];
   return { succeeded, current: current ? keyValue(current) : null };

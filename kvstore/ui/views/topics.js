@@ -188,7 +188,7 @@ function subscriptionCells(subscription) {
   const { paused, waiting = 0, delayed = 0, running = 0, dead = 0, workers = 0 } = queue;
   const lag = Number(waiting) + Number(unread);
   const link = (number, state) => countLink(number, address("tasks", { queue: utf8(GROUP_QUEUE + name), state }));
-  // An ordered subscription's unread messages are not tasks. Its keys are unknown if only older clients have opened it.
+  // An ordered subscription's unread messages are not tasks. Its keys are unknown if it is not registered.
   const backlog = isOrdered ? (key ? count(lag) : "?") : link(lag, "WAITING");
   return [
     html`${shownText(name)} ${isOrdered ? badge("ordered") : nothing} ${paused ? badge("paused", "warn") : nothing}

@@ -123,6 +123,6 @@ def test_writes_of_every_message_commit_exactly_once_and_in_order(
                 assert {(kv.key, kv.version) for kv in found} == {(b"read/k%d" % key, count) for key in range(KEYS)}
                 assert not (await client.get("wrong/", prefix=True)).kvs, "a message came out of order"
                 (left,) = await client.tasks.subscriptions()
-                assert (left.waiting, left.delayed, left.parked) == (0, 0, 0)
+                assert (left.waiting, left.delayed, left.dead_letters) == (0, 0, 0)
 
         asyncio.run(run())

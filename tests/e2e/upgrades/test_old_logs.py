@@ -99,7 +99,7 @@ async def use_tasks(member: Member, name: str) -> None:
 def test_tasks_keep_working_during_a_rolling_upgrade_from_the_last_release(make_cluster) -> None:
     with old_cluster(make_cluster, RELEASED) as cluster:
         with SyncClient(cluster.endpoints, timeout=60) as client:
-            client.set_history_budget(prefixes={"locks/": timedelta(hours=1)})
+            client.set_history_retention(prefixes={"locks/": timedelta(hours=1)})
             client.auth.user_add("root", "root")
             client.auth.user_grant_role("root", "root")
             client.auth.enable()

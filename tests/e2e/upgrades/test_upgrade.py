@@ -18,7 +18,7 @@ LEASE_SECONDS = 30
 async def all_answer(member: Member) -> None:
     """Wait until the upgraded member reports all peers as reachable."""
     async with Client(member.client_url, timeout=30, dial_timeout=20) as client, asyncio.timeout(60):
-        while not all(peer.answers for peer in (await client.peers()).peers):
+        while not all(peer.is_reachable for peer in (await client.peers()).peers):
             await asyncio.sleep(0.1)
 
 

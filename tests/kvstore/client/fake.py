@@ -7,12 +7,15 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from kvstore.pb import rpc_pb2, rpc_pb2_grpc, tasks_pb2, tasks_pb2_grpc
+from kvstore.common import levels
+from kvstore.pb import peer_pb2, peer_pb2_grpc, rpc_pb2, rpc_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 
 Script = Callable[["FakeMember", Any, grpc.aio.ServicerContext[Any, Any]], Awaitable[Any]]
 
 
-class FakeMember(rpc_pb2_grpc.KVServicer, rpc_pb2_grpc.WatchServicer, tasks_pb2_grpc.TasksServicer):
+class FakeMember(
+    rpc_pb2_grpc.KVServicer, rpc_pb2_grpc.WatchServicer, tasks_pb2_grpc.TasksServicer, peer_pb2_grpc.PeersServicer
+):
     """`script` handles unary calls. `watch` is called for each watch stream with (member, requests, context)."""
 
     def __init__(self, script: Script | None = None, watch: Callable[..., Awaitable[None]] | None = None) -> None:
@@ -25,6 +28,7 @@ class FakeMember(rpc_pb2_grpc.KVServicer, rpc_pb2_grpc.WatchServicer, tasks_pb2_
         rpc_pb2_grpc.add_KVServicer_to_server(self, self.server)
         rpc_pb2_grpc.add_WatchServicer_to_server(self, self.server)
         tasks_pb2_grpc.add_TasksServicer_to_server(self, self.server)
+        peer_pb2_grpc.add_PeersServicer_to_server(self, self.server)
         self.url = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
 
     async def __aenter__(self) -> "FakeMember":
@@ -40,6 +44,10 @@ class FakeMember(rpc_pb2_grpc.KVServicer, rpc_pb2_grpc.WatchServicer, tasks_pb2_
         return await self._script(self, request, context)
 
     Range = Put = DeleteRange = Txn = Compact = Submit = Complete = CompleteMany = _unary  # type: ignore[assignment]
+
+    async def Features(self, request: Any, context: Any) -> peer_pb2.FeaturesResponse:
+        """Report no support for idempotency keys, so that writes are retried as they are with etcd."""
+        return peer_pb2.FeaturesResponse(level=levels.FLOOR)
 
     async def RangeStream(self, request: Any, context: Any) -> AsyncIterator[Any]:  # type: ignore[override]
         raise NotImplementedError

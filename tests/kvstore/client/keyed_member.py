@@ -4,11 +4,11 @@ from typing import Any
 
 from kvstore import errors as table
 from kvstore.client import Client
+from kvstore.common import levels
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, RETENTION_MS
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.peer_pb2 import FeaturesResponse
-from kvstore.pb.peer_pb2_grpc import PeersServicer, add_PeersServicer_to_server
 from kvstore.pb.rpc_pb2_grpc import (
     AuthServicer,
     ClusterServicer,
@@ -28,20 +28,19 @@ def fail(error: KvError) -> Script:
 LEADER_CHANGED = fail(table.LEADER_CHANGED)
 
 
-class Member(FakeMember, PeersServicer, AuthServicer, ClusterServicer):
+class Member(FakeMember, AuthServicer, ClusterServicer):
     """A fake member that uses the next script for each request, and repeats its last script."""
 
-    def __init__(self, *scripts: Script, level: int = 3, cluster_id: int = 1) -> None:
+    def __init__(self, *scripts: Script, level: int = levels.FLOOR, cluster_id: int = 1) -> None:
         super().__init__(self._next)
         self._scripts = list(scripts or [answer])
-        self.features = FeaturesResponse(log_time_ms=LOG_TIME_MS, retention_ms=RETENTION_MS * (level >= 3))
+        self.features = FeaturesResponse(level=level, log_time_ms=LOG_TIME_MS, retention_ms=RETENTION_MS * (level >= 3))
         self.features.header.cluster_id = cluster_id
         self.queries = 0
         self.open_calls = 0
         self.keys: list[str | None] = []
         self.tokens: list[str | None] = []
         self.logins: list[Script] = []  # scripts for the next logins, which otherwise succeed
-        add_PeersServicer_to_server(self, self.server)
         add_AuthServicer_to_server(self, self.server)
         add_ClusterServicer_to_server(self, self.server)
 

@@ -9,10 +9,7 @@ import pytest
 
 from kvstore.client import Client, SyncClient, errors, txn
 from kvstore.kvctl.main import build
-from kvstore.mvcc import schema
 from tests.kvstore.client.lossy_channel import LossyChannel
-from tests.kvstore.kvctl.processes import Outcome, run
-from tests.kvstore.server.feature_support import create_as_older_release, levels, start
 from tests.kvstore.server.live import Live
 
 
@@ -85,28 +82,3 @@ async def test_explicit_idempotency_key_deduplicates_across_clients(tmp_path: Pa
             for bad in ("", "x" * 129, "é", "a\n", " a", b"a"):
                 with pytest.raises(ValueError, match="printable ASCII"):
                     await first.put("k", "v", idempotency_key=bad)
-
-
-@pytest.mark.slow
-async def test_upgraded_cluster_keeps_its_feature_level_until_the_operator_raises_it(tmp_path: Path) -> None:
-    live = Live(tmp_path, 1)
-    [member] = live.create()
-
-    async def kvctl(*arguments: str) -> Outcome:
-        return await asyncio.to_thread(run, "kvctl", f"--endpoints={member.url}", *arguments)
-
-    await create_as_older_release(live)
-    try:
-        await start(member)
-        async with Client(member.url, timeout=30) as client:
-            await client.put("k", "v")
-            with pytest.raises(errors.Unimplemented, match="kvctl feature-level"):
-                await client.put("k", "v", idempotency_key="mine")
-            assert (await kvctl("feature-level")).ok() == b"feature level: 0\n"
-            assert levels(live) == {0}
-            assert (await kvctl("feature-level", "--raise")).ok() == b"feature level: %d\n" % schema.LEVEL_NEWEST
-            await client.put("k", "v", idempotency_key="mine")
-            (await kvctl("put", "k", "v", "--idempotency-key=mine")).ok()
-            assert (await client.get("k")).kvs[0].version == 2
-    finally:
-        await member.stop()

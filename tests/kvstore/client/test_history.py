@@ -8,11 +8,11 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.client import CaughtUp, Client, errors, txn
+from kvstore.client import CaughtUp, Client, txn
 from kvstore.client.history import nanoseconds
 from kvstore.mvcc.history import log, state
-from kvstore.pb import history_pb2_grpc
-from kvstore.pb.history_pb2 import ReadHistoryRequest, ReadHistoryResponse
+from kvstore.pb import history_pb2_grpc, peer_pb2_grpc
+from kvstore.services.peers import PeersService
 from tests.kvstore.services.member import RunningMember
 from tests.support.channels import make_channel
 
@@ -24,26 +24,17 @@ class Breaking:
 
     def __init__(self, stub: Any) -> None:
         self._stub = stub
-        self.is_old = False  # behave like a member that predates history filters
         self.broken = 0
 
     def __getattr__(self, method: str) -> Any:
         async def forward(request: Any, context: Any) -> AsyncIterator[Any]:
-            if self.is_old:
-                request = ReadHistoryRequest(
-                    key=request.key,
-                    range_end=request.range_end,
-                    from_revision=request.from_revision,
-                    to_revision=request.to_revision,
-                    limit=request.limit,
-                )
             left = MESSAGES
             async for answer in getattr(self._stub, method)(request):
                 if not left:
                     self.broken += 1
                     await context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
                 left -= 1
-                yield ReadHistoryResponse(changes=answer.changes) if self.is_old else answer
+                yield answer
 
         return forward
 
@@ -59,6 +50,7 @@ async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
         server = grpc.aio.server()
         forward = Breaking(history_pb2_grpc.HistoryStub(channel))
         history_pb2_grpc.add_HistoryServicer_to_server(forward, server)  # type: ignore[arg-type]
+        peer_pb2_grpc.add_PeersServicer_to_server(PeersService(member.server), server)
         url = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         await server.start()
         async with Client([member.url]) as whole, Client([url]) as client:
@@ -119,17 +111,6 @@ async def test_follow_resumes_broken_streams(breaking: tuple[Client, Client, Bre
     assert found.pop(30) == CaughtUp(11)
     assert found == [change async for change in whole.history()]
     assert forward.broken > 5
-
-
-async def test_older_member_serves_history_but_filters_raise_unimplemented(
-    breaking: tuple[Client, Client, Breaking],
-) -> None:
-    whole, client, forward = breaking
-    await fill(whole)
-    forward.is_old = True
-    assert [change async for change in client.history()] == [change async for change in whole.history()]
-    with pytest.raises(errors.Unimplemented, match="earlier version"):
-        await anext(client.history(user="ann"))
 
 
 async def test_datetime_converts_to_nanoseconds_and_must_have_a_time_zone() -> None:

@@ -100,8 +100,9 @@ async def test_idempotent_write_has_a_key_from_its_first_attempt(script: Script,
 
 @pytest.mark.parametrize("is_connected", [False, True])
 async def test_idempotent_write_without_a_key_is_not_hedged(is_connected: bool) -> None:
-    first = Member(*[answer] * is_connected, hang, level=2)
-    async with first, Member(level=2) as second, connect(first, second, timeout=1000) as client:
+    first = Member(*[answer] * is_connected, hang)
+    async with first, Member() as second, connect(first, second, timeout=1000) as client:
+        first.features.retention_ms = second.features.retention_ms = 0
         client._pool.probe_for_hang = lambda *_: True
         if is_connected:
             await client.put("k", "v")

@@ -24,7 +24,6 @@ async def main():
 asyncio.run(main())
 print(*sys.modules)
 assert kvstore.client.tasks.TaskCalls
-assert kvstore.client.topics.inbox.Inbox
 """
 WITHOUT_DESCRIPTORS = """
 import asyncio
@@ -61,7 +60,15 @@ async def test_get_loads_nothing_that_only_other_calls_need(monkeypatch: pytest.
     loaded = {name.removeprefix("kvstore.client.") for name in output.split()}
     assert "kv" in loaded
     assert not loaded & {"grpc", "structlog"}
-    assert not loaded & {"auth", "blocking", "consumer", "subscription", "tasks", "types.leases", "types.members"}
+    assert not loaded & {
+        "auth",
+        "background_loop",
+        "consumer",
+        "subscription",
+        "tasks",
+        "types.leases",
+        "types.members",
+    }
 
 
 @pytest.mark.parametrize("name", ["kvstore.client", "kvstore.client.types"])

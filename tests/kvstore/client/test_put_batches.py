@@ -12,7 +12,6 @@ from kvstore import errors as table
 from kvstore.client import Client, errors
 from kvstore.client.calls import hedge
 from kvstore.errors import Code
-from kvstore.mvcc import schema
 from kvstore.pb.keys_pb2 import PutManyRequest
 from kvstore.pb.keys_pb2_grpc import KeysServicer, KeysStub, add_KeysServicer_to_server
 from tests.kvstore.client.fake import Script, die, hang
@@ -28,7 +27,6 @@ PUT_MANY = "/kvstore.v1.Keys/PutMany"
 @pytest.fixture
 async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
     async with RunningMember(tmp_path) as member:
-        await member.server.features.require_level("idempotency keys", schema.LEVEL_WRITES)
         yield member
 
 
@@ -188,7 +186,7 @@ async def test_messages_of_a_failed_batch_are_retried_with_their_idempotency_key
         assert [retried[key] for key in batch.idempotency_keys] == batch.values == [b"b", b"c"]
 
 
-async def test_member_of_an_earlier_release_gets_each_message_alone() -> None:
+async def test_server_without_put_many_gets_each_message_alone() -> None:
     async with Member() as old, connect(old) as client:
         old.features.max_request_bytes = 1 << 20
         await client.publish("t", "first")

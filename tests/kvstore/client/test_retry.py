@@ -13,8 +13,6 @@ from kvstore.client import Client, errors, txn
 from kvstore.client.calls import hedge
 from kvstore.client.errors import ClientError
 from kvstore.errors import Code
-from kvstore.pb.peer_pb2 import ListPeersResponse
-from kvstore.pb.peer_pb2_grpc import PeersServicer, add_PeersServicer_to_server
 from kvstore.pb.tasks_pb2 import (
     Task,
     TaskCompleteManyResponse,
@@ -65,20 +63,6 @@ async def test_failed_read_is_retried_at_another_member(call: Call, script: Any)
         assert (len(first.arrived), len(second.arrived)) == (1, 1)
 
 
-async def test_listing_peers_during_an_upgrade_finds_a_member_that_supports_it() -> None:
-    class Upgraded(PeersServicer):
-        async def List(self, request: Any, context: Any) -> ListPeersResponse:
-            return ListPeersResponse(voters_wanted=3)
-
-    newer = FakeMember()
-    add_PeersServicer_to_server(Upgraded(), newer.server)
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
-    async with FakeMember() as older, newer, Client(older.url) as alone, Client([older.url, nobody, newer.url]) as all_:
-        with pytest.raises(errors.Unimplemented):
-            await alone.peers()
-        assert (await all_.peers()).voters_wanted == 3
-
-
 async def test_task_submission_is_retried_at_another_member() -> None:
     async with FakeMember(die) as first, FakeMember() as second, Client([first.url, second.url]) as client:
         await client.tasks.submit([Task()])
@@ -101,16 +85,16 @@ async def test_submit_outcome_is_unknown_after_a_lost_response(script: Any) -> N
         assert not caught.value.outcome_unknown
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_concurrent_completions_are_batched_into_one_request(is_old: bool) -> None:
-    """A completion is resent alone if the member rejects it in a batch or does not support batches."""
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_concurrent_completions_are_batched_into_one_request(is_refused: bool) -> None:
+    """A completion is resent alone if the member rejects it, or the whole batch."""
 
     async def member(_: FakeMember, request: Any, context: Any) -> Any:
         done = TaskCompleteResponse(completed=True)
         if isinstance(request, TaskCompleteRequest):
             return done
-        if is_old:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+        if is_refused:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "kvstore: a malformed request")
         refused = TaskCompletion(code=Code.UNAVAILABLE, error="etcdserver: leader changed")
         found = [refused if one.token == 2 else TaskCompletion(response=done) for one in request.attempts]
         return TaskCompleteManyResponse(attempts=found)
@@ -120,7 +104,7 @@ async def test_concurrent_completions_are_batched_into_one_request(is_old: bool)
         assert all(one.completed for one in found)
         together, *alone = only.arrived
         assert [one.token for one in together.attempts] == [1, 2, 3]
-        assert sorted(one.token for one in alone) == ([1, 2, 3] if is_old else [2])
+        assert sorted(one.token for one in alone) == ([1, 2, 3] if is_refused else [2])
 
 
 async def test_read_fails_over_from_an_unresponsive_member() -> None:

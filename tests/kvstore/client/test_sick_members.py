@@ -18,9 +18,9 @@ from kvstore.client.calls.sick.silence import EARLY_GIVE_UPS_MAX, POLL_SECONDS, 
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import Unavailable
 from kvstore.common.idempotency import RETENTION_MS
-from kvstore.common.reserved import FREQUENT_HEARTBEAT
+from kvstore.common.levels import FLOOR
 from kvstore.errors import DIVERTED, NOT_SUPPORTED_FOR_LEARNER, REASON
-from kvstore.pb import peer_pb2_grpc, rpc_pb2, rpc_pb2_grpc
+from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesResponse
 from kvstore.pb.tasks_pb2 import Task, TaskGetResponse
 from tests.kvstore.client.fake import FakeMember, answer, hang, refuse
@@ -44,13 +44,12 @@ async def slow(member, request, context):
     return await answer(member, request, context)
 
 
-class Balancer(FakeMember, peer_pb2_grpc.PeersServicer, rpc_pb2_grpc.AuthServicer):
+class Balancer(FakeMember, rpc_pb2_grpc.AuthServicer):
     """Responds as each of the members in turn, for each kind of request by itself, since grpcio may reorder them."""
 
     def __init__(self, *member_ids):
         super().__init__(self._respond)
         self._member_ids = defaultdict(lambda: cycle(member_ids))
-        peer_pb2_grpc.add_PeersServicer_to_server(self, self.server)
         rpc_pb2_grpc.add_AuthServicer_to_server(self, self.server)
 
     async def _route(self, response, is_probe=False):
@@ -63,7 +62,7 @@ class Balancer(FakeMember, peer_pb2_grpc.PeersServicer, rpc_pb2_grpc.AuthService
         return await self._route(await answer(member, request, context))
 
     async def Features(self, request, context):
-        return await self._route(FeaturesResponse(retention_ms=RETENTION_MS), request.linearizable)
+        return await self._route(FeaturesResponse(level=FLOOR, retention_ms=RETENTION_MS), request.linearizable)
 
     async def Authenticate(self, request, context):
         return await self._route(rpc_pb2.AuthenticateResponse(token="token"))
@@ -201,22 +200,19 @@ async def test_wait_for_a_task_may_use_its_whole_timeout_at_a_healthy_member(mon
     assert min(deadlines) > 0.75 * PATIENT["timeout"]
 
 
-def seconds_until_given_up(silence, heartbeat=None):
+def seconds_until_given_up(silence, has_heartbeat=False):
     silence.begin()
-    if heartbeat is not None:
-        silence.note_heartbeat(rpc_pb2.WatchResponse.FromString(heartbeat))
+    if has_heartbeat:
+        silence.note_heartbeat()
     return POLL_SECONDS * next(polls for polls in count(1) if silence.poll())
 
 
-@pytest.mark.parametrize(
-    ("urls", "heartbeat", "seconds"),
-    [("a:1,b:1", FREQUENT_HEARTBEAT, 2.5), ("a:1,b:1", b"", 15), ("a:1", FREQUENT_HEARTBEAT, 15)],
-)
-async def test_stream_gives_up_early_only_with_frequent_heartbeats_and_another_member(urls, heartbeat, seconds):
+@pytest.mark.parametrize(("urls", "seconds"), [("a:1,b:1", 2.5), ("a:1", 15)])
+async def test_stream_gives_up_early_only_if_there_is_another_member(urls, seconds):
     pool = EndpointPool(urls, None)
     pool.probe_for_hang = Mock(return_value=False)
     silence = SilenceTimer(pool)
-    assert [seconds_until_given_up(silence, heartbeat) for _ in range(2)] == [seconds, 2 * seconds]
+    assert [seconds_until_given_up(silence, has_heartbeat=True) for _ in range(2)] == [seconds, 2 * seconds]
 
 
 @pytest.mark.parametrize("has_failed", [False, True])

@@ -19,11 +19,11 @@ client = ticking_member.client  # a fixture
 
 @pytest.fixture(params=["member", "client"])
 def numbered_by(request, monkeypatch) -> None:
-    async def has_level(*_: object) -> bool:
+    async def supports_keys(*_: object) -> bool:
         return False
 
     if request.param == "client":
-        monkeypatch.setattr(Calls, "has_level", has_level)
+        monkeypatch.setattr(Calls, "supports_keys", supports_keys)
 
 
 async def conflict(call) -> tuple[int, int]:

@@ -32,7 +32,6 @@ async def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     async with Live(tmp_path, 1) as live, App(live.running[0].url) as app:
         monkeypatch.setenv("KVCTL_ENDPOINTS", live.running[0].url)
         monkeypatch.setenv("HOME", str(tmp_path))
-        await app.client.raise_feature_level()
         yield app
 
 

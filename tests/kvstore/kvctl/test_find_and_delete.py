@@ -13,12 +13,12 @@ import typer
 
 from kvstore.client import Client, SyncClient
 from kvstore.client.durations import InvalidOption
-from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, Unimplemented, UpgradeRequired
+from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, Unimplemented
 from kvstore.client.tasks import TaskInfo, deleting
 from kvstore.errors import Reason, reason_of
 from kvstore.kvctl.commands.task.output import call
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
-from kvstore.pb.tasks_pb2 import Task, TaskListRequest, TaskListResponse, TaskStatus
+from kvstore.pb.tasks_pb2 import Task, TaskStatus
 from kvstore.services.tasks.lists import Lists
 from kvstore.services.tasks.service import PRUNED
 from kvstore.tasks import App, NonRetryable, TaskFailed
@@ -83,24 +83,6 @@ async def test_tasks_are_found_by_each_filter_and_shown_to_people_and_scripts(
         "1",
     ]
     assert " DEAD-LETTERED " in (await kvctl("task", "queue")).out
-
-
-async def test_old_member_never_passes_for_one_that_filters(
-    app: App, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def old_list(_: Lists, __: object, request: TaskListRequest) -> TaskListResponse:
-        if not request.after:
-            return TaskListResponse(more=True, after="hidden")
-        return TaskListResponse(tasks=[TaskStatus(task=Task(id="a"))])
-
-    await cancelled(app.client, "a")
-    monkeypatch.setattr(Lists, "tasks", old_list)
-    assert [task.id for task in (await app.client.tasks.find())[0]] == ["a"]
-    with pytest.raises(UpgradeRequired, match="older release"):
-        await app.client.tasks.delete_all(name="other")
-    listed = await kvctl("task", "list", "-w", "table")
-    assert (listed.code, " a |" in listed.out, "sorted by ID" in listed.err) == (0, True, True)
-    assert (await kvctl("task", "list", "-w", "table", "--order=newest")).code == 1
 
 
 async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_files(

@@ -8,7 +8,6 @@ import typer
 
 from kvstore.pb.tasks_pb2 import Task, TaskListRequest
 from kvstore.services.tasks.listing import key_holders
-from kvstore.services.tasks.lists import Lists
 from tests.kvstore.kvctl import in_process
 from tests.kvstore.kvctl.workflow_family import ids
 from tests.kvstore.tasks.astray_runs import submit_astray_run
@@ -33,15 +32,7 @@ async def test_the_member_applies_the_filters(client):
     assert [status.task.id for status in response.tasks] == ["acme-1"]
 
 
-async def test_bulk_commands_select_no_more_if_the_member_ignores_the_filters(client, kvctl, monkeypatch):
-    list_tasks = Lists.tasks
-
-    async def ignore_filters(self, call, request):
-        request.ClearField("key")
-        request.ClearField("only_astray")
-        return await list_tasks(self, call, request)
-
-    monkeypatch.setattr(Lists, "tasks", ignore_filters)
+async def test_bulk_commands_select_by_the_filters(client, kvctl):
     assert (await kvctl("task", "cancel", "--task-key=bolt", "--dry-run")).out.split() == ["bolt-2", "bolt-1"]
     assert sorted((await kvctl("task", "delete", "--astray", "--dry-run")).out.split()) == ["acme-1", "bolt-1"]
     assert (await kvctl("task", "dismiss", "--queue=shop", "--all", "--task-key=bolt")).out == "1\n"

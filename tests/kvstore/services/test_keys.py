@@ -111,7 +111,7 @@ async def test_server_without_the_keys_service_gives_a_clear_error() -> None:
     try:
         async with Client(url) as client:
             for call in (client.put("k", ttl=1), client.increment("k"), client.txn(then=[txn.put("k", ttl=1)])):
-                with pytest.raises(Unimplemented, match="need a newer kvstore"):
+                with pytest.raises(Unimplemented, match="need kvstore"):
                     await call
             assert await client.find_ttl("") is None
     finally:

@@ -14,10 +14,7 @@ import pytest
 from kvstore.client import txn
 from kvstore.client.errors import InvalidRequest, NotFound, PreconditionFailed
 from kvstore.client.tasks import Completed, TaskCalls
-from kvstore.errors import TIMEOUT
-from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task, TaskWorkResponse
-from kvstore.state.cluster.members import Member
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
 from tests.kvstore.services.member import RunningMember
 from tests.support.cluster import clean_environment
@@ -281,28 +278,6 @@ async def test_worker_whose_lease_is_revoked_stops_its_tasks_and_registers_again
         await app.client.lease_revoke(lease)
         await until(lambda: "stopped" in seen)
         assert await (await app.submit(add, 1)).result(20) == 2
-
-
-@pytest.mark.usefixtures("level_0")
-async def test_first_submit_is_rejected_until_all_members_support_tasks(
-    member: RunningMember, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    views = [None, MemberView(version="3.6.0"), MemberView(version="3.6.0", has_tasks=True)]
-
-    async def ask(*_: object) -> bytes:
-        view = views.pop(0)
-        if view is None:
-            raise TIMEOUT.fresh()
-        return view.SerializeToString()
-
-    monkeypatch.setattr(member.server.leader_calls, "ask", ask)
-    member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
-    member.server.peers.name_of = lambda _: "m2"
-    with pytest.raises(PreconditionFailed, match="tasks yet: member m2 runs an older release"):
-        await app.submit(add, 1)
-    await app.submit(add, 1)
-    assert not views
-    await app.submit(add, 1)
 
 
 async def test_invalid_requests_are_rejected_with_the_reason(member: RunningMember) -> None:

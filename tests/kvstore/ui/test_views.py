@@ -539,22 +539,8 @@ def edit(browser: Browser, **fields: str) -> None:
     browser.wait("!document.querySelector('.editor')")
 
 
-def report_level(browser: Browser, level: int) -> None:
-    """Make the page see the given feature level, and record its txn requests in the JavaScript variable `sent`."""
-    browser.run(f"""{{
-        const send = fetch;
-        window.sent = "";
-        window.fetch = async (url, options) => {{
-            if (url.endsWith("/txn")) sent += url + JSON.stringify(options);
-            return url.endsWith("/features") ? Response.json({{level: {level}}}) : send(url, options);
-        }};
-    }}""")
-
-
-@pytest.mark.parametrize("level", [3, 4])
-def test_an_edit_and_a_restore_keep_the_ttl(browser: Browser, client: SyncClient, level: int) -> None:
+def test_an_edit_and_a_restore_keep_the_ttl(browser: Browser, client: SyncClient) -> None:
     first = client.put("login", "old", ttl=9000).header.revision
-    report_level(browser, level)
     go(browser, "#/keys?key=login")
     browser.wait_text("expires in 2 h", ".facts")
     edit(browser, value="new")
@@ -564,16 +550,6 @@ def test_an_edit_and_a_restore_keep_the_ttl(browser: Browser, client: SyncClient
     browser.click("button", "Confirm restore")
     browser.wait_text("Restored", "[role=status]")
     assert 8000 < (client.ttl("login") or 0) <= 9000
-    assert ("keep_ttl" in browser.run("sent")) == (level == 4)
-
-
-def test_plain_edit_sends_no_request_that_would_raise_the_feature_level(browser: Browser) -> None:
-    report_level(browser, 2)
-    go(browser, "#/keys?key=config/color")
-    edit(browser, value="plain")
-    assert [word for word in ("request_put", "keys/txn", "idempotency") if word in browser.run("sent")] == [
-        "request_put"
-    ]
 
 
 def test_a_ttl_is_set_and_removed_without_a_put(browser: Browser, client: SyncClient, run: Run) -> None:

@@ -429,7 +429,7 @@ def test_a_task_shows_its_key_and_that_it_waits_for_it(browser, client, app):
     assert "'--task-key=<b>acme'" in command(browser)
 
 
-def test_astray_runs_are_selected_even_if_the_member_ignores_the_filters(browser, client, app):
+def test_bulk_actions_select_astray_runs_by_the_filters(browser, client, app):
     async def submit():
         async with app:
             await submit_astray_run(app.client, "stray-acme", "strays", "acme")
@@ -437,11 +437,6 @@ def test_astray_runs_are_selected_even_if_the_member_ignores_the_filters(browser
             await submit_astray_run(app.client, "failed-acme", "strays", "acme", is_astray=False)
 
     asyncio.run(submit())
-    browser.run("""{
-      const send = fetch;
-      const older = (body) => JSON.stringify({ ...JSON.parse(body), key: undefined, only_astray: undefined });
-      fetch = (url, init) => send(url, String(url).endsWith("tasks/list") ? { ...init, body: older(init.body) } : init);
-    }""")
     go(browser, "#/runs?queue=strays&key=acme")
     browser.click("button", "Delete finished")
     browser.wait_text("Delete 2 finished runs and their descendants, including 1 astray run", "main")

@@ -1,8 +1,7 @@
 """Decides when a stream has been silent for too long.
 
-A proxy responds to HTTP/2 pings itself, so only the heartbeats on a stream show that its member is alive. A current
-member sends *frequent* heartbeats, one each second. An older member sends *slow* heartbeats, one every
-HEARTBEAT_SECONDS. etcd sends no heartbeats, so its streams may stay silent after their first message.
+A proxy responds to HTTP/2 pings itself, so only the heartbeats on a stream show that its member is alive. A member
+sends one each second. etcd sends no heartbeats, so its streams may stay silent after their first message.
 
 Silence is measured by counting the calls of `poll`, which a timer makes every POLL_SECONDS. A clock would also count
 the time during which the program blocks its own event loop and cannot receive anything.
@@ -10,23 +9,23 @@ the time during which the program blocks its own event loop and cannot receive a
 A stream is given up in two cases:
 
 1. It has had no message at all, and a member is known to hang behind the load balancer.
-2. It has been silent for SILENT_SECONDS. With slow heartbeats or no other member, MISSED_HEARTBEATS sets the limit.
+2. It has been silent for SILENT_SECONDS. With no other member, MISSED_HEARTBEATS sets the limit.
 """
 
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Final, final
 
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.common.reserved import HEARTBEAT_SECONDS
 
 POLLS_PER_HEARTBEAT: Final = 20
 POLL_SECONDS: Final = HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT
-SILENT_SECONDS: Final = 2.5  # the allowed silence if the heartbeats are frequent and there is another member
-MISSED_HEARTBEATS: Final = 3  # in all other cases, the allowed silence is this many times HEARTBEAT_SECONDS
+SILENT_SECONDS: Final = 2.5  # the allowed silence if there is another member
+MISSED_HEARTBEATS: Final = 3  # otherwise, the allowed silence is this many times HEARTBEAT_SECONDS
 # While a member hangs behind a load balancer, a new stream is given up if it has had no message by its first poll. This
 # happens to at most this many consecutive streams.
 EARLY_GIVE_UPS_MAX: Final = 8
-LATE_SECONDS: Final = 1.25  # a frequent heartbeat is late after this much silence
+LATE_SECONDS: Final = 1.25  # a heartbeat is late after this much silence
 
 
 @dataclass(slots=True)
@@ -36,7 +35,6 @@ class _StreamState:
     silent_seconds: float = 0.0
     has_responded: bool = False
     has_heartbeats: bool = False
-    has_slow_heartbeats: bool = False  # an older member sends one every HEARTBEAT_SECONDS, and not each second
 
 
 @final
@@ -66,15 +64,13 @@ class SilenceTimer:
         self._stream.has_responded = True
         self._early_give_ups = 0
 
-    def note_heartbeat(self, message: Any) -> None:
+    def note_heartbeat(self) -> None:
         self.note_message()
         # The first heartbeat is sent before any data, so only a later heartbeat shows that no large message is holding
         # up the stream.
         if self._stream.has_heartbeats:
             self._silence_divisor = 1
         self._stream.has_heartbeats = True
-        # A slow heartbeat is an empty message, whereas a frequent one carries a marker.
-        self._stream.has_slow_heartbeats = message.ByteSize() == 0
 
     def poll(self) -> bool:
         """Count a poll without a message, and return whether the stream should be given up."""
@@ -92,8 +88,7 @@ class SilenceTimer:
 
         # Case 2: the silence has reached its limit.
         scaled_silence = stream.silent_seconds / self._silence_divisor
-        expects_frequent_heartbeats = not stream.has_slow_heartbeats
-        is_late = expects_frequent_heartbeats and scaled_silence > LATE_SECONDS
+        is_late = scaled_silence > LATE_SECONDS
         can_move = is_late and self._pool.probe_for_alternative()  # probes cost requests, so only a late stream asks
         allowed_silence = SILENT_SECONDS if can_move else MISSED_HEARTBEATS * HEARTBEAT_SECONDS
         if scaled_silence >= allowed_silence:

@@ -124,25 +124,13 @@ class Committer:
             await self._reload_offset()
             if self._stored.offset != offset_before:
                 return True
-            succeeded = await self._commit_despite_duplicates(when, then, tasks, submitted)
+            # Unrelated tasks have the same ids. Unlike `submit`, `Client.txn` skips such duplicates, and warns of them.
+            succeeded = (await self._client.txn(when, [*then, *tasks])).succeeded
         else:
             _warn_of_duplicates(tasks, submitted)
 
         await self._update_or_reload_offset(offset, value, succeeded)
         return self._stored.offset != offset_before
-
-    async def _commit_despite_duplicates(
-        self, when: Sequence[Compare], then: Sequence[txn.AnyRequest], tasks: Sequence[Task], submitted: Submitted
-    ) -> bool:
-        """Commit although unrelated tasks have the same ids. Unlike `submit`, `Client.txn` skips such duplicates."""
-        all_tasks_exist = submitted.repeated
-        if all_tasks_exist:
-            # Leave the tasks out, because tasks in `Client.txn` need feature level 4.
-            result = await self._client.txn(when, then)
-            _warn_of_duplicates(tasks, submitted)
-        else:
-            result = await self._client.txn(when, [*then, *tasks])  # this warns of the duplicates by itself
-        return result.succeeded
 
     async def _update_or_reload_offset(self, offset: Offset, value: bytes, succeeded: bool) -> None:
         if succeeded:

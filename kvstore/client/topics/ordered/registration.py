@@ -1,6 +1,6 @@
 """Registers an ordered subscription, which means storing its keys and options in the cluster.
 
-With older members, or with an unsuitable name, a subscription stays unregistered. The cluster then has only its offset
+With etcd, or with an unsuitable name, a subscription stays unregistered. The cluster then has only its offset
 and its lock, and each subscriber brings its own keys and options.
 
 One RPC, SetOrderedSubscription, does everything. It returns the stored subscription, and with `keep=True` it does not

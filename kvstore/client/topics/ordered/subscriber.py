@@ -32,7 +32,7 @@ from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskSetSubscriptionRequest
 
 UNREGISTERED: Final = (
-    "dead letters need a registered subscription: upgrade all members, and use a name of at most 107 bytes of "
+    "dead letters need a registered subscription: use kvstore, and a name of at most 107 bytes of "
     "printable text that no consumer group has"
 )
 

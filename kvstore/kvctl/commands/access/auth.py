@@ -101,7 +101,7 @@ async def auth_workers(
 
 async def warn_of_readers(session: Session) -> None:
     """Warn if users who may only read a queue can also take and complete its tasks."""
-    # The warning is optional, so a failed request is ignored. For example, etcd and older members do not support it.
+    # The warning is optional, so a failed request is ignored. For example, etcd does not support it.
     with suppress(ClientError):
         _warn_if_readers_can_work(await session.client.auth.access())
 

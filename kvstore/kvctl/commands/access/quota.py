@@ -154,7 +154,7 @@ async def quota_cluster(
         limits = await client.lower_cluster_limits() if lower else await client.cluster_limits()
     if limits is None:
         raise Failure(
-            "the cluster has no limits: this member runs an older release, or its quota would delete restored data; "
+            "the cluster has no limits: its quota would delete restored data; "
             "raise quota-backend-bytes, or accept the deletion with --lower"
         )
     retention = duration(limits.backup_log_retention) if limits.backup_log_retention else "none"
@@ -190,7 +190,7 @@ async def _quota_client(session: Session) -> "AsyncIterator[Client]":
     try:
         yield session.client
     except Unimplemented:
-        raise Failure("this member has no quotas: it is etcd, or needs an upgrade") from None
+        raise Failure("this member has no quotas: it is etcd") from None
 
 
 def _write_quotas(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
@@ -218,8 +218,7 @@ def _prefix_row(quota: "PrefixQuota", is_for_people: bool) -> tuple[str, str, st
     sizes = _usage_text(quota.used_bytes, quota.max_bytes, size)
     if quota.backlog_bytes:
         sizes += f", backlog {_usage_text(quota.backlog_bytes, quota.max_bytes, size)}"
-    # If finished tasks have no limit, their size is shown only to people, so that scripts still get the line that
-    # earlier releases print.
+    # If finished tasks have no limit, their size is shown only to people, since scripts parse this line.
     if quota.max_finished_bytes or (is_for_people and quota.finished_bytes):
         sizes += f", finished tasks {_usage_text(quota.finished_bytes, quota.max_finished_bytes, size)}"
     return quote(quota.prefix), sizes, keys

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 import typer
 
 from kvstore.client.types import prefix_end
-from kvstore.common import levels
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.kvctl.commands.access.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
 from kvstore.kvctl.failures import Failure, usage
@@ -147,7 +146,7 @@ async def _limit_prefixes(
     before = {quota.prefix: _Limits.of(quota) for quota in quotas}
     for prefix in prefixes:
         if prefix.startswith(QUEUE_KEYS):  # --max-keys does not apply to tasks
-            finished = await _finished_limit(session, requested, before.get(prefix, _Limits()))
+            finished = _finished_limit(requested, before.get(prefix, _Limits()))
             limits = _Limits(requested.max_bytes, max_finished_bytes=finished)
         else:
             limits = _Limits(requested.max_bytes, requested.max_keys)
@@ -158,7 +157,7 @@ async def _limit_prefixes(
             changes.append(f"set the quota of the prefix {quote(prefix)}")
 
 
-async def _finished_limit(session: Session, requested: _Limits, before: _Limits) -> int | None:
+def _finished_limit(requested: _Limits, before: _Limits) -> int | None:
     """Return the new limit on the size of finished tasks, or None to keep the current one.
 
     Without --max-finished-bytes, the limit gets the value of --max-bytes, provided that the two were equal before.
@@ -166,9 +165,6 @@ async def _finished_limit(session: Session, requested: _Limits, before: _Limits)
     if requested.max_finished_bytes is not None:
         return requested.max_finished_bytes
     if before.max_finished_bytes != before.max_bytes:
-        return None
-    # Setting this limit would raise an older cluster's feature level, which the user has not asked for.
-    if await session.client.feature_level() < levels.FINISHED_LIMIT:
         return None
     return requested.max_bytes
 

@@ -81,9 +81,9 @@ async def _download(
 
 async def _receive_first_part(parts: "AsyncIterator[SnapshotPart]") -> "SnapshotPart":
     try:
-        # Hide the client's warning. `backup_create` prints its own, which also works with members of earlier releases.
+        # Hide the client's warning. `backup_create` prints its own, from the file's header.
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "the member could not reach a majority")
             return await anext(parts)
     except Unimplemented:
-        raise Failure("this member cannot create complete backups; upgrade it, or use `kvctl snapshot save`") from None
+        raise Failure("this member cannot create complete backups; use `kvctl snapshot save`") from None

@@ -14,7 +14,6 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, final
 
-from kvstore.client.errors import Unimplemented
 from kvstore.client.types import Change, KeyValue
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.kvctl.changes import EMPTY_STORE_REVISION
@@ -96,10 +95,7 @@ class _StartRevisions(NamedTuple):
 
 async def _find_start_revisions(client: "Client", target_revision: int) -> _StartRevisions | None:
     """Return the revisions at which to copy the keys, or None if the rebuild can start from the empty store."""
-    try:
-        retention = await client.history_retention()
-    except Unimplemented:  # an older member, which never prunes history
-        return None
+    retention = await client.history_retention()
 
     # Topics are pruned furthest, so their history is complete only from where that of all keys is.
     all_keys_retained_from = retention.whole_revision

@@ -151,8 +151,7 @@ def _write_retention(session: Session, retention: "HistoryRetention") -> None:
     if retention.whole_revision > retention.first_revision:
         write(f"  the history of some keys begins later, at revision {retention.whole_revision} at most")
     write(f"this member's store takes {shown_size(retention.disk_bytes)} on disk")
-    if retention.unread_size is not None:
-        write(f"subscriptions can keep {shown_size(retention.unread_size)} more for their unread messages")
+    write(f"subscriptions can keep {shown_size(retention.unread_size)} more for their unread messages")
     if retention.disk_full is not None:
         has_limit = retention.size is not None or retention.age is not None
         advice = "enlarge it, or keep less" if has_limit else "set a retention policy: --size 10GB"

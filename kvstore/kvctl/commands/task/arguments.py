@@ -1,20 +1,17 @@
 """The arguments that several subcommands of `kvctl task` take."""
 
 import json
-from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
-from kvstore.client.errors import Unimplemented
 from kvstore.client.task_states import WORDS, api_state
-from kvstore.common import levels, times
+from kvstore.common import times
 from kvstore.kvctl.arguments import json_value
 from kvstore.kvctl.failures import as_usage, usage
 
 if TYPE_CHECKING:
-    from kvstore.client import Client
     from kvstore.client.tasks import DeletionFilters
 
 POLL_SECONDS: Final = 1.0  # workers report progress at most this often
@@ -88,18 +85,6 @@ def _parse_time(option: str, text: str) -> datetime:
         if isinstance(moment, datetime):
             return moment
     raise usage(f"{option} must be a time such as {_TIME_EXAMPLES}, not {text!r}")
-
-
-async def dead_letter_condition(client: "Client") -> str:
-    """Return the `if_state` with which `dismiss` deletes a task only if it is still a dead letter.
-
-    Returns "", which is no condition, if the cluster's feature level is too low. A request with a condition would raise
-    that level, after which the members could not be rolled back.
-    """
-    with suppress(Unimplemented):
-        if await client.feature_level() >= levels.TASK_INDEX:
-            return "failed"
-    return ""
 
 
 def parse_arguments(subcommand: str, arguments: list[str]) -> tuple[list[Any], dict[str, Any]]:

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
-from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
+from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
-from kvstore.kvctl.commands.task.arguments import Astray, Key, OptionalId, TaskId, dead_letter_condition, parse_filters
+from kvstore.kvctl.commands.task.arguments import Astray, Key, OptionalId, TaskId, parse_filters
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import Session, SimpleOrJson
@@ -163,8 +163,7 @@ async def task_dismiss(
     if select_all:
         dead_letters = await _list_dead_letters(session, queue, filters)
         # This condition keeps a task from being dismissed if it has been retried since it was listed.
-        if_state = await dead_letter_condition(session.client)
-        dismiss = partial(session.client.tasks.dismiss, exact=True, if_state=if_state)
+        dismiss = partial(session.client.tasks.dismiss, exact=True, if_state="failed")
         count = await _apply_to_all(dismiss, dead_letters.ids)
     else:
         await session.client.tasks.dismiss(id_, exact=False)
@@ -200,9 +199,6 @@ async def _apply_to_all(action: Callable[[str], Awaitable[None]], ids: list[str]
     async def apply(id_: str) -> None:
         try:
             await action(id_)
-        except UpgradeRequired:
-            # This subclass of PreconditionFailed would be raised for every task, so it fails the whole command.
-            raise
         except (NotFound, PreconditionFailed) as error:
             skipped[error.message] += 1
 

@@ -1,8 +1,4 @@
-"""`kvctl task list`.
-
-Every cluster can list tasks by ID, filtered by queue and state. The other filters and the newest-first order need the
-task index, which a cluster at an older feature level lacks.
-"""
+"""`kvctl task list`."""
 
 from collections.abc import AsyncIterator
 from enum import StrEnum
