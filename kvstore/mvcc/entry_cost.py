@@ -1,7 +1,7 @@
 """Limits the cost of applying one log entry's transactions, regardless of the size of the store.
 
 The limits on compares and on ignore_value decide whether a request is applied, so all members must agree on them. They
-are therefore constants, count only live keys, and take effect at LEVEL_ISOLATION. The limit on responses only decides
+are therefore constants, count only live keys, and take effect at levels.ISOLATION. The limit on responses only decides
 whether the caller gets its response. Every request has a share of its own, which it uses before the entry's common
 allowance, so an expensive request cannot make ordinary ones fail. See docs/reference/limits.md.
 

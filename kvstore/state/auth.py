@@ -15,17 +15,15 @@ from typing import Final
 from kvstore import errors
 from kvstore.auth import requests
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common import levels
 from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.leases import lease_of
 from kvstore.pb.command_pb2 import Request
 from kvstore.state.auth_commands import MANAGEMENT_HANDLERS
 from kvstore.state.tasks.admission.permissions import refuse_controlling_worker
 from kvstore.state.tasks.ledger.assignment import Ledger
-
-_LEVEL_OWN_PASSWORD: Final = schema.LEVEL_TASK_INDEX  # from this feature level on, users may change their own password
 
 Rule = Callable[[AuthTable, Identity, Request], KvError | None]
 
@@ -121,7 +119,7 @@ async def permission_error(group: WriteGroup, request: Request, txn: AnyTxn | No
         return refused
 
     # Whoever controls a lease can delete its keys and stop its worker, and so needs the permissions for both.
-    protects_workers = group.feature_level >= schema.LEVEL_ISOLATION  # older levels check only the keys
+    protects_workers = group.feature_level >= levels.ISOLATION  # older levels check only the keys
     for lease in _leases_used(request, txn, protects_workers):
         if protects_workers:
             worker_error = refuse_controlling_worker(table, who, lease, ledger)
@@ -151,7 +149,7 @@ def _is_lease_expiry(request: Request) -> bool:
 
 def _is_own_password(group: WriteGroup, request: Request) -> bool:
     """Whether a user other than root changes their own password, at a feature level that allows it."""
-    if group.feature_level < _LEVEL_OWN_PASSWORD:
+    if group.feature_level < levels.TASK_INDEX:
         return False
     return request.user == request.auth_user_change_password.name and not group.auth.table.is_root(request.user)
 

@@ -18,10 +18,10 @@ Subscriptions are looked up by the name of their task queue, which is SUBSCRIPTI
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.common.offsets import decode_offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, all_ops
-from kvstore.mvcc import schema
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.quotas import QuotaTable
 from kvstore.pb.command_pb2 import Request
@@ -39,7 +39,7 @@ _BEFORE_ALL_MESSAGES: Final[tuple[int, int]] = (0, 0)  # the offset of a subscri
 
 def is_progress(table: QuotaTable, feature_level: int, put: AnyPut) -> bool:
     """Whether a put records the progress of an ordered subscriber."""
-    if feature_level < schema.LEVEL_TRANSACTIONS or not put.key.startswith(SUBSCRIPTION_KEYS):
+    if feature_level < levels.TRANSACTIONS or not put.key.startswith(SUBSCRIPTION_KEYS):
         return False
     name = _subscription_name(put)
     if name is None:
@@ -123,5 +123,5 @@ def is_exempt_from_nospace(group: WriteGroup, request: Request, txn: AnyTxn | No
     """
     if request.HasField("task"):
         # A subscriber must be able to dead-letter a failing message, in order to get past it.
-        return request.task.HasField("add_dead_letter") and group.feature_level >= schema.LEVEL_TRANSACTIONS
+        return request.task.HasField("add_dead_letter") and group.feature_level >= levels.TRANSACTIONS
     return only_progress(group.store.quotas, group.feature_level, txn)

@@ -7,7 +7,7 @@ is overwritten or deleted, the TTL is *cancelled*: its row may remain, but has n
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.mvcc import schema
+from kvstore.common import levels
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import Reader
 from kvstore.mvcc.ttls import MILLISECOND, NEVER, deadline_in, deadline_keys, ttl_rows
@@ -36,7 +36,7 @@ def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
     mod_revision = KeyValue.FromString(kv).mod_revision
     ttl_ms = 0 if request.persist else request.ttl_ms
     changes_ttl = ttl_ms != 0 or group.deadline_of(key, kv) != NEVER
-    if changes_ttl and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+    if changes_ttl and group.feature_level >= levels.TRANSACTIONS:
         _record_ttl_change(group, key, mod_revision, ttl_ms)
 
     if request.persist:
@@ -50,7 +50,7 @@ def _record_ttl_change(group: WriteGroup, key: bytes, mod_revision: int, ttl_ms:
     """Record who has changed a TTL, since no revision shows that."""
     change = TtlChange(ttl_ms=ttl_ms, user=group.user, time=group.entry_time, revision=group.latest_revision)
     # A full record drops an old change. Only the newer feature levels mark the gap that this leaves.
-    marks_gap = group.feature_level >= schema.LEVEL_TASK_INDEX
+    marks_gap = group.feature_level >= levels.TASK_INDEX
     group.ttl_records.add_change(key, mod_revision, change, marks_gap=marks_gap)
 
 

@@ -15,8 +15,6 @@ A *horizon* gives, for each range of keys and for each topic with limits, the fi
 For example, with a horizon of 100, a topic whose limit has dropped its messages before 150 may be pruned up to 150.
 """
 
-from typing import Final
-
 from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.group.write_group import WriteGroup
@@ -28,11 +26,9 @@ from kvstore.pb.history_pb2 import Erasure
 from kvstore.state.kept_prefixes import KEPT_OPS, apply_kept
 from kvstore.state.txn.txn import AppliedResult
 
-_LEVEL_TOPIC_LIMITS: Final = schema.LEVEL_TRANSACTIONS
-
 
 def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") -> AppliedResult:
-    if command.HasField("erase") and group.feature_level >= schema.LEVEL_DELIVERY:
+    if command.HasField("erase") and group.feature_level >= levels.DELIVERY:
         return _record_erasure(group, command.erase, user)
 
     state = history_state(group.get_cluster_row(schema.HISTORY))
@@ -40,10 +36,10 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
         state.budget.CopyFrom(command.budget)
     elif command.HasField("unread_bytes"):
         state.unread_bytes = command.unread_bytes  # how much extra history is kept for subscriptions that lag
-    elif command.WhichOneof("op") in KEPT_OPS and group.feature_level >= levels.EVENTS:
+    elif command.WhichOneof("op") in KEPT_OPS:
         apply_kept(state, command)
     else:
-        _apply_pruning(group, state, command)  # an erasure below LEVEL_DELIVERY ends here too, and prunes nothing
+        _apply_pruning(group, state, command)  # an erasure below levels.DELIVERY ends here too, and prunes nothing
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")
 
@@ -52,7 +48,7 @@ def _apply_pruning(group: WriteGroup, state: HistoryState, command: HistoryComma
     # The leader may have made its proposal before a prefix was kept.
     proposed = KeptPrefixes(state.kept).spared(_proposed_horizon(group, command))
     horizon = _advance_horizon(state, proposed)
-    if group.feature_level >= _LEVEL_TOPIC_LIMITS:
+    if group.feature_level >= levels.TRANSACTIONS:
         dropped = Horizon.decode(command.prune_dropped)
         _advance_pruned(state, horizon, dropped, group.compact_revision)
 
@@ -62,7 +58,7 @@ def _proposed_horizon(group: WriteGroup, command: HistoryCommand) -> Horizon:
     proposed = Horizon.decode(command.forget_by_key, min_revision=command.forget)
     # Clients can still read the revisions since the last compaction, so no range of keys may lose those.
     key_ranges = proposed.capped(group.compact_revision)  # a new horizon, which has no topics
-    if group.feature_level < _LEVEL_TOPIC_LIMITS:
+    if group.feature_level < levels.TRANSACTIONS:
         return key_ranges
 
     # A topic's start only hides messages and deletes no rows, so it need not wait for a compaction.

@@ -8,6 +8,7 @@ The limits are therefore enforced from the start, and refuse no write that the c
 from typing import Final
 
 from kvstore import errors
+from kvstore.common import levels
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.common.topics import check_name, topic_key
@@ -58,18 +59,14 @@ AGE_TOO_HIGH: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the maximum age o
 LIMIT_DELETES_KEYS: Final = KvError(
     Code.INVALID_ARGUMENT, "kvstore: a topic that keeps its keys cannot have limits, because they delete keys"
 )
-FEATURE_LEVEL_TOO_LOW: Final = KvError(
-    Code.FAILED_PRECONDITION, f"kvstore: quotas need feature level {schema.LEVEL_WRITES}"
-)
+FEATURE_LEVEL_TOO_LOW: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: quotas need feature level {levels.WRITES}")
 
-_LEVEL_TOPIC_LIMITS: Final = schema.LEVEL_TRANSACTIONS
-_LEVEL_BACKLOGS: Final = schema.LEVEL_TRANSACTIONS  # from this feature level on, quotas count tasks and unread messages
 _CHUNK: Final = 16  # keys per read; few, since values may be large
 
 
 async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult:
     """Apply a quota command. The result's body is the response without its header. A refusal changes nothing."""
-    if group.feature_level < schema.LEVEL_WRITES:
+    if group.feature_level < levels.WRITES:
         raise FEATURE_LEVEL_TOO_LOW.fresh()
     body = await _apply_command(group, group.open_quotas(), command)
     return AppliedResult(group.current_revision, body)
@@ -82,13 +79,13 @@ async def _apply_command(group: WriteGroup, quotas: QuotaChanges, command: Quota
     if command.set.HasField("user"):
         user_quota = _set_user(group, quotas, command.set.user)
         return SetQuotaResponse(user=user_quota).SerializeToString()
-    if command.set.HasField("topic") and group.feature_level >= _LEVEL_TOPIC_LIMITS:
+    if command.set.HasField("topic"):
         limits = _set_topic(group, command.set.topic)
         return SetQuotaResponse(topic=limits).SerializeToString()
-    if command.backlogs and group.feature_level >= _LEVEL_BACKLOGS:
+    if command.backlogs and group.feature_level >= levels.TRANSACTIONS:
         _store_backlogs(quotas, command)
         return b""
-    if command.HasField("limits") and group.feature_level >= schema.LEVEL_AGREED_LIMITS:
+    if command.HasField("limits") and group.feature_level >= levels.AGREED_LIMITS:
         agreed = apply_limits(group, command.limits, may_lower=command.may_lower_limits)
         return SetQuotaResponse(cluster=agreed).SerializeToString()
     if command.remove.WhichOneof("subject"):
@@ -108,16 +105,16 @@ def _store_backlogs(quotas: QuotaChanges, command: QuotaCommand) -> None:
         if measured.prefix in quotas.prefixes:
             quota = quotas.edit(measured.prefix)
             quota.backlog_bytes = measured.backlog_bytes
-            quota.finished_bytes = measured.finished_bytes  # 0 below LEVEL_FINISHED_LIMIT
+            quota.finished_bytes = measured.finished_bytes  # 0 below levels.FINISHED_LIMIT
 
 
 def _check_prefix_quota(requested: PrefixQuota, level: int) -> None:
     if len(requested.prefix) > PREFIX_BYTES_MAX:
         raise PREFIX_TOO_LONG.fresh()
     is_queue_prefix = requested.prefix.startswith(QUEUE_KEYS)
-    if level >= _LEVEL_BACKLOGS and requested.max_keys and is_queue_prefix:
+    if level >= levels.TRANSACTIONS and requested.max_keys and is_queue_prefix:
         raise KEY_LIMIT_ON_QUEUES.fresh()
-    if level >= schema.LEVEL_FINISHED_LIMIT and requested.max_finished_bytes and not is_queue_prefix:
+    if level >= levels.FINISHED_LIMIT and requested.max_finished_bytes and not is_queue_prefix:
         raise FINISHED_LIMIT_NEEDS_QUEUES.fresh()
 
 
@@ -133,7 +130,7 @@ async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, requested: Prefix
         quota.max_bytes = requested.max_bytes
     if requested.HasField("max_keys"):
         quota.max_keys = requested.max_keys
-    if requested.HasField("max_finished_bytes") and group.feature_level >= schema.LEVEL_FINISHED_LIMIT:
+    if requested.HasField("max_finished_bytes") and group.feature_level >= levels.FINISHED_LIMIT:
         quota.max_finished_bytes = requested.max_finished_bytes
     await _count_more(group, quota)
     return quota
@@ -171,7 +168,7 @@ def _set_topic(group: WriteGroup, requested: TopicLimits) -> TopicLimits:
     limits.MergeFrom(requested)
     # Store only the fields that this version knows.
     limits.DiscardUnknownFields()
-    if group.feature_level < schema.LEVEL_AGREED_LIMITS:
+    if group.feature_level < levels.AGREED_LIMITS:
         limits.ClearField("keep_keys")
     has_limit = bool(limits.max_age_ms or limits.max_bytes or limits.max_messages)
     if has_limit and limits.keep_keys:

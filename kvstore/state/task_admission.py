@@ -5,16 +5,16 @@ an old log must replay with the rules under which it was written.
 """
 
 from kvstore.auth.table import Identity
+from kvstore.common import levels
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_ISOLATION, LEVEL_TASK_INDEX
 from kvstore.pb.tasks_pb2 import (
     TaskCommand,
 )
-from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.admission.limits import check_room
 from kvstore.state.tasks.admission.permissions import refuse_command, refuse_command_basic
 from kvstore.state.tasks.admission.quotas import check_schedule
 from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.upgrade import level7_quotas
 from kvstore.state.topics import quotas as subscription_quotas
 
 
@@ -26,16 +26,16 @@ def admit(lifecycle: Lifecycle, group: WriteGroup, command: TaskCommand, who: Id
     level = lifecycle.level
     table = group.auth.table
     if table.enabled:
-        permission_error = refuse_command if level >= LEVEL_ISOLATION else refuse_command_basic
+        permission_error = refuse_command if level >= levels.ISOLATION else refuse_command_basic
         error = permission_error(table, who, command, lifecycle.rows, lifecycle.ledger)
         if error is not None:
             raise error.fresh()
 
     # The fixed limits, such as the number of queues.
-    if level >= LEVEL_TASK_INDEX:
+    if level >= levels.TASK_INDEX:
         user = who.user if table.enabled else ""
         check_room(command, lifecycle.rows, lifecycle.ledger, group.quotas, user)
-    elif level >= LEVEL_ISOLATION:
+    elif level >= levels.ISOLATION:
         check_room(command, lifecycle.rows, lifecycle.ledger)
 
     # The quotas that an operator has set.
@@ -44,5 +44,5 @@ def admit(lifecycle: Lifecycle, group: WriteGroup, command: TaskCommand, who: Id
     if command.HasField("set_schedule"):
         check_schedule(lifecycle, group, command.set_schedule.schedule)
     level7_quotas.enforce(lifecycle, group, command)  # throttling, which only feature level 7 has
-    if level >= LEVEL_TASK_INDEX:
+    if level >= levels.TASK_INDEX:
         subscription_quotas.enforce(lifecycle.ledger, group.quotas, command)

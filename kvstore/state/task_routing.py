@@ -10,9 +10,9 @@ different versions must compute the same hashes.
 """
 
 from kvstore.auth.table import Identity
+from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_AGREED_LIMITS, LEVEL_DELIVERY, LEVEL_TASK_INDEX
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.tasks_pb2 import (
     TaskCancelResponse,
@@ -61,7 +61,7 @@ async def apply_task_request(
         lifecycle.assign_waiting(now)
         return AppliedResult(group.latest_revision, b"")
 
-    if lifecycle.level >= LEVEL_TASK_INDEX and group.auth.table.refuse_stale(who) is None:
+    if lifecycle.level >= levels.TASK_INDEX and group.auth.table.refuse_stale(who) is None:
         # Replace the id or name in the command by the stored one. `admit` refuses a stale identity.
         resolve_names(lifecycle.rows, group.auth.table, who.user, command)
     admit(lifecycle, group, command, who)
@@ -75,7 +75,7 @@ async def apply_task_request(
     elif kind == "complete":
         body = await attempts.complete(lifecycle, group, command.complete, responds)
     elif kind == "work":
-        if lifecycle.level >= LEVEL_DELIVERY:
+        if lifecycle.level >= levels.DELIVERY:
             check_consumer(lifecycle.ledger, group, command.work)
         await workers.work(lifecycle, group, command.work, who)
     else:
@@ -111,7 +111,7 @@ async def _apply_rare_command(
         body = await set_subscription(lifecycle, group, command.set_subscription)
     elif kind == "delete_subscription":
         await delete_subscription(lifecycle, group, command.delete_subscription.name)
-        if lifecycle.level >= LEVEL_AGREED_LIMITS:
+        if lifecycle.level >= levels.AGREED_LIMITS:
             # Any later subscription gets a higher id. The member needs this to discard only the older dead letters.
             body = b"%d" % lifecycle.ledger.totals.number
     elif kind == "add_dead_letter":

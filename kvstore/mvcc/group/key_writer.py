@@ -12,6 +12,7 @@ A *big delete* has too many keys to hold in memory. Instead of `delete_many`, it
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, key_value, leases_of, put_event
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
@@ -176,7 +177,7 @@ class KeyWriter(UncommittedReader):
 
     def set_ttl(self, key: bytes, deadline: int, kept: bool) -> None:
         """Set the deadline of a key that was just put. `kept` is True if the put preserved an existing deadline."""
-        if self.feature_level >= schema.LEVEL_TRANSACTIONS:
+        if self.feature_level >= levels.TRANSACTIONS:
             kept_ttl = self.ttls.get(key) if kept else None
             user = self.user
             if kept_ttl is not None:
@@ -257,7 +258,7 @@ class KeyWriter(UncommittedReader):
 
     def _record_expiries(self, keys: list[bytes], kvs: list[bytes]) -> None:
         """Write an expiry record for each deleted key whose TTL had expired, regardless of which request deleted it."""
-        if not keys or self.feature_level < schema.LEVEL_TRANSACTIONS:
+        if not keys or self.feature_level < levels.TRANSACTIONS:
             return
         for key, kv, stored_ttl in zip(keys, kvs, self.ttls.get_many(keys), strict=True):
             if stored_ttl is not None and deadline_in(stored_ttl, kv) <= self._expired_until:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history import ttl_records
@@ -39,7 +40,7 @@ async def digest(store: MvccStore, first: int, last: int) -> bytes:
 def _row_ranges(view: ReadView, feature_level: int, first: int, end: int) -> list[tuple[bytes, bytes]]:
     """Return the bounds of the events and of the entry records of the revisions [first, end)."""
     first_recorded = first
-    if feature_level >= schema.LEVEL_TRANSACTIONS:
+    if feature_level >= levels.TRANSACTIONS:
         # From this level on, each member deletes an entry record some time after all its changes are pruned. So members
         # agree on the records only from the first revision at which no key is pruned.
         first_recorded = max(first, view.pruned.highest())

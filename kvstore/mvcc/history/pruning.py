@@ -21,6 +21,7 @@ restarts from that snapshot's progress.
 from contextlib import suppress
 from typing import Final, final
 
+from kvstore.common import levels
 from kvstore.common.topics import topic_prefix
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
@@ -109,7 +110,7 @@ class Compactor:
         records = RecordPruner(store, job, self._progress, records_per_step=_EVENTS_PER_STEP)
         for pass_ in plan_passes(self._progress.deleted, store.pruned):
             # Below this level, the records are part of the hash that members compare, so all members must keep them.
-            if store.feature_level >= schema.LEVEL_TRANSACTIONS:
+            if store.feature_level >= levels.TRANSACTIONS:
                 await records.prune(pass_.start, pass_.target)
 
             changes = _ChangePruner(store, job, self._progress, pass_)

@@ -5,6 +5,7 @@ revision, so it is appended to the `changes` of the put's record. Once there are
 pushes out the second oldest. The change after the dropped ones is flagged with `follows_gap`.
 """
 
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, is_delete
 from kvstore.mvcc.history.time_corrections import date_of, read_corrections
@@ -52,7 +53,7 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
     """
     record = TtlRecord.FromString(store.get(schema.ttl_record_row(kv.mod_revision, kv.key)) or b"")
     changes = dated_changes(store, record)
-    if store.feature_level < schema.LEVEL_TASK_INDEX:
+    if store.feature_level < levels.TASK_INDEX:
         _flag_possible_gap(changes)
 
     for change in reversed(changes):
@@ -74,9 +75,9 @@ def _flag_possible_gap(changes: list[TtlChange]) -> None:
 
 
 def _was_ttl_recorded(store: MvccStore, revision: int) -> bool:
-    """Whether a put with a TTL at this revision got a record. Only LEVEL_WRITES has TTLs but no records."""
+    """Whether a put with a TTL at this revision got a record. Only levels.WRITES has TTLs but no records."""
     last_unrecorded_revision = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
-    return store.feature_level != schema.LEVEL_WRITES and revision > last_unrecorded_revision
+    return store.feature_level != levels.WRITES and revision > last_unrecorded_revision
 
 
 def _is_at_or_before(change: TtlChange, revision: int, time: int) -> bool:

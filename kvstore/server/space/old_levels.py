@@ -17,7 +17,6 @@ from kvstore.pb.tasks_pb2 import FAILED, TaskCommand, TasksDue
 from kvstore.server.replica import Replica
 from kvstore.server.space.retention import HIGH_SHARE, TASK_AGE_MS_MIN, TASK_TARGET_SHARE
 from kvstore.state.command import Op
-from kvstore.state.tasks.commands.timers import may_expire_early
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.ledger.state import DELIVERIES
@@ -28,6 +27,7 @@ from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.groups import GROUPS
 from kvstore.state.tasks.tables.journals import HEADS, read_head
 from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS, timers_until
+from kvstore.state.tasks.upgrade.early_expiry import may_expire_early
 
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 

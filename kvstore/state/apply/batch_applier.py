@@ -13,9 +13,9 @@ are applied, but (2, 7) and (2, 5) are skipped: they were forwarded twice, or ov
 from typing import Final, final
 
 from kvstore import errors
+from kvstore.common import levels
 from kvstore.common.transactions import all_ops
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_WRITES
 from kvstore.mvcc.store import READ_AHEAD
 from kvstore.pb.command_pb2 import Request
 from kvstore.state.apply.request_applier import EntryContext, RequestApplier
@@ -75,7 +75,7 @@ class BatchApplier:
             group.user = request.user
             result: Result | None
             # The client has sent an idempotency key.
-            if request.idempotency_tag and group.feature_level >= LEVEL_WRITES:
+            if request.idempotency_tag and group.feature_level >= levels.WRITES:
                 result = await self._requests.apply_once(entry, request, is_ours)
             else:
                 result = self._requests.try_shortcut(entry, request, is_ours)

@@ -13,11 +13,11 @@ from typing import Final, final
 
 from kvstore import errors
 from kvstore.auth.table import Identity
+from kvstore.common import levels
 from kvstore.common.transactions import AnyTxn
 from kvstore.errors import KvError
 from kvstore.mvcc.deletes import revoke
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_WRITES
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import Request
 from kvstore.state import auth
@@ -109,7 +109,7 @@ class RequestApplier:
             return refused
         if is_exempt_from_nospace(group, request, txn):
             return None
-        is_completion = group.feature_level >= LEVEL_WRITES and request.task.HasField("complete")
+        is_completion = group.feature_level >= levels.WRITES and request.task.HasField("complete")
         if is_completion and attempts.is_completed(self.tasks.lifecycle.rows, request.task.complete):
             return None
         return refused
@@ -207,7 +207,7 @@ class RequestApplier:
         who = Identity(request.user, request.auth_revision)
         # The responses to these commands hold no values, so the queue's permissions are not checked again. That check
         # could wrongly fail, because the id or name may belong to another team's task or schedule by now.
-        if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.level >= LEVEL_TASK_INDEX:
+        if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.level >= levels.TASK_INDEX:
             return group.auth.table.refuse_stale(who)
         return refuse_command(group.auth.table, who, request.task, self.tasks.lifecycle.rows, self.tasks.ledger)
 

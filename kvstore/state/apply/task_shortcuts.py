@@ -10,9 +10,9 @@ from typing import Final
 from google.protobuf.message import Message
 
 from kvstore.auth.table import NOBODY, Identity
+from kvstore.common import levels
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
 from kvstore.state.task_admission import admit
 from kvstore.state.tasks.admission.ids import id_in_queue
@@ -36,7 +36,7 @@ _TASK_FIELDS: Final = _fields(
     "id queue name payload priority key delay_ms start_time_ms retries backoff_ms backoff_max_ms run_timeout_ms "
     "heartbeat_timeout_ms start_timeout_ms keep_ms deadline_ms is_workflow is_prunable headers trace_context",
 )
-# Below LEVEL_TASK_INDEX, the shortcut accepts a failure handler without checking the limit on queues for it.
+# Below levels.TASK_INDEX, the shortcut accepts a failure handler without checking the limit on queues for it.
 _OLD_TASK_FIELDS: Final = _TASK_FIELDS | _fields(Task, "on_failure")
 
 
@@ -59,7 +59,7 @@ def try_submit(
         return None
 
     task = new_tasks[0]
-    if not _has_only(_TASK_FIELDS if lifecycle.level >= LEVEL_TASK_INDEX else _OLD_TASK_FIELDS, task):
+    if not _has_only(_TASK_FIELDS if lifecycle.level >= levels.TASK_INDEX else _OLD_TASK_FIELDS, task):
         return None
     if task.queue not in lifecycle.ledger.queues:
         return None  # the general path checks the limit on queues

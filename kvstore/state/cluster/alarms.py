@@ -123,7 +123,7 @@ def refusal(alarms: Raised, request: Request, txn: AnyTxn | None) -> KvError | N
 
 def _needs_space(request: Request, txn: AnyTxn | None) -> bool:
     if request.HasField("lease_grant"):
-        # A worker gets its lease even if the store is full (from LEVEL_DELIVERY on).
+        # A worker gets its lease even if the store is full (from levels.DELIVERY on).
         return request.request_id != WORKER_LEASE
     if request.HasField("task"):
         return task_cost(request.task) > 0

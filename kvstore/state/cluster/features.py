@@ -7,6 +7,7 @@ effect only from the entry that raises the level, which is proposed once every m
 (server/members/features.py). The level never decreases, and older versions refuse to open a store that has one.
 """
 
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.command_pb2 import FeatureLevel
@@ -15,10 +16,10 @@ from kvstore.state.txn.txn import AppliedResult
 
 
 def apply_feature_level(group: WriteGroup, request: FeatureLevel) -> AppliedResult:
-    if request.level > schema.LEVEL_NEWEST:
+    if request.level > levels.NEWEST:
         raise UnknownRequest(f"feature level {request.level}, which this member does not know: upgrade this member")
     if request.level > group.feature_level:
-        begins_recording_ttls = group.feature_level < schema.LEVEL_TRANSACTIONS <= request.level
+        begins_recording_ttls = group.feature_level < levels.TRANSACTIONS <= request.level
         if begins_recording_ttls and group.current_revision > 1:
             group.ttl_records.rows[schema.TTLS_UNRECORDED] = schema.pack_u64(group.current_revision)
         group.feature_level = request.level

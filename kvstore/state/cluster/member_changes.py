@@ -15,6 +15,7 @@ lost votes and entries that it acknowledged. It then has another instance, so it
 from dataclasses import replace
 
 from kvstore import errors
+from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.group.write_group import WriteGroup
@@ -54,7 +55,7 @@ def apply_publish(group: WriteGroup, publish: MemberPublish) -> AppliedResult | 
         _invite(group, publish.invitation)
     if publish.HasField("voters_wanted"):
         group.put_cluster_row(VOTERS, schema.pack_u64(publish.voters_wanted))
-    if publish.HasField("timeline") and group.feature_level >= schema.LEVEL_DELIVERY:
+    if publish.HasField("timeline") and group.feature_level >= levels.DELIVERY:
         _change_timeline(group, publish.timeline)
     return AppliedResult(group.current_revision, b"")
 

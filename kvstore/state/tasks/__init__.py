@@ -9,4 +9,5 @@ task_store.py  the state that all commands share
 ledger/        which worker has which task, and the index of tasks by state
 tables/        what is stored beside the tasks
 reads.py       reading a task and its status
+upgrade/       the rules that only old log entries follow
 """

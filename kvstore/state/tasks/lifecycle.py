@@ -14,8 +14,8 @@ Old log entries must be replayed by the rules of their time, so each newer rule 
 from collections.abc import Callable, Sequence
 from typing import final
 
+from kvstore.common import levels
 from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.mvcc.schema import LEVEL_ISOLATION, LEVEL_RUN_STATUS, LEVEL_TRANSACTIONS, LEVEL_WRITES
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Delivery, Task, TaskDelivery, TaskEnd, TaskFailure, TaskState
 from kvstore.state.tasks.admission.limits import has_room_later
 from kvstore.state.tasks.ledger.ordering import pass_to_successor
@@ -48,7 +48,7 @@ class Lifecycle(TaskStore):
         # New members can be recognised only before they are created, but their group may exist only afterwards.
         new_members = [task for task in tasks if task.then and not self.has_task(task.id)]
         ids = [self._create_unless_duplicate(task, now) for task in tasks]
-        if self.level >= LEVEL_ISOLATION:
+        if self.level >= levels.ISOLATION:
             for task in new_members:
                 # This keeps the task from counting for a later group that reuses the final task's id.
                 identity = group_identity(self, task.then) or ""  # "" matches no group
@@ -93,7 +93,7 @@ class Lifecycle(TaskStore):
             replaced = enqueue_debounced(self, task, now)
             if replaced is not None:
                 self.finish(replaced, CANCELLED, now, error=f"replaced by the task {id_}", is_replaced=True)
-        elif self.level >= LEVEL_TRANSACTIONS and task.HasField("failure"):  # the task is a failure handler
+        elif self.level >= levels.TRANSACTIONS and task.HasField("failure"):  # the task is a failure handler
             self._enqueue_dependent(task, now)
         else:
             enqueue_task(self, task, now, due_time(self, task, now))
@@ -110,7 +110,7 @@ class Lifecycle(TaskStore):
 
     def has_room_for(self, task: Task) -> bool:
         """Whether the limit on the number of queues lets a task use its queue. It is higher *later*, once accepted."""
-        return self.level < LEVEL_ISOLATION or has_room_later(self.ledger, task.queue)
+        return self.level < levels.ISOLATION or has_room_later(self.ledger, task.queue)
 
     def cancel_for_lack_of_room(self, task: Task, now: int) -> None:
         error = "there are too many queues; retry it when there are fewer"
@@ -152,14 +152,14 @@ class Lifecycle(TaskStore):
         )
         if is_replaced:
             outcome.is_replaced = True
-        if state != DONE and self.level >= LEVEL_RUN_STATUS:
+        if state != DONE and self.level >= levels.RUN_STATUS:
             outcome.unread_signals = count_unread_signals(self, id_)
         elif unread_signals:  # the worker has reported them with the completion
             outcome.unread_signals = unread_signals
         if result or error or delivery.error_bytes:
             outcome.result = result
             outcome.error = error
-            outcome.error_size = len(error.encode()) if self.level >= LEVEL_WRITES else 0
+            outcome.error_size = len(error.encode()) if self.level >= levels.WRITES else 0
             # The outcome replaces the error of the previous attempt, which was counted until now.
             self.ledger.totals.bytes += len(result) + outcome.error_size - delivery.error_bytes
         is_kept = has_options and options.keep_ms != 0 and not options.is_prunable
@@ -167,7 +167,7 @@ class Lifecycle(TaskStore):
 
         if has_options:
             self._notify_dependents(id_, options, outcome)
-        if state == FAILED and self.level >= LEVEL_TRANSACTIONS and not is_message:
+        if state == FAILED and self.level >= levels.TRANSACTIONS and not is_message:
             self._submit_handler(read_options(self.rows, id_), outcome)
         if has_options and options.was_asked_to_stop and has_successor(self.rows, id_):
             self.set_timer(now, SUCCESSOR, id_)

@@ -12,7 +12,6 @@ from typing import Final
 
 from kvstore.common import levels
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_ISOLATION, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import TASKS, read_options, read_unsuccessful_end
@@ -60,14 +59,14 @@ class TaskStore:
 
     def isolates_queues(self, group: WriteGroup) -> bool:
         """Whether to isolate the task ids and workers of different queues, which may belong to different users."""
-        return self.level >= LEVEL_ISOLATION and group.auth.table.enabled
+        return self.level >= levels.ISOLATION and group.auth.table.enabled
 
     def mark_indexed_if_empty(self) -> None:
         """Mark a store without tasks as fully indexed and counted. Call this before adding a task or a schedule."""
         totals = self.ledger.totals
-        if self.level >= LEVEL_TASK_INDEX and not totals.bytes:
+        if self.level >= levels.TASK_INDEX and not totals.bytes:
             totals.is_indexed = True
-            if self.level >= LEVEL_FINISHED_LIMIT:
+            if self.level >= levels.FINISHED_LIMIT:
                 totals.counted_until = finished.ALL_COUNTED
 
     def has_task(self, id_: str) -> bool:
@@ -79,7 +78,7 @@ class TaskStore:
 
     def replaces_cancelled(self, task: Task) -> bool:
         """Whether the task would take over the id of a cancelled task. Tasks of groups are never replaced."""
-        if self.level < LEVEL_TRANSACTIONS or is_in_group(task):
+        if self.level < levels.TRANSACTIONS or is_in_group(task):
             return False
         if not self.has_task(task.id):
             return False

@@ -23,8 +23,8 @@ The work of one log entry on tasks is bounded:
 from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
+from kvstore.common import levels
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_ISOLATION
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import (
     Delivery,
@@ -36,7 +36,7 @@ from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS
 
-# The next two limits apply from LEVEL_ISOLATION on. Tasks over a limit wait for the leader's next proposal
+# The next two limits apply from levels.ISOLATION on. Tasks over a limit wait for the leader's next proposal
 # (server/tasks/timers.py).
 STARTS_MAX: Final = 10_000  # maximum number of attempts started by one log entry
 RUNNING_MAX: Final = 100_000  # maximum number of running attempts; every member keeps them in memory
@@ -91,7 +91,7 @@ class Tasks:
         """Record the time of the next log entry, and enable the rules of that entry's feature level."""
         self._entry_time = group.entry_time
         self.lifecycle.level = self.ledger.level = group.feature_level
-        if self.lifecycle.level >= LEVEL_ISOLATION:
+        if self.lifecycle.level >= levels.ISOLATION:
             self.ledger.set_limits(STARTS_MAX, RUNNING_MAX)
 
     def definition(self, id_: str) -> bytes:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery, LedgerTotals, StagedGroup, TaskEnd, TaskSubmitRequest
@@ -68,7 +69,7 @@ def bump_tokens(store: MvccStore, bump: int) -> bool:
     if not bump:
         return True
     stored = TaskRows(store).get(TOTALS)
-    if store.feature_level < schema.LEVEL_TASK_INDEX:
+    if store.feature_level < levels.TASK_INDEX:
         return not stored  # a store without totals has never issued a token
 
     totals = LedgerTotals.FromString(stored or b"")

@@ -11,7 +11,7 @@ Messages with the same *ordering key* (`order`) are processed one after another.
 
 from typing import Final, final
 
-from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_ISOLATION
+from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import Delivery, Task, TasksFeed
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.ledger.assignment import Ledger
@@ -28,11 +28,11 @@ _ID_TAG: Final = b"\x0a"  # the protobuf tag of Task.id, which is the first fiel
 
 def dispatch(lifecycle: Lifecycle, command: TasksFeed, now: int) -> None:
     """Advance a consumer group's offset, and create a task for each change in the command. Raises KvError."""
-    if lifecycle.level >= LEVEL_DELIVERY and _is_outdated(lifecycle.ledger, command):
+    if lifecycle.level >= levels.DELIVERY and _is_outdated(lifecycle.ledger, command):
         raise OFFSET_ADVANCED.fresh()  # the one error for all outdated commands, even if the offset is unchanged
 
     subscription = advance_offset(lifecycle.ledger, command)
-    if lifecycle.level >= LEVEL_DELIVERY and command.HasField("deferred"):
+    if lifecycle.level >= levels.DELIVERY and command.HasField("deferred"):
         del subscription.deferred[:]
         subscription.deferred.extend(command.deferred.keys)
         subscription.deferrals += 1
@@ -112,6 +112,6 @@ def _create_messages(lifecycle: Lifecycle, command: TasksFeed, template: Task, n
 
 def _avoid_other_queues(lifecycle: Lifecycle, queue: str, id_: str) -> str:
     """Return a message's id, or a substitute if a task of another queue has taken it."""
-    if lifecycle.level >= LEVEL_ISOLATION:
+    if lifecycle.level >= levels.ISOLATION:
         id_ = id_in_queue(lifecycle.rows, queue, id_)
     return id_

@@ -135,7 +135,7 @@ def _update_ordered(lifecycle: Lifecycle, reader: Reader, subscription: Subscrip
     A check can arrive after a newer one, for example from a deposed leader. So it is judged by the current offset, and
     never moves the subscription back. The old rule trusts the check's own offset.
     """
-    has_old_rule = lifecycle.level < schema.LEVEL_AGREED_LIMITS
+    has_old_rule = lifecycle.level < levels.AGREED_LIMITS
     offset = check.checked.after if has_old_rule else offset_of(reader, subscription)
     is_gap_open = has_open_gap(subscription, offset)
     if has_old_rule or resume_revision(subscription, offset) < check.checked.before_revision:

@@ -9,9 +9,9 @@ subscriber by deleting its lock key, so that it can commit nothing until it has 
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.common.offsets import END_OF_REVISION, attempts_key, encode_offset, offset_key
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_TRANSACTIONS
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetSubscriptionRequest, TaskSetSubscriptionResponse
 from kvstore.state import prefix_quotas
@@ -33,7 +33,7 @@ async def set_ordered(
 ) -> bytes:
     """Store an ordered subscription and its offset, and fence off its subscriber if either has changed."""
     is_first_use = existing is None and not has_offset_key
-    if is_first_use and lifecycle.level >= LEVEL_TRANSACTIONS:
+    if is_first_use and lifecycle.level >= levels.TRANSACTIONS:
         prefix_quotas.check_new_offset(write_group, request.subscription.name)
 
     subscription = _new_definition(request, existing)

@@ -1,4 +1,4 @@
-"""Applies the prefix quotas under kvstore/subscriptions/ to the queues of subscriptions. From LEVEL_TASK_INDEX on.
+"""Applies the prefix quotas under kvstore/subscriptions/ to the queues of subscriptions. From levels.TASK_INDEX on.
 
 A quota's `max_bytes` is compared with two different sizes:
 

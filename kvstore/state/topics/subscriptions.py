@@ -13,11 +13,11 @@ A client that is *connecting* asks to create the subscription only if it is miss
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.common.offsets import lock_prefix
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_DELIVERY
 from kvstore.pb.tasks_pb2 import (
     FAILED,
     Subscription,
@@ -32,6 +32,7 @@ from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.tables import consumer_groups
 from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, has_start
 from kvstore.state.tasks.transitions.creation import new_delivery, store_definition
+from kvstore.state.tasks.upgrade.subscriptions import delete_definition, replace_definition
 from kvstore.state.topics.definitions import is_connecting, is_repeat, set_consumer_group
 from kvstore.state.topics.offsets import stored_offset
 from kvstore.state.topics.ordered import delete_ordered_keys, seek_unregistered, set_ordered
@@ -53,8 +54,8 @@ _EMPTY_RESPONSE: Final = b""
 
 async def set_subscription(lifecycle: Lifecycle, write_group: WriteGroup, request: TaskSetSubscriptionRequest) -> bytes:
     """Create, change or seek a subscription. Returns the encoded response. Raises KvError."""
-    if lifecycle.level < LEVEL_DELIVERY:  # below that feature level, only consumer groups have definitions
-        consumer_groups.replace_subscription(lifecycle.ledger, request, write_group.current_revision)
+    if lifecycle.level < levels.DELIVERY:
+        replace_definition(lifecycle.ledger, request, write_group.current_revision)
         return _EMPTY_RESPONSE
 
     requested = request.subscription
@@ -111,13 +112,11 @@ async def delete_subscription(lifecycle: Lifecycle, write_group: WriteGroup, nam
     """Delete a subscription. The member that serves the request then discards the dead letters. Raises KvError."""
     queue = SUBSCRIPTION_QUEUE + name
     ledger = lifecycle.ledger
-    existing = ledger.subscriptions.get(queue)
-    if lifecycle.level < LEVEL_DELIVERY:  # the old rule deletes only the definition
-        if existing is None:
-            raise NO_SUBSCRIPTION.fresh()
-        ledger.set_subscription(queue, None)
+    if lifecycle.level < levels.DELIVERY:
+        delete_definition(ledger, queue)
         return
 
+    existing = ledger.subscriptions.get(queue)
     if existing is None:
         is_unregistered = stored_offset(write_group, name) is not None
         if not is_unregistered:

@@ -7,10 +7,10 @@ what is read and kept for it. If the response grows too costly, it is dropped, a
 from collections.abc import Iterator, Sequence
 from typing import final
 
+from kvstore.common import levels
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import delete_keys
 from kvstore.mvcc.encoding import KVS_TAG, field, key_of, range_response
 from kvstore.mvcc.group.write_group import WriteGroup
@@ -60,7 +60,7 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
     if isinstance(request, KeysPutRequest):  # unlike etcd's put, kvstore's own may have a TTL
         if request.ttl_ms:
             deadline = group.entry_time + request.ttl_ms * MILLISECOND
-        elif request.keep_ttl and prev is not None and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+        elif request.keep_ttl and prev is not None and group.feature_level >= levels.TRANSACTIONS:
             keeps_ttl = True
             deadline = group.deadline_of(key, prev)
 

@@ -9,6 +9,7 @@ exempt from quotas, so that the subscriber can drain its backlog. `_is_exempt` h
 from collections.abc import Iterable
 from typing import Final, NamedTuple, final
 
+from kvstore.common import levels
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.transactions import AnyOp, AnyPut
@@ -93,7 +94,7 @@ def _is_exempt(group: WriteGroup, put: AnyPut) -> bool:
     # `store.quotas` is the committed table. `group.quotas` adds the pending changes, and is None without any quota.
     if not is_progress(group.store.quotas, group.feature_level, put):
         return False
-    if group.quotas is None or group.feature_level < schema.LEVEL_TASK_INDEX:
+    if group.quotas is None or group.feature_level < levels.TASK_INDEX:
         return True  # older feature levels exempt all progress
     is_offset = not put.lease and len(put.value) <= OFFSET_BYTES_MAX
     if is_offset:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
 from kvstore import errors
+from kvstore.common import levels
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyOp, AnyTxn, appends_in
 from kvstore.errors import KvError
@@ -90,7 +91,7 @@ async def txn(
 
     # 1. Evaluate the compares.
     cost = group.begin_metered_request()  # what this request may read
-    limits_cost = group.feature_level >= schema.LEVEL_ISOLATION
+    limits_cost = group.feature_level >= levels.ISOLATION
     path = await plan_path(group, request, cost if limits_cost else None)
     succeeded = path[0]  # the outermost txn comes first
     ops = list(ops_on_path(request, iter(path)))
@@ -128,7 +129,7 @@ async def single(group: WriteGroup, op: AnyOp, needs_response: bool) -> AppliedR
         raise errors.MALFORMED.fresh()  # no RPC sends an append outside a txn
     cost = group.begin_metered_request()
     await check_writes(group, [op], cost)
-    if group.feature_level >= schema.LEVEL_ISOLATION:
+    if group.feature_level >= levels.ISOLATION:
         charge_put(group, op.request_put, cost)  # for any other operation, this is an empty put and costs nothing
 
     _delete_expired(group, [op])

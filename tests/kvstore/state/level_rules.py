@@ -27,11 +27,13 @@ from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.commands import timers
 from kvstore.state.tasks.commands.indexing import has_index, needs_step
+from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
 from kvstore.state.tasks.timer_rows import SECOND
 from kvstore.state.tasks.totals import bump_tokens
 from kvstore.state.txn import net_writes
 from tests.kvstore.state.auth_support import permission, setup
 from tests.kvstore.state.task_support import WORKER, ack, feed_of_two, group, put
+from tests.kvstore.state.workflow_fields import encoded
 from tests.kvstore.state.workflows.support import Runs, signal, then
 
 RULES = {}  # the level at which each begins; it is a number, since a released level must not move with its constant
@@ -298,6 +300,16 @@ async def failure_handler_without_room_is_cancelled(runs):
 
 
 # Options
+
+
+@from_level(4)
+async def stalled_attempt_has_no_run_timeout_even_if_its_token_is_not_packed(runs):
+    await runs.submit(task(run_timeout_ms=1000))
+    beat = TaskCommand(work={"is_beat": True}).SerializeToString()
+    stalled = encoded(2, bytes([11 << 3, runs.held("a").number]))  # `work.stalled`, as a varint instead of a list
+    with patch.object(TaskCommand, "SerializeToString", return_value=beat + stalled):
+        await runs.must(TaskCommand())
+    return runs.held("a").at == NO_TIMEOUT
 
 
 @from_level(1)

@@ -1,6 +1,6 @@
 """Rewrites kvstore/state as it is imported, so that any comparison of levels can be moved without a new process.
 
-`level >= LEVEL_WRITES` becomes `level >= _moved("FILE FUNCTION LEVEL_WRITES", LEVEL_WRITES)`.
+`level >= levels.WRITES` becomes `level >= _moved("FILE FUNCTION levels.WRITES", levels.WRITES)`.
 """
 
 import builtins

@@ -13,14 +13,8 @@ from tests.properties.levels.comparison import agree, at_level, record, released
 from tests.properties.levels.mutants import comparisons, reached, shifts
 from tests.properties.levels.replay import replay
 
-STRIPPED = "newer_fields.py has removed the field at that level"
 EQUIVALENT = {
     "apply/batch_applier.py apply ALL_FIELDS_LEVEL +1": "there is no field to remove at that level",
-    "history_retention.py apply_history levels.EVENTS -1": STRIPPED,
-    "quota_commands.py _apply_command _LEVEL_TOPIC_LIMITS -1": STRIPPED,
-    "tasks/commands/configuration.py set_schedule _LEVEL_CONDITIONS again -1": STRIPPED,
-    "tasks/commands/configuration.py delete_schedule _LEVEL_CONDITIONS -1": STRIPPED,
-    "tasks/commands/workers.py _heartbeat LEVEL_TRANSACTIONS -1": STRIPPED,
 }
 
 

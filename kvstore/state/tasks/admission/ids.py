@@ -3,7 +3,7 @@
 All task ids share one namespace, but permissions are by queue, so taking an id must not affect another queue's tasks.
 If a task's id is taken by a task of another queue, it is created under a qualified id, which no client may choose.
 
-From LEVEL_TASK_INDEX on, an id or a name is looked up in the queues that its user may read or write:
+From levels.TASK_INDEX on, an id or a name is looked up in the queues that its user may read or write:
 
 - A qualified id always selects one queue.
 - Otherwise the task with exactly that id is preferred, since programs hold the ids that Submit has returned.
@@ -30,9 +30,9 @@ Runs and children are tasks too. As a user sees it:
 from functools import partial
 
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common import levels
 from kvstore.common.task_rules import qualified
 from kvstore.common.transactions import all_ops, signals_in, txn_of
-from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSubmitRequest
 from kvstore.state.tasks.admission.lookup import MATCHES_MAX, Matches, QueueAccess, exact_match, single_match
@@ -81,7 +81,7 @@ def id_to_change(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_
 
 def id_to_read(store: MvccStore, who: Identity, id_: str, must_be_unique: bool = False) -> str:
     """Like `id_to_change`, for a query."""
-    if store.feature_level < schema.LEVEL_TASK_INDEX:
+    if store.feature_level < levels.TASK_INDEX:
         return id_
     if (refused := store.auth.refuse_stale(who)) is not None:
         raise refused.fresh()

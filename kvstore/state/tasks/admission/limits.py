@@ -2,7 +2,7 @@
 
 The member that receives a request checks the limits, and apply checks them again, since many requests may be in flight.
 
-With only a shared limit, one team could lock out the others. So from LEVEL_TASK_INDEX on, the limit may be exceeded by
+With only a shared limit, one team could lock out the others. So from levels.TASK_INDEX on, the limit may be exceeded by
 a team that uses only a small share of it. For queues and schedules, a team is a prefix with a quota. For workers, a
 team is a user.
 """

@@ -70,7 +70,7 @@ def exact_match(access: QueueAccess, name: str, queue_by_name: Callable[[str], s
 def single_match(noun: str, name: str, matches: Matches) -> str:
     """Return the stored name of the only match. Raises KvError if there are several."""
     if not matches:
-        return name  # the request then fails as denied or not found, as older workers expect
+        return name  # the request then fails as denied or not found, as it would without the lookup
     queues = list(matches)
     if len(queues) > 1:
         choices = ", ".join([f"{qualified(queue, name)} (queue {queue})" for queue in queues[:MATCHES_MAX]])

@@ -7,7 +7,7 @@ Each `refuse_<action>(table, who, ...)` returns the error that forbids the user 
 allowed. So `a or b` checks both rules.
 
 Old log entries must be replayed by the rules of their time. The two `_basic` functions hold the rules from before
-LEVEL_ISOLATION. Today's rules build on them, and also close the indirect ways to affect another user's queue: joining
+levels.ISOLATION. Today's rules build on them, and also close the indirect ways to affect another user's queue: joining
 its task groups, naming it for a failure handler, or taking over its workers.
 """
 
@@ -113,7 +113,7 @@ def refuse_taking_tasks_basic(table: AuthTable, who: Identity, queues: Iterable[
     return None
 
 
-# -- the rules that LEVEL_ISOLATION adds -------------------------------------------------------------
+# -- the rules that levels.ISOLATION adds -------------------------------------------------------------
 
 
 def refuse_command(

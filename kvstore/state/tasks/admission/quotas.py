@@ -12,10 +12,10 @@ from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.pb.tasks_pb2 import Task, TaskSchedule
 from kvstore.state.prefix_quotas import Limit, backlog_limit, refusal
-from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import queues_of
+from kvstore.state.tasks.upgrade import level7_quotas
 
 
 def backlog_bytes(ledger: Ledger, quota: PrefixQuota) -> int:

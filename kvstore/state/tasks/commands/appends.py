@@ -13,10 +13,10 @@ but that this member could not build the txn's response.
 from typing import Final
 
 from kvstore import errors
+from kvstore.common import levels
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_RUN_STATUS, LEVEL_TASK_INDEX
 from kvstore.pb.tasks_pb2 import (
     Checkpoint,
     Delivery,
@@ -110,7 +110,7 @@ def append(
     entry = checkpoint.entry
     if entry.kind == JournalEntry.CONTINUED:
         journal.is_cancelled = False  # the run starts afresh, so it can be asked to stop again
-    if lifecycle.level >= LEVEL_RUN_STATUS:
+    if lifecycle.level >= levels.RUN_STATUS:
         journal.received_signals = checkpoint.received_signals
         if checkpoint.is_status:
             journal.status = journal.last + 1  # the number that this entry is about to get
@@ -148,7 +148,7 @@ def _adopt_children(lifecycle: Lifecycle, request: TaskCompleteRequest, journal:
         raise TOO_DEEP.fresh()
 
     entry = request.checkpoint.entry
-    worker_accepts_qualified_id = lifecycle.level >= LEVEL_TASK_INDEX and request.checkpoint.reads_child_id
+    worker_accepts_qualified_id = lifecycle.level >= levels.TASK_INDEX and request.checkpoint.reads_child_id
     for task in request.tasks:
         if lifecycle.has_task(task.id) or lifecycle.unique_key_owner(task):
             raise CHILD_EXISTS.fresh()

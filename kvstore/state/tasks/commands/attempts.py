@@ -12,9 +12,9 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.auth.table import Identity
+from kvstore.common import levels
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_ISOLATION, LEVEL_RUN_STATUS
 from kvstore.pb.tasks_pb2 import (
     DONE,
     Delivery,
@@ -105,7 +105,7 @@ def _rest_of_batch(lifecycle: Lifecycle, request: TaskCompleteRequest, queue: st
 def finish(lifecycle: Lifecycle, request: TaskCompleteRequest, now: int) -> int:
     """The last step of a completion: mark the task as done. Returns how many signals a workflow run leaves unread."""
     unread = 0
-    if request.HasField("received_signals") and lifecycle.level >= LEVEL_RUN_STATUS:
+    if request.HasField("received_signals") and lifecycle.level >= levels.RUN_STATUS:
         journal = lifecycle.journals.head(request.id)
         if journal is not None:
             unread = max(journal.signals - request.received_signals, 0)
@@ -130,7 +130,7 @@ def acknowledge(
             deliveries[ack.token] = attempt
 
     if group.auth.table.enabled:
-        check_access = refuse_taking_tasks if lifecycle.level >= LEVEL_ISOLATION else refuse_taking_tasks_basic
+        check_access = refuse_taking_tasks if lifecycle.level >= levels.ISOLATION else refuse_taking_tasks_basic
         queues = [delivery.queue for delivery in deliveries.values()]
         refused = check_access(group.auth.table, who, queues, ledger)
         if refused is not None:

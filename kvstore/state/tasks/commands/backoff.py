@@ -4,8 +4,8 @@ For example, a task with two retries is dead-lettered when its third attempt fai
 most that were lost with their worker, are not counted.
 """
 
+from kvstore.common import levels
 from kvstore.common.task_rules import backoff_ms
-from kvstore.mvcc.schema import LEVEL_WRITES
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, FAILED, Delivery, TaskState
 from kvstore.state.tasks.ledger.deliveries import allowed_retries
 from kvstore.state.tasks.lifecycle import Lifecycle
@@ -42,7 +42,7 @@ def retry_or_finish(
 def set_error(lifecycle: Lifecycle, delivery: Delivery, error: str) -> None:
     """Note the error of a task that will run again."""
     delivery.task.error = error
-    if lifecycle.level >= LEVEL_WRITES:  # from this level on, error texts count towards the quota
+    if lifecycle.level >= levels.WRITES:  # from this level on, error texts count towards the quota
         size = len(error.encode())
         lifecycle.ledger.totals.bytes += size - delivery.error_bytes
         if delivery.listing:  # only indexed tasks count towards the usage of their queue

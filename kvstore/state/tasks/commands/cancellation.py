@@ -5,7 +5,6 @@ group has neither while it waits for the group's other tasks.
 """
 
 from kvstore.common import levels
-from kvstore.mvcc.schema import LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
     FAILED,
@@ -31,7 +30,7 @@ from kvstore.state.tasks.transitions.unique_keys import count_stopping, release_
 
 def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
     """Cancel a task, or with `dismiss` delete a finished one. Returns the state to report. Raises KvError."""
-    if request.dismiss and lifecycle.level >= LEVEL_TRANSACTIONS:
+    if request.dismiss and lifecycle.level >= levels.TRANSACTIONS:
         return dismiss(lifecycle, request, now)
 
     delete_successor(lifecycle, request.id, now)  # it has the same id, so it is cancelled too
@@ -109,7 +108,7 @@ def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "T
     # The task finishes when its worker reports, or when its predecessor with the same ordering key has finished.
     delivery.task.is_cancelled = True
     lifecycle.ledger.write(delivery)
-    if lifecycle.level >= LEVEL_TRANSACTIONS:
+    if lifecycle.level >= levels.TRANSACTIONS:
         _free_unique_key(lifecycle, delivery, now)
     if delivery.is_behind:
         return CANCELLED

@@ -1,9 +1,6 @@
 """Applies the commands that configure a queue, and those that set or delete a schedule."""
 
-from typing import Final
-
 from kvstore.common import levels
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import (
     TaskDeleteScheduleRequest,
     TaskSchedule,
@@ -13,10 +10,6 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.tasks.commands.key_limits import set_key_limit
 from kvstore.state.tasks.lifecycle import Lifecycle
-
-# Old log entries are replayed by the rules of their feature level.
-_LEVEL_CONDITIONS: Final = LEVEL_TRANSACTIONS  # from here on, a request's `owner` and `if_timer` are checked
-_LEVEL_DESCRIBES_REPLACEMENT: Final = LEVEL_TASK_INDEX
 
 
 def set_queue(lifecycle: Lifecycle, request: TaskSetQueueRequest, now: int) -> None:
@@ -39,15 +32,15 @@ def set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes
     the request conditional: a schedule's timer number changes with every write, and so serves as its version.
     """
     schedule = request.schedule
-    if request.if_timer and lifecycle.level >= _LEVEL_CONDITIONS:
+    if request.if_timer and lifecycle.level >= levels.TRANSACTIONS:
         lifecycle.schedules.check_unchanged(schedule.name, request.if_timer)
-    if request.owner and lifecycle.level >= _LEVEL_CONDITIONS:
+    if request.owner:
         _claim_for_owner(lifecycle, schedule, request.owner)
 
     response = TaskSetScheduleResponse()
     # Only a request without conditions can replace a schedule by accident, so it is told what it has changed.
     is_unconditional = not request.owner and not request.if_timer
-    if lifecycle.level >= _LEVEL_DESCRIBES_REPLACEMENT and is_unconditional:
+    if lifecycle.level >= levels.TASK_INDEX and is_unconditional:
         response = _describe_replacement(lifecycle.schedules.get(schedule.name), schedule)
 
     # A store without tasks and schedules has no old ones to add to the task index. Note that while it is still empty.
@@ -74,6 +67,6 @@ def _describe_replacement(old: TaskSchedule | None, new: TaskSchedule) -> TaskSe
 
 
 def delete_schedule(lifecycle: Lifecycle, request: TaskDeleteScheduleRequest) -> None:
-    if request.owner and lifecycle.level >= _LEVEL_CONDITIONS:
+    if request.owner:
         lifecycle.schedules.get_own(request.name, request.owner)  # raises unless the app owns the schedule
     lifecycle.schedules.delete(request.name)

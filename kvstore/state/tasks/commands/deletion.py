@@ -7,9 +7,9 @@ is deleted whole, because its id is free anyway. A task that was replaced by deb
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.common.task_rules import is_generated_at
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Task, TaskCancelRequest, TaskEnd, TasksPrune, TaskState
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import keep_ms
@@ -70,7 +70,7 @@ def _dismissible_outcome(lifecycle: Lifecycle, request: TaskCancelRequest) -> Ta
     if not lifecycle.has_task(request.id):
         raise NO_TASK.fresh()
 
-    has_expected_state = lifecycle.level >= LEVEL_TASK_INDEX and request.if_state != TaskState.UNKNOWN
+    has_expected_state = lifecycle.level >= levels.TASK_INDEX and request.if_state != TaskState.UNKNOWN
     if has_expected_state:
         if outcome is None:
             raise _refusal("it has not finished; cancel it first")
@@ -95,7 +95,7 @@ def _keep_as_cancelled(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) -> No
 
 def _delete(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, now: int) -> None:
     """Delete a finished task, together with the timer that would have deleted it later."""
-    if lifecycle.level >= LEVEL_TASK_INDEX:
+    if lifecycle.level >= levels.TASK_INDEX:
         expiry = outcome.time + keep_ms(task, outcome.state) * MILLISECOND
         lifecycle.rows.drop(timer_row(expiry, outcome.timer))
     lifecycle.delete(task, outcome, now)

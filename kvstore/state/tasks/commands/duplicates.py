@@ -10,8 +10,8 @@ final task in `then`, and the final task has their count in `waits_for`.
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
 from kvstore.state.tasks.commands.receipts import has_receipt, receipt_name
 from kvstore.state.tasks.lifecycle import Lifecycle, first_by_unique_key, unknown_tasks
@@ -24,7 +24,7 @@ REPLACED_MAX: Final = 16  # maximum number of large cancelled tasks that one req
 
 def new_tasks(lifecycle: Lifecycle, request: TaskSubmitRequest) -> Sequence[Task]:
     """Return the tasks that the request adds. There are none if it is a retry of a request that was applied."""
-    if lifecycle.level < LEVEL_DELIVERY:
+    if lifecycle.level < levels.DELIVERY:
         # At these feature levels, the whole request counts as a retry if its first task exists.
         if request.tasks and lifecycle.has_task(request.tasks[0].id):
             return []
@@ -43,7 +43,7 @@ def new_tasks(lifecycle: Lifecycle, request: TaskSubmitRequest) -> Sequence[Task
 
 def without_existing_groups(lifecycle: Lifecycle, submitted: Sequence[Task]) -> Sequence[Task]:
     """Drop the tasks of groups that already exist, so that they are not counted towards those groups' completion."""
-    if lifecycle.level < LEVEL_DELIVERY:
+    if lifecycle.level < levels.DELIVERY:
         return submitted
     existing_groups = {task.id for task in submitted if task.waits_for and lifecycle.has_task(task.id)}
     if not existing_groups:
@@ -53,7 +53,7 @@ def without_existing_groups(lifecycle: Lifecycle, submitted: Sequence[Task]) -> 
 
 def duplicate_positions(lifecycle: Lifecycle, submitted: Sequence[Task], new: Sequence[Task]) -> list[int]:
     """Return the positions in `submitted` of the tasks that will not be created. `new` holds the tasks with new ids."""
-    if lifecycle.level < LEVEL_TRANSACTIONS:
+    if lifecycle.level < levels.TRANSACTIONS:
         return []  # these feature levels report no duplicates
     created = {task.id for task in new if not lifecycle.unique_key_owner(task)}
     return [position for position, task in enumerate(submitted) if task.id not in created]
@@ -64,7 +64,7 @@ def deduplicated_ids(lifecycle: Lifecycle, submitted: Sequence[Task]) -> list[st
 
     A task that is stored reports its own id. Any other reports that of the request's first task with its unique key.
     """
-    first_ids = first_by_unique_key(submitted) if lifecycle.level >= LEVEL_DELIVERY else {}
+    first_ids = first_by_unique_key(submitted) if lifecycle.level >= levels.DELIVERY else {}
     ids = []
     for task in submitted:
         if lifecycle.has_task(task.id):

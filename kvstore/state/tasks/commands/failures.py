@@ -14,7 +14,6 @@ from typing import Final
 from kvstore.common import levels
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, backoff_ms
-from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_RUN_STATUS
 from kvstore.pb.tasks_pb2 import (
     DELAYED,
     FAILED,
@@ -55,7 +54,7 @@ def end_incomplete_attempt(
     """Fail, cancel, suspend or release a task, as its worker requests. Returns the task's new state."""
     error = request.error[:ERROR_LENGTH_MAX]
     delay_ms: int | None = None  # None leaves the default: the backoff after a failure, and no delay after a release
-    if lifecycle.level >= LEVEL_DELIVERY and request.HasField("delay_ms"):
+    if lifecycle.level >= levels.DELIVERY and request.HasField("delay_ms"):
         delay_ms = min(request.delay_ms, DURATION_MS_MAX)
 
     # Only a workflow run, which is a task with a journal, can cancel or suspend itself.
@@ -166,7 +165,7 @@ def _offer_to_others(lifecycle: Lifecycle, delivery: Delivery, error: str, now: 
 def _record_read_position(lifecycle: Lifecycle, id_: str, journal: JournalHead, suspension: Suspension) -> None:
     """Store the number of the last journal entry that the run has seen, and how many signals it has received."""
     has_read_further = journal.seen < suspension.seen <= journal.last
-    if lifecycle.level >= LEVEL_RUN_STATUS and has_read_further:
+    if lifecycle.level >= levels.RUN_STATUS and has_read_further:
         journal.seen = suspension.seen
         journal.received_signals = suspension.received_signals
         lifecycle.journals.write(id_, journal)

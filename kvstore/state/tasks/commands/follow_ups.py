@@ -3,8 +3,8 @@
 They are checked before the request's txn writes anything, and created after it.
 """
 
+from kvstore.common import levels
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import TaskCompleteRequest
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.admission.ids import qualify_taken_ids
@@ -28,11 +28,11 @@ def create_follow_ups(lifecycle: Lifecycle, request: TaskCompleteRequest, now: i
 
     new = unknown_tasks(lifecycle.is_duplicate, follow_ups)
     skipped = duplicate_positions(lifecycle, follow_ups, new)
-    if lifecycle.level >= LEVEL_TRANSACTIONS:
+    if lifecycle.level >= levels.TRANSACTIONS:
         lifecycle.create_all(new, now)
     else:  # old log entries may also create a task that shares its unique key with an earlier one of the request
         lifecycle.create_all(follow_ups, now)
-    if request.stores_ids and lifecycle.level >= LEVEL_TASK_INDEX:
+    if request.stores_ids and lifecycle.level >= levels.TASK_INDEX:
         # The attempt may have stored the ids of skipped tasks, so make them lead to the existing tasks.
         redirects.add(lifecycle, [follow_ups[position] for position in skipped], now)
     return skipped

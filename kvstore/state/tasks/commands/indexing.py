@@ -1,8 +1,8 @@
 """Brings the tasks of an upgraded cluster up to its feature level, in bounded steps that the leader proposes.
 
     phase      for                    scans                    cursor in the ledger's totals
-    indexing   LEVEL_TASK_INDEX       TASKS, then SCHEDULES    `indexed_until`
-    counting   LEVEL_FINISHED_LIMIT   REDIRECTS, then ENDS     `counted_until`
+    indexing   levels.TASK_INDEX       TASKS, then SCHEDULES    `indexed_until`
+    counting   levels.FINISHED_LIMIT   REDIRECTS, then ENDS     `counted_until`
 
 Indexing adds to the index of tasks and to the usage of queues. Counting sums up the bytes of finished tasks, and of
 redirects, which lead from the id of a skipped duplicate to the existing task.
@@ -14,8 +14,8 @@ table of each phase sorts before the second, so the cursor also tells which tabl
 from collections.abc import Iterator
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.mvcc import schema
-from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_TASK_INDEX
 from kvstore.pb.tasks_pb2 import LedgerTotals, TaskSchedule, TasksIndex
 from kvstore.state.tasks.commands.old_tasks import index_old_task
 from kvstore.state.tasks.lifecycle import Lifecycle
@@ -31,7 +31,7 @@ STEP_BYTES_MAX: Final = 8 << 20
 
 def has_index(totals: LedgerTotals, level: int) -> bool:
     """Whether all tasks are in the index."""
-    if level < LEVEL_TASK_INDEX:
+    if level < levels.TASK_INDEX:
         return False
     has_tasks = totals.bytes > 0
     return totals.is_indexed or not has_tasks
@@ -41,17 +41,17 @@ def needs_step(totals: LedgerTotals, level: int) -> bool:
     has_tasks = totals.bytes > 0
     if not has_tasks:
         return False
-    if level >= LEVEL_FINISHED_LIMIT:
+    if level >= levels.FINISHED_LIMIT:
         return totals.counted_until != finished.ALL_COUNTED
-    return level >= LEVEL_TASK_INDEX and not totals.is_indexed
+    return level >= levels.TASK_INDEX and not totals.is_indexed
 
 
 def index_more(lifecycle: Lifecycle, _: TasksIndex, now: int) -> None:
     """Run the next step of the first phase that is incomplete."""
     totals = lifecycle.ledger.totals
-    if lifecycle.level >= LEVEL_TASK_INDEX and not totals.is_indexed:
+    if lifecycle.level >= levels.TASK_INDEX and not totals.is_indexed:
         _indexing_step(lifecycle, now)
-    elif lifecycle.level >= LEVEL_FINISHED_LIMIT and totals.counted_until != finished.ALL_COUNTED:
+    elif lifecycle.level >= levels.FINISHED_LIMIT and totals.counted_until != finished.ALL_COUNTED:
         _counting_step(lifecycle)
 
 

@@ -1,4 +1,4 @@
-"""Adds a task from before LEVEL_TASK_INDEX to the index by which tasks are listed, and to its queue's usage.
+"""Adds a task from before levels.TASK_INDEX to the index by which tasks are listed, and to its queue's usage.
 
 The task gets what a newer task has from the start: a time of submission, and a *listing*, which locates its rows in
 the index. The listing is kept in the task's outcome if it has finished, and otherwise in its Delivery.

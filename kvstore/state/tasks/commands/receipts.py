@@ -1,4 +1,4 @@
-"""Receipts keep the txn of a submission from running twice. From LEVEL_DELIVERY on.
+"""Receipts keep the txn of a submission from running twice. From levels.DELIVERY on.
 
 A retried submission is normally recognised because all its task ids exist. But a task with a short retention may
 already be deleted by then. So a request that has such a task leaves a row, which a timer deletes later:
@@ -9,8 +9,8 @@ already be deleted by then. So a request that has such a task leaves a row, whic
 from hashlib import blake2b
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.common.transactions import txn_of
-from kvstore.mvcc.schema import LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import TaskSubmitRequest
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.timer_rows import MILLISECOND, RECEIPT
@@ -24,7 +24,7 @@ def receipt_name(lifecycle: Lifecycle, request: TaskSubmitRequest) -> str | None
     """Return the name under which to record that the request's txn has run, or None if no record is needed."""
     if len(request.tasks) < 2 or txn_of(request) is None:
         return None
-    if lifecycle.level >= LEVEL_TRANSACTIONS and request.skip_duplicates:
+    if lifecycle.level >= levels.TRANSACTIONS and request.skip_duplicates:
         return None
     has_short_retention = any(0 < task.keep_ms < RECEIPT_MS for task in request.tasks)
     if not has_short_retention:

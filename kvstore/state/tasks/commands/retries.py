@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.schema import LEVEL_RUN_STATUS
 from kvstore.pb.tasks_pb2 import (
     DONE,
     JournalEntry,
@@ -41,7 +41,7 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
     journal_head = lifecycle.journals.head(id_) if task.is_workflow else None
 
     # `from_entry` is the number of the journal entry from which a workflow runs again, or 0 for an ordinary retry.
-    is_rerun = request.from_entry != 0 and lifecycle.level >= LEVEL_RUN_STATUS
+    is_rerun = request.from_entry != 0 and lifecycle.level >= levels.RUN_STATUS
     if is_rerun:
         _check_rerun(lifecycle, task, outcome, journal_head, request.from_entry)
     if outcome is None:

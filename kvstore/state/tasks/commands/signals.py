@@ -3,13 +3,12 @@
 from collections.abc import Sequence
 
 from kvstore.auth.table import Identity
+from kvstore.common import levels
 from kvstore.common.transactions import TASKS_MAX, AnyOp, signals_in
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
-from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.admission.ids import id_to_change
 from kvstore.state.tasks.admission.permissions import refuse_writing_queue
 from kvstore.state.tasks.admission.quotas import admit_tasks
@@ -18,6 +17,7 @@ from kvstore.state.tasks.reads import has_finished, is_dead_letter, no_journal, 
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.state.tasks.transitions.runs import append_and_wake
 from kvstore.state.tasks.transitions.successors import signalled_journal
+from kvstore.state.tasks.upgrade import level7_quotas
 
 
 def prepare(
@@ -31,7 +31,7 @@ def prepare(
     signals = signals_in(ops)
     if not signals:
         return
-    if lifecycle.level >= LEVEL_TASK_INDEX:
+    if lifecycle.level >= levels.TASK_INDEX:
         _resolve_ids(lifecycle, group, signals, submitted)
     if len(signals) > TASKS_MAX:  # waking a run costs about as much as creating a task
         raise KvError(Code.INVALID_ARGUMENT, f"kvstore: a transaction can send at most {TASKS_MAX} signals")

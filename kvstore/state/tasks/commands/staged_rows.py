@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
-from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT
+from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import StagedGroup, Task, TaskSubmitRequest
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle
@@ -51,7 +51,7 @@ def store_part(lifecycle: Lifecycle, group_key: str, staged: StagedGroup, part: 
     _count_usage(lifecycle, staged, part, sign=1)
     lifecycle.ledger.totals.bytes += len(encoded) + TASK_BYTES * len(part)
     staged.stored += len(part)
-    if lifecycle.level >= LEVEL_FINISHED_LIMIT:
+    if lifecycle.level >= levels.FINISHED_LIMIT:
         staged.stored_bytes += sum([task.ByteSize() + TASK_BYTES for task in part])
         _reserve_failure_space(lifecycle, staged, sum(map(failure_bytes, part)))
 

@@ -1,4 +1,4 @@
-"""Groups that are too large for one request. Either all their tasks are created or none. From LEVEL_DELIVERY on.
+"""Groups that are too large for one request. Either all their tasks are created or none. From levels.DELIVERY on.
 
 The parts are stored where no worker or reader sees them, and the arrival of the last one commits the group. Its tasks
 are then created one part at a time, so that no entry takes long. The submitter requests these steps, and a timer takes
@@ -17,9 +17,9 @@ task has been deleted.
 from hashlib import blake2b
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import StagedGroup, Task, TaskSubmitRequest, TaskSubmitResponse
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.admission.quotas import admit_tasks
@@ -62,7 +62,7 @@ def submit_part(
 
 
 def _new_group(lifecycle: Lifecycle, final_task: Task) -> StagedGroup:
-    counts_towards_usage = lifecycle.level >= LEVEL_TASK_INDEX
+    counts_towards_usage = lifecycle.level >= levels.TASK_INDEX
     return StagedGroup(size=final_task.waits_for + 1, queue=final_task.queue, is_counted=counts_towards_usage)
 
 
@@ -98,7 +98,7 @@ def _advance(
     response = TaskSubmitResponse(repeated=is_repeated, group=staged.id)
     if has_processed_part:
         response.pending = staged.size - staged.taken
-    if staged.is_discarded and lifecycle.level >= LEVEL_TRANSACTIONS:
+    if staged.is_discarded and lifecycle.level >= levels.TRANSACTIONS:
         # The group was submitted before, or has been deleted. Either way, none of these tasks is created.
         response.duplicates.extend(range(len(request.tasks)))
     return response.SerializeToString()

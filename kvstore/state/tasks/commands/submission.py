@@ -15,10 +15,8 @@ from kvstore.common import levels
 from kvstore.common.transactions import txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest, TaskSubmitResponse
 from kvstore.state.draining import advanced_subscription
-from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.admission.ids import qualify_taken_ids
 from kvstore.state.tasks.commands.duplicates import (
     check_new_groups,
@@ -33,13 +31,15 @@ from kvstore.state.tasks.commands.staging import PART_LOST, submit_part
 from kvstore.state.tasks.commands.txns import conclude_txn, run_txn, txn_field
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import queues_of
+from kvstore.state.tasks.upgrade import level7_quotas
+from kvstore.state.tasks.upgrade.submissions import create_each
 
 
 async def submit(
     lifecycle: Lifecycle, write_group: WriteGroup, request: TaskSubmitRequest, needs_response: bool, user: str
 ) -> bytes | KvError:
     """Create the request's tasks together with its txn. Returns the encoded response. Raises KvError."""
-    if lifecycle.level >= LEVEL_DELIVERY and request.HasField("part"):
+    if lifecycle.level >= levels.DELIVERY and request.HasField("part"):
         part_response = _submit_group_part(lifecycle, write_group, request, user)
         if part_response is not None:
             return part_response
@@ -49,7 +49,7 @@ async def submit(
     check_replaced(lifecycle, request.tasks)  # limits how many large cancelled tasks the new ones replace
     new = new_tasks(lifecycle, request)
     response = TaskSubmitResponse(duplicates=duplicate_positions(lifecycle, request.tasks, new))
-    skips_duplicates = lifecycle.level >= LEVEL_TRANSACTIONS and request.skip_duplicates
+    skips_duplicates = lifecycle.level >= levels.TRANSACTIONS and request.skip_duplicates
     if not skips_duplicates:
         if request.tasks and not new:
             response.ids.extend(deduplicated_ids(lifecycle, request.tasks))
@@ -74,7 +74,7 @@ async def submit(
         ids = _create(lifecycle, request.tasks, new, write_group.entry_time)
         response.ids.extend(ids)
     encoded_response = conclude_txn(lifecycle, write_group, request, outcome, response)  # also sends the txn's signals
-    if succeeded and lifecycle.level >= LEVEL_DELIVERY:
+    if succeeded and lifecycle.level >= levels.DELIVERY:
         store_receipt(lifecycle, request, write_group.entry_time)  # by which a retry is recognised
     return encoded_response
 
@@ -84,7 +84,7 @@ def _submit_group_part(
 ) -> bytes | KvError | None:
     """Stage a part of a task group that is too large for one request. Returns None if the group is not staged.
 
-    A group that was begun below LEVEL_DELIVERY is not staged: each of its parts is an ordinary submission.
+    A group that was begun below levels.DELIVERY is not staged: each of its parts is an ordinary submission.
     """
     response = submit_part(lifecycle, write_group, request, user)
     if response is None:
@@ -99,7 +99,7 @@ def _tasks_to_admit(
 ) -> list[Task]:
     """Return the tasks for which the quotas of their queues must have room.
 
-    A subscriber that submits tasks as it drains its backlog is exempt. Only at LEVEL_TASK_INDEX (7) may it be throttled
+    A subscriber that submits tasks as it drains its backlog is exempt. Only at feature level 7 may it be throttled
     instead, in which case this function raises KvError.
     """
     if write_group.quotas is None:
@@ -127,8 +127,8 @@ def _create(lifecycle: Lifecycle, submitted: Sequence[Task], new: Sequence[Task]
     A task that is skipped for its unique key gets the id of the task that stands in for it. For example, if the tasks
     `a` and `b` of one request share a unique key, only `a` is created, and the result is ["a", "a"].
     """
-    if lifecycle.level < LEVEL_TRANSACTIONS:
-        return _create_at_old_level(lifecycle, submitted, now)
+    if lifecycle.level < levels.TRANSACTIONS:
+        return create_each(lifecycle, submitted, without_existing_groups(lifecycle, submitted), now)
     created_ids = lifecycle.create_all(new, now)
     if len(new) == len(submitted):
         return created_ids
@@ -136,13 +136,3 @@ def _create(lifecycle: Lifecycle, submitted: Sequence[Task], new: Sequence[Task]
     # key.
     stand_ins = {task.id: id_ for task, id_ in zip(new, created_ids, strict=True)}
     return [stand_ins.get(id_, id_) for id_ in deduplicated_ids(lifecycle, submitted)]
-
-
-def _create_at_old_level(lifecycle: Lifecycle, submitted: Sequence[Task], now: int) -> list[str]:
-    """The old rule: try to create each task, even if an earlier task of the request has the same unique key."""
-    tasks = without_existing_groups(lifecycle, submitted)
-    created_ids = lifecycle.create_all(tasks, now)
-    if len(tasks) == len(submitted):
-        return created_ids
-    stand_ins = {task.id: id_ for task, id_ in zip(tasks, created_ids, strict=True)}
-    return [stand_ins.get(task.id, task.id) for task in submitted]

@@ -6,8 +6,8 @@ deadline        all attempts together have taken too long, so the task is dead-l
 group failure   a member of a group has failed, so the group's final task is dead-lettered
 """
 
+from kvstore.common import levels
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb.tasks_pb2 import FAILED
 from kvstore.state.tasks.commands.backoff import retry_or_finish
 from kvstore.state.tasks.ledger.deliveries import has_started, is_overdue, is_running, run_timeout_ms
@@ -63,7 +63,7 @@ def _deadline_error(lifecycle: Lifecycle, id_: str, last_error: str) -> str:
     error = f"the task was not done within its deadline of {seconds:g} s"
     if last_error:
         error = last_error.removesuffix("\n") + "\n" + error
-    if lifecycle.level < LEVEL_TASK_INDEX:  # replaying an old log entry must store the same text as it did then
+    if lifecycle.level < levels.TASK_INDEX:  # replaying an old log entry must store the same text as it did then
         return error[-ERROR_LENGTH_MAX:]
     return shorten(error, ERROR_LENGTH_MAX)
 

@@ -4,7 +4,7 @@ Apply has no clock. The leader finds the timers that are due and proposes them (
 command, TasksDue, lists four things:
 
     timers   the timers that are due
-    early    timers that delete finished tasks, fired early because space is short
+    early    timers that delete finished tasks, fired early because space was short; only in old logs
     tokens   the attempts whose run timeouts have expired
     queues   the queues that a limit no longer blocks
 
@@ -13,16 +13,14 @@ by the id of a task or the name of whatever else the timer is for. A task stores
 outdated timer is recognised when it fires.
 """
 
-from collections.abc import Sequence
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_ISOLATION, LEVEL_TASK_INDEX
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.tasks_pb2 import FAILED, TasksDue
 from kvstore.state import cluster_time
 from kvstore.state.tasks import redirects, timer_rows
-from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.admission.permissions import is_job_queue
 from kvstore.state.tasks.commands import key_limits, staging, timeouts
@@ -30,26 +28,24 @@ from kvstore.state.tasks.commands.clearing import continue_clearing
 from kvstore.state.tasks.commands.receipts import delete_receipt
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import (
-    has_finished,
     is_needed_by_group,
-    is_unsuccessful,
     read_end,
-    read_options,
     read_task,
     read_unsuccessful_end,
 )
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables import schedules
-from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.journals import has_successor
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_number, timer_time
 from kvstore.state.tasks.transitions.outcomes import rewrite_outcome
 from kvstore.state.tasks.transitions.removal import begin_deleting_journal, delete_journal_batch
+from kvstore.state.tasks.upgrade import level7_quotas
+from kvstore.state.tasks.upgrade.early_expiry import early_timers
 from kvstore.state.txn.txn import AppliedResult
 
 KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
 # Maximum bytes of payloads and results to read and write while firing the timers of one request. The remaining timers
-# wait until the leader proposes them again. The limit applies from LEVEL_ISOLATION on.
+# wait until the leader proposes them again. The limit applies from levels.ISOLATION on.
 DUE_BYTES_MAX: Final = 16 << 20
 _KIND_BYTES: Final = 1
 
@@ -58,19 +54,18 @@ def fire(lifecycle: Lifecycle, write_group: WriteGroup, due: TasksDue) -> None:
     """Fire the timers that the leader has found due. Each is checked again, since the state may have changed."""
     now = write_group.entry_time
     work_limit = lifecycle.rows.work_bytes + DUE_BYTES_MAX  # `work_bytes` grows with each large read or write
-    limits_work = lifecycle.level >= LEVEL_ISOLATION
+    limits_work = lifecycle.level >= levels.ISOLATION
     for row in due.timers:
         if limits_work and lifecycle.rows.work_bytes >= work_limit:
             break
         value = lifecycle.rows.get(row)
         if value is None or timer_time(row) > now:
             continue
-        lifecycle.rows.drop(row)
         _fire_timer(lifecycle, write_group, row, value, due)
 
-    expires_early = LEVEL_DELIVERY <= lifecycle.level < LEVEL_TASK_INDEX  # later levels have a command for pruning
-    if expires_early:
-        _expire_early(lifecycle, due.early, work_limit, now)
+    if levels.DELIVERY <= lifecycle.level < levels.TASK_INDEX:
+        for row, value in early_timers(lifecycle.rows, due.early, work_limit):
+            _fire_timer(lifecycle, write_group, row, value, due)
     for token in due.tokens:  # run timeouts have no rows, so the leader names the attempts
         timeouts.enforce_run_timeout(lifecycle, token, now)
     for queue in due.queues:
@@ -79,6 +74,7 @@ def fire(lifecycle: Lifecycle, write_group: WriteGroup, due: TasksDue) -> None:
 
 
 def _fire_timer(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, value: bytes, due: TasksDue) -> None:  # noqa: PLR0912
+    lifecycle.rows.drop(row)
     now = write_group.entry_time
     kind = value[:_KIND_BYTES]
     name = _name_in(value)
@@ -137,30 +133,6 @@ def _replace_by_successor(lifecycle: Lifecycle, id_: str, now: int) -> None:
         lifecycle.delete(read_task(lifecycle.rows, id_), outcome, now)
 
 
-def _expire_early(lifecycle: Lifecycle, timers: Sequence[bytes], work_limit: int, now: int) -> None:
-    """Delete finished tasks before their retention ends, to free space. Only levels below LEVEL_TASK_INDEX do this."""
-    for row in timers:
-        if lifecycle.rows.work_bytes >= work_limit:
-            break
-        value = lifecycle.rows.get(row)
-        if value is not None and may_expire_early(lifecycle.rows, value):
-            lifecycle.rows.drop(row)
-            _delete_finished(lifecycle, _name_in(value), timer_number(row), now)
-
-
-def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
-    """Whether this timer deletes a successful task that uses the default retention and that no group still needs."""
-    if not timer_value.startswith(timer_rows.DELETE):
-        return False
-    id_ = _name_in(timer_value)
-    if not has_finished(rows, id_) or is_unsuccessful(rows, id_):
-        return False
-    task = read_options(rows, id_)
-    if task.keep_ms or is_subscription(task.queue):
-        return False
-    return not is_needed_by_group(rows, task)
-
-
 def deletes_dead_letter(rows: TaskRows, timer_key: bytes, timer_value: bytes) -> bool:
     """Whether this timer ends the retention of a dead-lettered task."""
     if not timer_value.startswith(timer_rows.DELETE):
@@ -181,12 +153,12 @@ def _run_schedule(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, nam
     if run is None:
         return
     schedule, task = run
-    qualifies_ids = lifecycle.level >= LEVEL_ISOLATION  # a task of another queue may have taken the id
+    qualifies_ids = lifecycle.level >= levels.ISOLATION  # a task of another queue may have taken the id
     if qualifies_ids:
         task.id = id_in_queue(lifecycle.rows, task.queue, task.id)
 
     # A lagging member may propose the last run again. That run has had its task, even if it is deleted by now.
-    is_repeat = lifecycle.level >= LEVEL_ISOLATION and task.id == schedule.last_id
+    is_repeat = lifecycle.level >= levels.ISOLATION and task.id == schedule.last_id
     if _lacks_space(lifecycle, write_group, task.queue, due):
         is_skipped = True
     elif is_repeat:
@@ -201,7 +173,7 @@ def _run_schedule(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, nam
 def _lacks_space(lifecycle: Lifecycle, write_group: WriteGroup, queue: str, due: TasksDue) -> bool:
     """Whether a scheduled run must be skipped, because the store or its queue is full."""
     is_full = due.is_full or level7_quotas.is_throttled(lifecycle, write_group, queue)
-    may_skip = lifecycle.level >= LEVEL_DELIVERY and not is_job_queue(queue)  # a full store still runs backups
+    may_skip = lifecycle.level >= levels.DELIVERY and not is_job_queue(queue)  # a full store still runs backups
     return is_full and may_skip
 
 

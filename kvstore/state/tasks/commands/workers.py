@@ -12,7 +12,6 @@ from kvstore import errors
 from kvstore.auth.table import Identity
 from kvstore.common import levels
 from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import TaskBeat, TasksStart, TaskWorkRequest
 from kvstore.state.tasks.commands.losses import end_lost_attempt
 from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
@@ -34,7 +33,7 @@ def _heartbeat(lifecycle: Lifecycle, request: TaskWorkRequest, now: int) -> None
     _store_progress(lifecycle, request.beats)
     for token in request.starting:
         record_start(lifecycle.ledger, token, now)
-    if lifecycle.level >= LEVEL_TRANSACTIONS:
+    if lifecycle.level >= levels.TRANSACTIONS:  # newer_fields.py strips `stalled` only if it is packed
         _stop_run_timeouts(lifecycle, request.stalled)
 
 
@@ -60,7 +59,7 @@ def _register(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest,
     register_worker(lifecycle.ledger, request.worker, queues, request.capacity, request.stream, owner)
 
     # A worker may promise to report when it starts an attempt. Only its own registration changes that promise.
-    reports_starts = request.reports_starts and lifecycle.level >= LEVEL_DELIVERY
+    reports_starts = request.reports_starts and lifecycle.level >= levels.DELIVERY
     lifecycle.ledger.workers[request.worker].row.reports_starts = reports_starts
 
 

@@ -1,4 +1,4 @@
-"""The index by which tasks are listed newest first. From LEVEL_TASK_INDEX on.
+"""The index by which tasks are listed newest first. From levels.TASK_INDEX on.
 
 A task has one empty row for each filter, or *selection*, that finds it. The waiting task `t1`, which is named `send`
 and is in the queue `mail`, has two:

@@ -70,10 +70,6 @@ class LedgerState:
         self.flushed_queues: set[str] = set()
         self.changed_subscriptions = set(self.subscriptions)
 
-        # The tests of released versions read these two dictionaries under their former names.
-        self.held = self.running
-        self.sources = self.subscriptions
-
     def _load_queues(self) -> None:
         for row, value in all_rows(self.rows, QUEUES):
             queue = Queue(row.removeprefix(QUEUES).decode(), LedgerQueue.FromString(value))

@@ -1,4 +1,4 @@
-"""Counters for each queue, which quotas and limits sum up by prefixes of queue names. From LEVEL_TASK_INDEX on.
+"""Counters for each queue, which quotas and limits sum up by prefixes of queue names. From levels.TASK_INDEX on.
 
 For example, after `add("shop/mail", 500)` and `add("shop/pay", 200)`, `under(b"shop/")` is 700.
 

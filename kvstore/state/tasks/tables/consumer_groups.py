@@ -82,26 +82,6 @@ def updated(existing: Subscription | None, requested: Subscription) -> Subscript
     return subscription
 
 
-def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, revision: int) -> None:
-    """Create or replace a consumer group while the feature level is below LEVEL_DELIVERY. Raises KvError.
-
-    `revision` is the current revision.
-    """
-    requested = request.subscription
-    existing = ledger.subscriptions.get(SUBSCRIPTION_QUEUE + request.subscription.name)
-    if existing is not None and request.keep:  # a consumer connects, which changes nothing
-        if keys_of(requested) != keys_of(existing):
-            raise OTHER_KEYS.fresh()
-        return
-
-    if existing is None or has_start(request):
-        requested.place.CopyFrom(start_of(request, revision))
-    else:
-        requested.place.CopyFrom(existing.place)
-    requested.id = ledger.next_number()
-    ledger.set_subscription(SUBSCRIPTION_QUEUE + requested.name, requested)
-
-
 def keys_of(subscription: Subscription) -> tuple[bytes, bytes, str, int]:
     return subscription.key, subscription.range_end, subscription.pattern, subscription.kind
 

@@ -1,4 +1,4 @@
-"""Counts the bytes of each queue's completed and cancelled tasks, in `ledger.finished`. From LEVEL_FINISHED_LIMIT on.
+"""Counts the bytes of each queue's completed and cancelled tasks, in `ledger.finished`. From levels.FINISHED_LIMIT on.
 
 A quota subtracts these bytes from all that a queue stores, to get its backlog. Dead letters (the state FAILED) are not
 counted here: their work is not done, so they belong to the backlog.

@@ -6,10 +6,10 @@ If a member is dead-lettered or cancelled, the final task fails too. If that mem
 task starts after all. With `allow_failures`, it instead starts when all members have finished, in whatever state.
 
     g FINAL_TASK_ID   -> COUNT SERIAL    how many members the final task still waits for
-    b MEMBER_ID       -> IDENTITY        the group to which a member belongs; from LEVEL_ISOLATION on
+    b MEMBER_ID       -> IDENTITY        the group to which a member belongs; from levels.ISOLATION on
 
 A later group may reuse the id of a deleted final task. So each group has a unique *serial*, such as "<zero byte>42".
-Its *identity* is the final task's queue and the serial: "mail<zero byte>42". Below LEVEL_TRANSACTIONS, serials are "".
+Its *identity* is the final task's queue and the serial: "mail<zero byte>42". Below levels.TRANSACTIONS, serials are "".
 """
 
 from collections.abc import Sequence

@@ -17,7 +17,7 @@ have finished. Until then it may have the row
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS, pack_u64, unpack_u64
+from kvstore.mvcc.schema import pack_u64, unpack_u64
 from kvstore.pb.tasks_pb2 import BLOCKED, Delivery, Task, TaskDelivery
 from kvstore.state import cluster_time
 from kvstore.state.tasks.ledger.index import ABSENT, PRESENT, TASK_BYTES, listing_of, write_rows
@@ -38,7 +38,7 @@ def store_definition(store: TaskStore, task: Task, queue: str, id_: str, now: in
     `queue` and `id_` are the task's own. The caller has them already, and protobuf fields are slow to read.
     """
     totals = store.ledger.totals
-    is_indexed = store.level >= LEVEL_TASK_INDEX and not is_subscription(queue)
+    is_indexed = store.level >= levels.TASK_INDEX and not is_subscription(queue)
     if is_indexed:
         store.mark_indexed_if_empty()
         aliases.add_task(store.rows, task, now)
@@ -107,12 +107,12 @@ def timed_delivery(store: TaskStore, task: Task, now: int, start_at: int) -> Del
         latest_start = max(now, start_at) + task.start_timeout_ms * MILLISECOND
         start_timer = store.set_timer(latest_start, START_TIMEOUT, task.id)
         delivery.task.late = start_timer
-    if task.deadline_ms and store.level >= LEVEL_TRANSACTIONS:
+    if task.deadline_ms and store.level >= levels.TRANSACTIONS:
         deadline = max(now, start_at) + task.deadline_ms * MILLISECOND
         timer_number = store.set_timer(deadline, DEADLINE, task.id)
         delivery.task.deadline = timer_row(deadline, timer_number)
     # A failure cannot be refused for lack of space, so what it would store is counted in advance.
-    if store.level >= LEVEL_FINISHED_LIMIT:
+    if store.level >= levels.FINISHED_LIMIT:
         reserved = failure_bytes(task)
         if reserved:
             delivery.task.reserved_bytes = reserved
@@ -128,7 +128,7 @@ def wait_for_group(store: TaskStore, task: Task) -> None:
     """Index a final task that waits for its group, and reserve the space that its failure would need."""
     listing = new_delivery(task).listing
     write_rows(store.rows, listing, task.queue, task.id, BLOCKED, PRESENT)
-    if not listing or store.level < LEVEL_FINISHED_LIMIT:
+    if not listing or store.level < levels.FINISHED_LIMIT:
         return
     reserved = failure_bytes(task)
     if reserved:

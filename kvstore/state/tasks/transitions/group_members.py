@@ -7,7 +7,7 @@ completes, `sum` starts after all.
 
 from typing import NamedTuple
 
-from kvstore.mvcc.schema import LEVEL_ISOLATION, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
+from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import DONE, FAILED, Task, TaskEnd
 from kvstore.state.tasks.reads import queue_of, read_end, read_options
 from kvstore.state.tasks.task_store import TaskStore
@@ -20,7 +20,7 @@ def open_group(store: TaskStore, final_task: Task) -> None:
     """Make a new final task wait for its members."""
     wait_for_group(store, final_task)
     # The serial tells this group from a later one whose final task has the same id.
-    serial = f"\0{store.ledger.next_number()}" if store.level >= LEVEL_TRANSACTIONS else ""
+    serial = f"\0{store.ledger.next_number()}" if store.level >= levels.TRANSACTIONS else ""
     store.groups.open(final_task, serial)
 
 
@@ -38,7 +38,7 @@ def is_same_group(store: TaskStore, member_id: str, final_task_id: str) -> bool:
 
 def group_tolerates_failure(store: TaskStore, member_id: str, final_task_id: str) -> bool:
     """Whether the group's final task is still waiting, and may run even if the task `member_id` fails."""
-    if store.level < LEVEL_TRANSACTIONS or store.groups.pending_count(final_task_id) is None:
+    if store.level < levels.TRANSACTIONS or store.groups.pending_count(final_task_id) is None:
         return False
     final_task = read_options(store.rows, final_task_id)
     return final_task.allow_failures and is_same_group(store, member_id, final_task_id)
@@ -83,11 +83,11 @@ def due_failure(store: TaskStore, timer_name: str) -> GroupFailure | None:
     member = read_options(store.rows, member_id)
     final_task = read_options(store.rows, final_task_id)
     is_member = member.then == final_task_id and is_same_group(store, member_id, final_task_id)
-    if store.level >= LEVEL_ISOLATION and not is_member:
+    if store.level >= levels.ISOLATION and not is_member:
         return None  # another task has reused one of the two ids
 
     # Replaying an old log entry must store the same text as it did then.
-    state = "was dead-lettered or cancelled" if store.level >= LEVEL_TASK_INDEX else "is dead"
+    state = "was dead-lettered or cancelled" if store.level >= levels.TASK_INDEX else "is dead"
     return GroupFailure(final_task, f"the task {member_id} of its group {state}; retry that one, and this one follows")
 
 

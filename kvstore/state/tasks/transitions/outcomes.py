@@ -8,7 +8,7 @@ Outcomes are stored under the prefix ENDS. A task in the state FAILED is a *dead
 `dead`. TASK_BYTES is the fixed size of a task's rows, apart from what its client has provided.
 """
 
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
+from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import DONE, FAILED, Delivery, Task, TaskEnd
 from kvstore.state.tasks.ledger.deliveries import NO_WORKER
 from kvstore.state.tasks.ledger.index import (
@@ -31,7 +31,7 @@ from kvstore.state.tasks.transitions.creation import stop_waiting_for_group
 
 def store_outcome(store: TaskStore, queue: str, id_: str, delivery: Delivery, outcome: TaskEnd, is_kept: bool) -> None:
     """Store the outcome of a task that has just finished. `delivery` was the ledger's record of the task."""
-    if store.level >= LEVEL_TASK_INDEX:
+    if store.level >= levels.TASK_INDEX:
         _take_over_from_delivery(store, queue, id_, delivery, outcome)
         index_outcome(store, queue, id_, outcome, is_kept=is_kept)
     store.rows.put_large(ENDS + id_.encode(), outcome.SerializeToString())

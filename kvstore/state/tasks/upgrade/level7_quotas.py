@@ -1,4 +1,4 @@
-"""The further rules for quotas of queues that only feature level 7 has. They stay so that its logs replay unchanged.
+"""The further rules for quotas of queues that only feature level 7 has.
 
 At that level a quota counts all that its queues store, finished tasks included. Running tasks keep adding results,
 workflow steps and follow-up tasks to a full queue, so they are *throttled*: they get the error of a rate limit, and
@@ -15,20 +15,17 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import rate_limited
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.quotas import QuotaChanges
-from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_TASK_INDEX
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskFailRequest
 from kvstore.state.prefix_quotas import RETRY_MS, Limit, backlog_limit, shown_prefix
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import queues_of
 from kvstore.state.tasks.reads import queue_of
-
-_LEVEL_7: Final = LEVEL_TASK_INDEX
-_LEVEL_8: Final = LEVEL_FINISHED_LIMIT
 
 # Multiples of a quota's limit.
 SOFT_LIMIT_FACTOR: Final = 2
@@ -41,12 +38,12 @@ _SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while its que
 def _has_level7_rules(lifecycle: Lifecycle) -> bool:
     """The rules begin once level 7 has measured the usage of all queues, and end with level 8."""
     is_usage_known = lifecycle.ledger.totals.is_indexed
-    return is_usage_known and lifecycle.level < _LEVEL_8
+    return is_usage_known and lifecycle.level < levels.FINISHED_LIMIT
 
 
 def _is_empty_at_level7(lifecycle: Lifecycle) -> bool:
     """Without any tasks, the usage is known to be 0 even before it has been measured."""
-    return lifecycle.level == _LEVEL_7 and lifecycle.ledger.totals.bytes == 0
+    return lifecycle.level == levels.TASK_INDEX and lifecycle.ledger.totals.bytes == 0
 
 
 def _is_above(lifecycle: Lifecycle, quotas: QuotaChanges, prefix: bytes, factor: int, added_bytes: int = 0) -> bool:
