@@ -11,7 +11,7 @@ from kvstore.client import errors, txn
 from kvstore.tasks import App, NotCommitted, Worker, current
 from kvstore.tasks.workflows import finish, step, wait_for
 
-app = App(defaults="0.7", task_defaults={"queue": "digests"})
+app = App(task_defaults={"queue": "digests"})
 
 
 def close(user: str) -> None:

@@ -2,7 +2,7 @@ import asyncio
 
 from kvstore.tasks import App, Worker, current
 
-app = App(defaults="0.7")
+app = App()
 
 
 @app.task(queue="shop.shipping")

@@ -46,7 +46,7 @@ SECTIONS: Final = {
     },
     "Workflows": {
         "kvstore.tasks.workflows": "step StepOptions sleep wait_for child Child now random uuid patched "
-        "finish continue_as_new set_status logger is_replaying in_workflow Cancelled StepFailed",
+        "finish continue_as_new set_status logger is_replaying in_workflow StepFailed",
         "kvstore.tasks.workflows.sync": "step sleep wait_for child Child gather now random uuid patched set_status",
         "kvstore.tasks.workflows.testing": "InlineRun",
     },
@@ -80,6 +80,7 @@ INTERNAL: Final = {  # names without an underscore that only the client itself u
 }
 INTRODUCED: Final = {"kvstore.client.txn", "kvstore.tasks.workflows"}  # the modules whose docstrings are shown
 WITHOUT_METHODS: Final = {"SyncClient", "SyncApp", "Transaction"}  # see Client, App and Change
+HIDDEN_ARGUMENTS: Final = {"self", "defaults"}  # `App(defaults="0.7")` is accepted, and does nothing
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -126,7 +127,7 @@ def signature(name: str, function: Any, node: Function) -> str:
     for one in inspect.signature(function).parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
             words.append("*")
-        if one.name != "self":
+        if one.name not in HIDDEN_ARGUMENTS:
             words.append(parameter(one, annotations).replace(" ", "\0"))
     # The decorator `awaited` hides a coroutine function, while `blocking` turns it into an ordinary one.
     is_async = inspect.iscoroutinefunction(function) or "awaited" in map(ast.unparse, node.decorator_list)

@@ -25,7 +25,7 @@ def _default_endpoints(kvstore, monkeypatch):
 
 @asynccontextmanager
 async def ledger():
-    async with asyncio.timeout(120), App(defaults="0.7") as app:
+    async with asyncio.timeout(120), App() as app:
         await app.client.keep_history(PREFIX)
         await open_account(app.client, "1", "Ann", 100)
         await open_account(app.client, "2", "Bob", 0)

@@ -27,8 +27,8 @@ def replay(
 
     [bold]kvstore replay tasks:app[/bold]
 
-    Lists the runs that would go astray after a deploy, also one that turns on strict mode, and those that cannot be
-    checked in full. The exit code is 1 if a run would go astray, and 2 if the runs could not be read.
+    Lists the runs that would go astray after a deploy, and those that cannot be checked in full. The exit code is 1 if
+    a run would go astray, and 2 if the runs could not be read.
     """
     import asyncio
 

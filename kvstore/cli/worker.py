@@ -58,12 +58,6 @@ def worker(
     isolated: Annotated[
         bool, typer.Option("--isolated", help="Run plain task functions in child processes, which can be killed.")
     ] = False,
-    interrupt_threads: Annotated[
-        bool,
-        typer.Option(
-            "--interrupt-threads", help="Raise an exception in a thread at its time limit. This can leak locks."
-        ),
-    ] = False,
     max_tasks_per_child: Annotated[
         int, typer.Option(min=0, help="Replace a child process after this many isolated tasks. 0: never.")
     ] = 0,
@@ -139,7 +133,6 @@ def worker(
         grace=grace,
         prefetch=prefetch,
         isolated=isolated,
-        interrupt_threads=interrupt_threads,
         max_tasks_per_child=max_tasks_per_child,
         max_memory_per_child=max_memory_per_child,
         child_initializer=set_up_log,

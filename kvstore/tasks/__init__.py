@@ -1,6 +1,6 @@
 """Task queues: functions that run on workers, with writes that commit together with the task's completion.
 
-    app = App(defaults="0.7")
+    app = App()
 
     @app.task(queue="images", retries=5)
     def thumbnail(name: str) -> int:

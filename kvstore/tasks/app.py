@@ -1,8 +1,7 @@
 """App, which registers task functions and submits tasks.
 
 `submit` and `submit_group` pass their keyword arguments on to the task, which may have parameters of any name. So their
-own parameters are positional-only. `submit(function=resize)` works nevertheless: if a parameter is left at its default
-`BY_KEYWORD`, then `take_function` or `take_argument` takes its value out of the keyword arguments.
+own parameters are positional-only.
 """
 
 import inspect
@@ -10,7 +9,6 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast, final, overload
 
@@ -19,34 +17,17 @@ from kvstore.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import NotFound
 from kvstore.client.task_ids import is_chosen, is_generated
-from kvstore.client.tasks.group_ids import enroll, group_task_id
+from kvstore.client.tasks.group_ids import enroll
 from kvstore.client.tasks.groups import PART_TASKS
 from kvstore.common.client_urls import default_endpoints
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.change import Transaction
+from kvstore.tasks.change import Transaction as Transaction  # noqa: PLC0414 -- the manual names it here
 from kvstore.tasks.connections import Connections
-from kvstore.tasks.defaults import chosen_behaviour
-from kvstore.tasks.errors import TaskCancelled, TaskFailed
-from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_argument, take_function
+from kvstore.tasks.function import TaskFunction, check_registered
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import Hook, Hooks, is_async
-from kvstore.tasks.options import TaskOptions, checked_flag, task_template
+from kvstore.tasks.options import TaskOptions, task_template
 from kvstore.tasks.workflows.function import WorkflowFunction
-
-# Programs also import Handle and the exceptions from here.
-__all__ = [
-    "App",
-    "ClientOptions",
-    "Handle",
-    "P",
-    "R",
-    "ScheduleOptions",
-    "TaskCancelled",
-    "TaskDecorator",
-    "TaskFailed",
-    "Transaction",
-    "group_task_id",
-]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -85,18 +66,8 @@ class App:
     """A registry of task functions and a connection to the cluster.
 
     endpoints, options: as for `kvstore.client.Client`. Setting `app.endpoints` moves later calls to another cluster.
-    defaults: the release whose defaults apply. New programs should give "0.7", which turns on the last six options
-        below. An option that is given explicitly wins.
     name: identifies the app as the owner of the schedules that it declares. It must be unique in the cluster.
     task_defaults: the `TaskOptions` of functions that do not give their own.
-    strict_workflows: the default of `strict` in `workflow`.
-    must_commit: the default of `must_commit` in `transaction`.
-    wait_for_steps: a run waits for the thread of an interrupted step until that ends or reaches the step's
-        `run_timeout`. Otherwise the wait also ends after ten seconds. A step's own `grace` wins.
-    refuse_late_writes: a write through a transaction or an attempt that is over raises `LateWrite`, and not a warning.
-    declared_limits: the `retries`, `run_timeout` and `heartbeat_timeout` of a function also hold for a task that was
-        submitted without them, as by gRPC or kvctl.
-    strict_json: NaN and the infinities, which JSON lacks, are refused in the arguments and results of tasks.
 
     Any event loop, thread or forked process can use the app. Each loop connects on first use, and its connection is
     closed at the end of `async with` or of `asyncio.run`.
@@ -106,29 +77,16 @@ class App:
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
-        defaults: str | None = None,
         name: str = "",
         task_defaults: TaskOptions | None = None,
-        strict_workflows: bool | None = None,
-        must_commit: bool | None = None,
-        wait_for_steps: bool | None = None,
-        refuse_late_writes: bool | None = None,
-        declared_limits: bool | None = None,
-        strict_json: bool | None = None,
+        defaults: str | None = None,
         **options: Unpack[ClientOptions],
     ) -> None:
+        if defaults not in (None, "0.7"):  # each program in the manual of 0.7 gives that value, which changes nothing
+            raise InvalidOption(f"remove defaults={defaults!r:.200}: every app behaves as with defaults='0.7'")
         if not isinstance(name, str):
             raise InvalidOption(f"an app's name must be text, not {name!r:.200}")
         self.name = name
-        self._behaviour = chosen_behaviour(
-            defaults,
-            strict_workflows=strict_workflows,
-            must_commit=must_commit,
-            wait_for_steps=wait_for_steps,
-            refuse_late_writes=refuse_late_writes,
-            declared_limits=declared_limits,
-            strict_json=strict_json,
-        )
         self.task_defaults = task_defaults or {}
         task_template("", self.task_defaults)  # validates the defaults now, instead of at the first `@app.task`
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
@@ -167,9 +125,7 @@ class App:
     @overload
     def task(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
     @overload
-    def task(
-        self, /, *, name: str = "", isolated: bool = False, in_process: bool = False, **options: Unpack[TaskOptions]
-    ) -> "TaskDecorator": ...
+    def task(self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]) -> "TaskDecorator": ...
     def task(
         self,
         function: Callable[..., Any] | None = None,
@@ -177,7 +133,6 @@ class App:
         *,
         name: str = "",
         isolated: bool = False,
-        in_process: bool = False,
         **options: Unpack[TaskOptions],
     ) -> Any:
         """Register a task function, as `@app.task` or `@app.task(queue="images", retries=5)`.
@@ -187,10 +142,9 @@ class App:
 
         name: the task's name in the store. The default is the function's qualified name.
         isolated: run the function in a child process, for CPU-bound work or work that may have to be killed.
-        in_process: the former name of `isolated`.
         options: the task's default `TaskOptions`.
         """
-        return self._register(TaskFunction, function, name, isolated or in_process, options)
+        return self._register(TaskFunction, function, name, isolated, options)
 
     @overload
     def workflow(self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
@@ -198,7 +152,7 @@ class App:
     def workflow(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
     @overload
     def workflow(
-        self, /, *, name: str = "", isolated: bool = False, strict: bool | None = None, **options: Unpack[TaskOptions]
+        self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]
     ) -> "TaskDecorator": ...
     def workflow(
         self,
@@ -207,23 +161,18 @@ class App:
         *,
         name: str = "",
         isolated: bool = False,
-        strict: bool | None = None,
         **options: Unpack[TaskOptions],
     ) -> Any:
         """Register a workflow: a task function that uses `kvstore.tasks.workflows` to record its steps and to wait.
 
         The arguments are those of `task`. An exception fails the run at once, so `retries` applies only to attempts
         that are lost or time out. `run_timeout` limits the time between two waits, and `deadline` the whole run.
-
-        strict: cancelling a run raises `asyncio.CancelledError` in it. A run also stops if new code differs from the
-            steps that it has recorded, unless `patched` guards the change. The default is the app's `strict_workflows`.
         """
-        strict = self._behaviour.strict_workflows if strict is None else checked_flag("strict", strict)
-        return self._register(partial(WorkflowFunction, strict=strict), function, name, isolated, options)
+        return self._register(WorkflowFunction, function, name, isolated, options)
 
     def _register(
         self,
-        wrapper: Callable[..., Any],
+        wrapper: type[TaskFunction[..., Any]],
         function: Callable[..., Any] | None,
         name: str,
         isolated: bool,
@@ -234,9 +183,7 @@ class App:
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
             _check_registrable(function, name, options)
-            registered: TaskFunction[..., Any] = wrapper(
-                function, name or function.__qualname__, isolated=isolated, options=options, app=self
-            )
+            registered = wrapper(function, name or function.__qualname__, isolated=isolated, options=options, app=self)
             if registered.name in self.functions:
                 raise InvalidOption(f"a task named {registered.name} is already registered; pass a different name=")
             self.functions[registered.name] = registered
@@ -288,16 +235,14 @@ class App:
 
     # Submitting tasks
 
-    async def submit(
-        self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs
-    ) -> Handle[R]:
+    async def submit(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns.
 
         All keyword arguments belong to the function, whatever their names; give options to `using`. Arguments that do
         not fit the function raise `InvalidOption`. For a function without any parameters, only the worker checks them,
         because a program that only submits may declare a task as such a stub.
         """
-        function = take_function(function, kwargs)
+        check_registered(function)
         task = function.task(*args, **kwargs)
         submitted = await self.client.tasks.submit([task])
         handle = self._handle_for_submitted(submitted.ids[0], task, function)
@@ -309,8 +254,8 @@ class App:
 
     async def submit_group(
         self,
-        tasks: Iterable[Task] = BY_KEYWORD,
-        function: TaskFunction[P, R] = BY_KEYWORD,
+        tasks: Iterable[Task],
+        function: TaskFunction[P, R],
         /,
         *args: P.args,
         **kwargs: P.kwargs,
@@ -329,8 +274,7 @@ class App:
         of one of its other tasks is taken. Those ids stay taken until the tasks are deleted, even if they are
         cancelled. The cluster discards a large group that was submitted only in part after a minute.
         """
-        tasks = take_argument("tasks", tasks, kwargs)
-        function = take_function(function, kwargs)
+        check_registered(function)
         final_task = function.task(*args, **kwargs)
         members = enroll(tasks, final_task)  # gives the tasks their ids, and links them to the final task
         id_, duplicate = await self.client.tasks._submit_group(members, final_task, GROUP_TASKS, timeout=None)
@@ -362,32 +306,28 @@ class App:
         return function.decode_result(data)
 
     @asynccontextmanager
-    async def transaction(self, *, must_commit: bool | None = None) -> AsyncIterator[Transaction]:
+    async def transaction(self, *, must_commit: bool = True) -> AsyncIterator[Transaction]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
             async with app.transaction() as change:
                 change.put("orders/7", order)
                 change.submit(send_invoice, 7)
 
-        Afterwards, `change.succeeded` says whether the transaction has committed. Nothing is committed if:
+        If the block raises an exception, nothing is committed. The block raises `NotCommitted` if:
 
-        - the block raises an exception;
         - a condition is false;
         - all of the tasks exist already;
         - there are writes, and a task's unique key is taken.
 
-        must_commit: raise `NotCommitted` in the last three cases. Without it, the program must read `succeeded`.
-            The default is the app's `must_commit`, which `defaults` turns on.
+        must_commit: with False, it does not raise in these cases, and the program must read `change.succeeded`.
         """
-        if must_commit is None:
-            must_commit = self._behaviour.must_commit
         change = Transaction(self, self.client._calls.limits)
         try:
             yield change
         finally:
-            change._close(self._behaviour)
+            change._close()
         await change._commit(self.client)
-        if must_commit:
+        if must_commit is not False:
             change._require_success()
 
     # Schedules

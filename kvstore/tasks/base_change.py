@@ -17,7 +17,6 @@ from kvstore.client.background_loop import loop_thread
 from kvstore.client.calls.idempotency import NO_LIMITS, Limits
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import RequestTooLarge
-from kvstore.client.logs import warn
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.common.transactions import TASKS_MAX, AnyTxn
@@ -25,9 +24,8 @@ from kvstore.pb.keys_pb2 import IncrementRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import AppInterface
-from kvstore.tasks.defaults import Behaviour
 from kvstore.tasks.errors import LateWrite
-from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_function
+from kvstore.tasks.function import TaskFunction, check_registered
 from kvstore.tasks.key_use import refuse_write_in_range
 from kvstore.tasks.merging import (
     Write,
@@ -58,8 +56,7 @@ class Change:
     A transaction may write each key only once, so several writes of one key are merged into one.
     If the merged write would not have the effect of separate calls, the later call raises `InvalidOption`.
 
-    A change is over when its block or its function has ended. A later write raises `LateWrite` if the app has
-    `refuse_late_writes`, and otherwise causes a warning.
+    A change is over when its block or its function has ended. A later write raises `LateWrite`.
 
     A key with merged writes gets the value, lease and TTL that separate calls would give it, and the commit is refused
     if one of those calls would be. Its `version`, its `create_revision`, its history and the `deleted` count of a
@@ -86,7 +83,6 @@ class Change:
     """
 
     _is_over = False
-    _refuses_late_writes = False
     _late_write_text: str
 
     def __init__(self, app: AppInterface | None = None, limits: Limits = NO_LIMITS) -> None:
@@ -204,19 +200,19 @@ class Change:
         """
         self._append(ops.txn(when, then, otherwise))
 
-    def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
+    def submit(self, function: TaskFunction[P, object], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Add a task and return its id.
 
         The cluster skips the task if an older one has its unique key. After `App.transaction`, `ids` then has the older
         task's id. In a task or a step, the returned id becomes an alias of the older task if the same commit stores it.
         """
-        function = take_function(function, kwargs)  # it is in `kwargs` if the caller has written `function=...`
+        check_registered(function)
         task = function.task(*args, **kwargs)
         if task.unique_key and not task.debounce:
             for earlier in self.tasks:
                 if _queue_and_unique_key(earlier) == _queue_and_unique_key(task):
                     if self._is_over:
-                        self._report_late_write()
+                        raise LateWrite(self._late_write_text)
                     return earlier.id
 
         if not is_generated(task.id) and any(earlier.id == task.id for earlier in self.tasks):
@@ -312,7 +308,7 @@ class Change:
     def _reserve(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
         """Count an addition towards the limits, or raise RequestTooLarge. An unknown limit is 0, and is not checked."""
         if self._is_over:
-            self._report_late_write()
+            raise LateWrite(self._late_write_text)
         operation_count = len(self.operations) + self._further_events + operations
         condition_count = len(self.compares) + len(self._reads) + compares
         if self._limits.txn_ops and max(operation_count, condition_count) > self._limits.txn_ops:
@@ -324,15 +320,9 @@ class Change:
             raise RequestTooLarge(f"a transaction can have {self._limits.request_bytes} bytes (--max-request-bytes)")
         self._encoded_bytes += size
 
-    def _close(self, behaviour: Behaviour) -> None:
+    def _close(self) -> None:
         """Note that nothing which is added from now on can commit."""
-        self._refuses_late_writes = behaviour.refuse_late_writes
         self._is_over = True
-
-    def _report_late_write(self) -> None:
-        if self._refuses_late_writes:
-            raise LateWrite(self._late_write_text)
-        warn(self._late_write_text)
 
     def _conditions(self) -> list[Compare]:
         """Return the comparisons of the commit. Reads are checked only if there are writes or tasks to commit."""

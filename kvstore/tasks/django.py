@@ -28,13 +28,6 @@ class fresh_connections:
                 database.close_old_connections()
 
 
-def close_connections() -> None:
-    """Close this thread's connections, whatever their age."""
-    if uses_django():
-        with suppress(Exception):
-            sys.modules["django.db"].connections.close_all()
-
-
 def check_async_connections() -> None:
     """Close the broken connections of the thread that runs the asynchronous ORM's queries, before its next query.
 

@@ -30,17 +30,15 @@ class NonRetryable(Exception):
 class TimeLimitExceeded(BaseException):
     """Raised inside a plain task function that has exceeded its `run_timeout`. `except Exception` does not catch it.
 
-    The function gets it in a child process, or in a thread if the worker has the option `interrupt_threads`.
-
-    It also reaches a thread that was abandoned earlier, as after a cancellation, and that thread runs no further task.
+    Only a function in a child process gets it, since an exception at any point of a thread could leave a lock held.
     Hooks and the steps of workflows never get it, and a `heartbeat_timeout` does not raise it.
     """
 
 
 class NotCommitted(PreconditionFailed):
-    """A transaction with `must_commit` has changed nothing, because of a false condition or a duplicate task.
+    """A transaction has changed nothing, because of a false condition or a duplicate task.
 
-    `client.txn` never raises it, whatever the app's `defaults`: its result has `succeeded`.
+    `transaction(must_commit=False)` and `client.txn` never raise it: they report the outcome in `succeeded`.
     """
 
 

@@ -10,22 +10,20 @@ from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import new_id
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.pb.tasks_pb2 import Task, TaskLimits
-from kvstore.tasks.defaults import Behaviour
-from kvstore.tasks.options import TaskOptions as TaskOptions  # noqa: PLC0414 -- programs import it from here
+from kvstore.tasks.options import TaskOptions as TaskOptions  # noqa: PLC0414 -- the manual names it here
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature, dump_arguments
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
-BY_KEYWORD: Final[Any] = None  # default value that makes `take_argument` look the argument up in `kwargs`
 _TIMEOUT_FIELDS: Final = ("run_timeout_ms", "heartbeat_timeout_ms")
 
 
 class TaskFunction(Generic[P, R]):
     """A function registered with `App.task`. Calling it runs the function directly; `App.submit` queues it."""
 
-    _is_strict = False  # the function is a workflow with `strict=True`
+    _is_workflow = False
     # Set by an adapter that takes any arguments. It returns why a payload does not fit the function behind it, or "".
     _mismatch: Callable[[bytes], str] | None = None
 
@@ -36,7 +34,6 @@ class TaskFunction(Generic[P, R]):
         *,
         options: TaskOptions,
         isolated: bool = False,
-        in_process: bool = False,
         app: Any = None,
     ) -> None:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -44,14 +41,13 @@ class TaskFunction(Generic[P, R]):
         update_wrapper(self, function)  # must come first, because it copies the function's attributes onto `self`
         self.function = function
         self.name = name
-        self.isolated = isolated or in_process
+        self.isolated = isolated
         self.app = app  # the `App` that registered the function, or None
-        self._behaviour: Behaviour = getattr(app, "_behaviour", Behaviour())
         self._options = options
         self._template = self._new_template()
-        self._declared_limits = _limits_of(self._template) if self._behaviour.declared_limits else {}
+        self._declared_limits = _limits_of(self._template)
         # Annotations may name classes that are defined after the function, so they are evaluated on first use.
-        self._signature = cache(partial(Signature, name, function, strict_json=self._behaviour.strict_json))
+        self._signature = cache(partial(Signature, name, function))
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         return self.function(*args, **kwargs)
@@ -66,15 +62,6 @@ class TaskFunction(Generic[P, R]):
     def queue(self) -> str:
         """The name of the queue to which tasks are submitted."""
         return self._template.queue or "default"
-
-    @property
-    def in_process(self) -> bool:
-        """The former name of `isolated`."""
-        return self.isolated
-
-    @in_process.setter
-    def in_process(self, value: bool) -> None:
-        self.isolated = value
 
     def using(self, **options: Unpack[TaskOptions]) -> "TaskFunction[P, R]":
         """Return a copy with other options, as in `app.submit(thumbnail.using(delay=60), "cat.png")`."""
@@ -140,17 +127,6 @@ def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options
     return task
 
 
-def take_argument(name: str, value: Any, kwargs: Any) -> Any:
-    """Return the argument `name` of a method such as `submit`, taking it out of `kwargs` if it was passed by keyword.
-
-    These methods declare their own arguments as positional-only, so that a task may have parameters of the same names.
-    """
-    return kwargs.pop(name, None) if value is BY_KEYWORD else value
-
-
-def take_function(function: "TaskFunction[P, R]", kwargs: Any) -> "TaskFunction[P, R]":
-    """Like `take_argument`, for the task function. Raises `InvalidOption` if it is anything else."""
-    argument = take_argument("function", function, kwargs)
-    if not isinstance(argument, TaskFunction):
-        raise InvalidOption(f"expected a function that is registered with @app.task, not {argument!r:.200}")
-    return argument
+def check_registered(function: object) -> None:
+    if not isinstance(function, TaskFunction):
+        raise InvalidOption(f"expected a function that is registered with @app.task, not {function!r:.200}")

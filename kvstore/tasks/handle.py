@@ -165,10 +165,10 @@ class Handle(Generic[R]):
         a retry.
 
         - `value`: The run has called `now`, `random`, `uuid` or `set_status`. With the key `note`, the entry belongs to
-        no call: `checkpoint` holds the fingerprint of a strict run that has advanced without another entry.
+        no call: `checkpoint` holds the fingerprint of a run that has advanced without another entry.
 
-        - `patch`: The run has called `patched`, and `data` is the answer. A strict run records only True, or
-        `"retired"`.
+        - `patch`: The run has called `patched`, and `data` is the answer. That is True or `"retired"`; a journal of
+        release 0.7 or older may also have False.
 
         - `sleep`: The run has begun to sleep for `wait` seconds. A timer of asyncio has the name `asyncio`.
 
@@ -179,13 +179,12 @@ class Handle(Generic[R]):
 
         - `child`: The run has started the task whose id is `data`.
 
-        - `cancelling`: The run has cancelled its children. In lenient mode, `data` names the steps that it skips.
+        - `cancelling`: The run has cancelled its children.
 
         - `continued`: The run has continued as new with the arguments `data`. Earlier entries are deleted, except for
         signals that it has not received.
 
-        - `failed`: The function has raised `error`. That text is empty if the run was cancelled. In lenient mode,
-        `data` names the steps that it has skipped since `cancelling`.
+        - `failed`: The function has raised `error`. That text is empty if the run was cancelled.
 
         - `signal`: `user` has sent the signal `name` with the value `data`.
 

@@ -16,7 +16,6 @@ declared. An annotation that cannot be evaluated at run time counts as none.
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from types import NoneType
 from typing import Any, Final, final
 
 from kvstore.client.durations import InvalidOption
@@ -30,7 +29,7 @@ log = Logger(__name__)
 USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
-_STRICT_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
+_FINITE_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 
 
 class InvalidPayload(NonRetryable, ValueError):
@@ -41,14 +40,13 @@ class InvalidPayload(NonRetryable, ValueError):
 class Signature:
     """Encodes and decodes the calls and results of one function. `name` and `kind` appear in error messages.
 
-    With `strict_json`, it refuses to encode NaN and the infinities. It still decodes them, for older submitters.
+    For a task, it refuses to encode NaN and the infinities, which JSON lacks. It decodes them, since stored tasks may
+    have them. Only Python reads the result of a step, so that may have them too.
     """
 
-    def __init__(
-        self, name: str, function: Callable[..., Any], kind: str = "task", *, strict_json: bool = False
-    ) -> None:
+    def __init__(self, name: str, function: Callable[..., Any], kind: str = "task") -> None:
         self._name = name
-        self._encoder = _STRICT_ENCODER if strict_json else _ENCODER
+        self._encoder = _FINITE_ENCODER if kind == "task" else _ENCODER
         self._parameters = Parameters(function)
         self._numeric_parameters = self._parameters.numeric()
         self._are_arguments_plain = all(map(codec.is_plain, self._parameters.hints.values()))
@@ -59,7 +57,6 @@ class Signature:
         self._result_text = f"the result of the {kind} {name}"
         self._result_hint = self._parameters.result_hint
         self._is_result_plain = codec.is_plain(self._result_hint)
-        self.returns_none = self._result_hint is NoneType
 
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Return the payload of a call. Raises `InvalidOption` if a worker could not make that call."""

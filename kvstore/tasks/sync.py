@@ -16,8 +16,10 @@ from kvstore.client.durations import Duration
 from kvstore.client.fixed_settings import FixedSettings
 from kvstore.client.sync.wrappers import Blocking, blocking
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.app import App, Handle, Transaction
-from kvstore.tasks.function import BY_KEYWORD, TaskFunction
+from kvstore.tasks.app import App
+from kvstore.tasks.change import Transaction
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.handle import Handle
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -75,25 +77,22 @@ class SyncApp(Blocking[App], FixedSettings):
         thread, app = self._reach()
         thread.clean_up(app.__aexit__(None, None, None))
 
-    # `function` and `tasks` are required. They are positional-only, so that a task may have parameters of these names.
-    # If the caller passes them by keyword instead, the default BY_KEYWORD makes the app take them out of `kwargs`.
-    def submit(self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
+    def submit(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""
         thread, app = self._reach()
         return _to_sync_handle(thread.run(app.submit(function, *args, **kwargs)))
 
     def submit_group(
         self,
-        tasks: Iterable[Task] = BY_KEYWORD,
-        function: TaskFunction[P, R] = BY_KEYWORD,
+        tasks: Iterable[Task],
+        function: TaskFunction[P, R],
         /,
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> SyncHandle[R]:
         """Submit `tasks`, and a final task that calls `function` when all are done. See `App.submit_group`."""
         thread, app = self._reach()
-        if tasks is not BY_KEYWORD:
-            tasks = list(tasks)  # a generator may query a database, so it runs in the caller's thread
+        tasks = list(tasks)  # a generator may query a database, so it runs in the caller's thread
         return _to_sync_handle(thread.run(app.submit_group(tasks, function, *args, **kwargs)))
 
     schedule = blocking(App.schedule)
@@ -105,7 +104,7 @@ class SyncApp(Blocking[App], FixedSettings):
         return _to_sync_handle(app.handle(id_))
 
     @contextmanager
-    def transaction(self, *, must_commit: bool | None = None) -> Iterator[Transaction]:
+    def transaction(self, *, must_commit: bool = True) -> Iterator[Transaction]:
         """Collect writes and tasks, and commit them atomically at the end of the block.
 
             with jobs.transaction() as change:
@@ -120,7 +119,7 @@ class SyncApp(Blocking[App], FixedSettings):
         try:
             yield change  # if the block raises, nothing is sent
         finally:
-            change._close(app._behaviour)
+            change._close()
         thread.run(block.__aexit__(None, None, None))
 
 

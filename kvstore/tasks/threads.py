@@ -22,7 +22,6 @@ class Threads:
         self._calls: SimpleQueue[Callable[[], Callable[[], None]] | None] = SimpleQueue()
         self._idle: deque[None] = deque()  # counts the idle threads; unlike an int, a deque needs no lock
         self._started = 0
-        self._retiring: set[int] = set()  # the ids of the threads that exit after their present call
 
     def start(self, call: Callable[[], Callable[[], None]]) -> None:
         """Run `call` in a thread. Raises RuntimeError if the system cannot start a thread.
@@ -33,10 +32,6 @@ class Threads:
             threading.Thread(target=self._serve, name=f"task_{self._started}", daemon=self._is_daemon).start()
             self._started += 1
         self._calls.put(call)
-
-    def retire(self) -> None:
-        """Let the calling thread exit after its present call."""
-        self._retiring.add(threading.get_ident())
 
     def close(self) -> None:
         """Let all threads exit when their calls have returned."""
@@ -65,10 +60,6 @@ class Threads:
                 self._calls.put(None)  # pass the request to exit on to the next thread
                 return
             report = call()
-            if threading.get_ident() in self._retiring:
-                self._retiring.remove(threading.get_ident())
-                report()
-                return
             self._idle.append(None)
             report()
             del call, report  # an idle thread must not keep a task's data alive

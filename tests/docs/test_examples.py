@@ -94,7 +94,7 @@ async def test_agent_runs_as_the_user_of_a_team(shop: str) -> None:
         return 3
 
     agent = Agent("test", name="clerk", tools=[price], capabilities=[KvstoreDurability()])
-    async with App(defaults="0.7", task_defaults={"queue": "shop.agents"}) as app:
+    async with App(task_defaults={"queue": "shop.agents"}) as app:
 
         @app.workflow(name="ask")
         async def ask() -> str:

@@ -24,7 +24,6 @@ from kvstore.client import SyncClient
 from kvstore.pb import rpc_pb2
 from kvstore.settings.config import resolve
 from kvstore.settings.file import read_file
-from kvstore.tasks.defaults import TABLES
 from tests.docs.pages import HARNESS_PAGES, ROOT, blocks, commands, headings, plain
 from tests.kvstore.backup.programs import ETCDUTL
 from tests.support.cluster import Cluster, Member, clean_environment
@@ -181,11 +180,10 @@ def test_watch_of_the_readme_replays_the_changes_and_then_waits(tmp_path: Path) 
                 watch.kill()
 
 
-def test_examples_use_the_newest_defaults_and_the_default_endpoints() -> None:
-    *_, newest = TABLES
+def test_examples_use_a_plain_app_and_the_default_endpoints() -> None:
     for page in PROGRAMS:
         code = "".join(blocks(page, "python", "sh"))
-        assert re.findall(rf'\bApp\((?!defaults="{newest}").*', code) == [], name_of(page)
+        assert re.findall(r"\bdefaults\W{1,4}0\.\d", code) == [], name_of(page)
         assert re.findall(r'\b(?:Sync)?Client\(\[?"127.*', code) == [], name_of(page)
 
 

@@ -107,7 +107,7 @@ async def election(cluster, record):
 
 
 async def task(cluster, record):
-    app = App(cluster.leader.address, defaults="0.7")
+    app = App(cluster.leader.address)
 
     @app.task(name="paint")
     async def paint():
@@ -128,7 +128,7 @@ async def message(cluster, record):
 
 
 async def workflow_step(cluster, record):
-    app = App(cluster.leader.address, defaults="0.7")
+    app = App(cluster.leader.address)
 
     async def paint():
         current().put("color", "green")

@@ -41,7 +41,7 @@ async def work_until_hit(endpoint, number):
         signal.raise_signal(int(number))
         loop.call_soon_threadsafe(worker.stop)
 
-    async with App(endpoint, strict_workflows=True) as app:
+    async with App(endpoint) as app:
         define(app, on_hit)
         worker = Worker(app, ttl=2)
         await worker.run()
@@ -52,7 +52,7 @@ async def work_until_hit(endpoint, number):
 async def test_another_worker_takes_over_and_each_step_commits_once(tmp_path, number):
     with Cluster(1, tmp_path) as cluster:
         endpoint = cluster.wait_leader().target
-        async with App(endpoint, timeout=SECONDS, strict_workflows=True) as app, asyncio.timeout(SECONDS):
+        async with App(endpoint, timeout=SECONDS) as app, asyncio.timeout(SECONDS):
             handle = await app.submit(define(app, lambda: None))
             command = [sys.executable, "-m", __name__, endpoint, str(number.value)]
             victim = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stdout=asyncio.subprocess.PIPE)

@@ -37,7 +37,7 @@ def _run_programs(first: int) -> str:
     with programs.quiet_engine():
         for seed in range(first, first + PROGRAMS_PER_SEED):
             try:
-                programs.check(seed, programs.WAYS, strict=False)
+                programs.check(seed, programs.WAYS)
             except Violation as violation:
                 return f"a generated workflow has not behaved as it does on plain asyncio\n{violation}"
     return ""

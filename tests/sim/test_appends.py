@@ -37,7 +37,7 @@ def test_task_or_step_that_loses_a_race_runs_again_without_a_retry():
                 await app.client.append(stream, "rival")
             current().append(stream, "own", expected=version if expected is None else expected)
 
-        @app.workflow(name="run", strict=True)
+        @app.workflow(name="run")
         async def run(stream: str, expected: int | None = None) -> None:
             await workflows.step.using(retries=0)(post, stream, expected)
 

@@ -109,7 +109,7 @@ async def by_timeout():
 def test_compensation_goes_on_after_a_timeout(time_out):
     async def script(world):
         [member] = await start(world.members)
-        app = App(member.address, defaults="0.6")
+        app = App(member.address)
         done = []
 
         async def note(what: str) -> None:
@@ -153,13 +153,12 @@ async def cancel_itself_and_raise():
     raise ValueError("no stock")
 
 
-@pytest.mark.parametrize("defaults", [None, "0.6"])
 @pytest.mark.parametrize("fail", [fail_in_a_task_group, cancel_itself, cancel_itself_and_raise])
-def test_step_that_its_own_code_has_cancelled_is_retried(fail, defaults):
+def test_step_that_its_own_code_has_cancelled_is_retried(fail):
     async def script(world):
         [member] = await start(world.members)
         world.expected_errors.append("other code has cancelled the asyncio task of a step")
-        app = App(member.address, defaults=defaults)
+        app = App(member.address)
         tries = []
 
         async def reserve() -> int:
@@ -183,7 +182,7 @@ def test_step_that_its_own_code_has_cancelled_is_retried(fail, defaults):
 def test_step_that_is_cancelled_together_with_its_worker_has_not_failed(is_one_by_one):
     async def script(world):
         [member] = await start(world.members)
-        app = App(member.address, defaults="0.6")
+        app = App(member.address)
         steps = []
 
         async def reserve() -> None:

@@ -46,13 +46,13 @@ def test_cancelled_task_holds_its_key_for_ten_seconds(options):
 
 
 @pytest.mark.parametrize(
-    ("defaults", "options", "seconds"),
-    [(None, {}, 10), ("0.6", {}, THREAD_SECONDS), ("0.6", {"grace": 3}, 3), ("0.6", {"run_timeout": 5}, 5)],
+    ("options", "seconds"),
+    [({}, THREAD_SECONDS), ({"grace": 3}, 3), ({"run_timeout": 5}, 5)],
 )
-def test_compensation_waits_for_an_interrupted_thread(defaults, options, seconds):
+def test_compensation_waits_for_an_interrupted_thread(options, seconds):
     async def script(world):
         [member] = await start(world.members)
-        app = App(member.address, defaults=defaults)
+        app = App(member.address)
         starts = []
 
         def charge():
@@ -62,7 +62,7 @@ def test_compensation_waits_for_an_interrupted_thread(defaults, options, seconds
         def refund():
             starts.append(world.loop.now)
 
-        @app.workflow(name="order", strict=True)
+        @app.workflow(name="order")
         async def order():
             try:
                 await wf.step.using(**options)(charge)

@@ -22,13 +22,13 @@ async def outcome(world, app, id_):
 
 
 @pytest.mark.parametrize(
-    ("defaults", "declared", "submitted", "runs"),
-    [("0.7", 0, None, 1), ("0.7", 6, None, 7), ("0.7", 0, 2, 3), ("0.7", 6, 0, 1), ("0.6", 0, None, 4)],
+    ("declared", "submitted", "runs"),
+    [(0, None, 1), (6, None, 7), (0, 2, 3), (6, 0, 1)],
 )
-def test_declared_retries_hold_unless_the_submission_sets_some(defaults, declared, submitted, runs):
+def test_declared_retries_hold_unless_the_submission_sets_some(declared, submitted, runs):
     async def script(world):
         [member] = await start(world.members)
-        app = App(member.address, defaults=defaults)
+        app = App(member.address)
         starts = []
 
         @app.task(name="charge", retries=declared)
@@ -47,7 +47,7 @@ def test_declared_retries_hold_unless_the_submission_sets_some(defaults, declare
 def test_function_that_declares_no_retries_does_not_start_again_after_a_loss():
     async def script(world):
         [member] = await start(world.members)
-        app = App(member.address, defaults="0.7")
+        app = App(member.address)
         starts = []
 
         @app.task(name="charge", retries=0)
@@ -69,7 +69,7 @@ def test_function_that_declares_no_retries_does_not_start_again_after_a_loss():
 def test_declared_timeout_holds_unless_the_submission_overrides_it():
     async def script(world):
         [member] = await start(world.members)
-        app = App(member.address, defaults="0.7")
+        app = App(member.address)
 
         @app.task(name="export", retries=0, run_timeout=1, heartbeat_timeout=0.2)
         async def export():
@@ -89,7 +89,7 @@ def test_declared_timeout_holds_unless_the_submission_overrides_it():
 def test_refused_task_waits_only_for_a_busy_worker_that_it_fits(kind):
     async def script(world):
         leader, *followers = await start(world.members)
-        old, new = [App(member.address, defaults="0.7", task_defaults={"retries": 0}) for member in followers]
+        old, new = [App(member.address, task_defaults={"retries": 0}) for member in followers]
         client = App(leader.address).client
         may_finish = asyncio.Event()
         done = []

@@ -6,8 +6,6 @@ tests/properties/test_workflows.py does that for many more programs, with a stan
 import asyncio
 from itertools import count
 
-import pytest
-
 from kvstore.tasks import App, Worker
 from kvstore.tasks import workflows as wf
 from raft.testing.loop import Process
@@ -44,14 +42,13 @@ async def program(step, pause):
     return events
 
 
-@pytest.mark.parametrize("strict", [False, True])
-def test_run_has_the_outcome_of_plain_asyncio_although_its_workers_crash(strict):
+def test_run_has_the_outcome_of_plain_asyncio_although_its_workers_crash():
     async def script(world):
         [member] = await start(world.members)
         crashed = set()
 
         def new_app():
-            app = App(member.address, strict_workflows=strict)
+            app = App(member.address)
 
             async def crash_once(number: int) -> None:
                 if number not in crashed:

@@ -9,7 +9,6 @@ from kvstore.client import Client
 from kvstore.client.errors import IdempotencyKeyExpired, Overloaded, PreconditionFailed, Unavailable
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvstore.tasks import App
-from kvstore.tasks.defaults import TABLES
 from raft.testing.sim.rng import SimRng
 from tests.workloads.testbed import Testbed
 
@@ -34,7 +33,6 @@ class Workload:
     def __init__(self, testbed: Testbed) -> None:
         self.testbed = testbed
         self.rng = SimRng(testbed.seed, self.name)
-        self.app_defaults = SimRng(testbed.seed, f"{self.name} defaults").choice([None, *TABLES])
         self.awaited = ""  # what `until_none` is waiting for, which is reported if the run does not finish
 
     async def set_up(self) -> None:
@@ -54,7 +52,7 @@ class Workload:
 
     def app(self, **options: Any) -> App:
         """Return a new app, which only the calling process may use."""
-        app = App(**self.testbed.client_settings(self.name) | {"defaults": self.app_defaults} | options)
+        app = App(**self.testbed.client_settings(self.name) | options)
         self.testbed.adopt(app.client, self.name)
         return app
 

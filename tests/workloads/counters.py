@@ -97,10 +97,9 @@ class Counters(Workload):
                 change.increment(_LAST, 3)
                 change.increment(_LAST, -2)
         except NotCommitted:
-            self.expect(self.app_defaults, "a transaction without must_commit has raised NotCommitted")
             return False
-        self.expect(change.succeeded or not self.app_defaults, "a transaction has failed silently")
-        return bool(change.succeeded)
+        self.expect(change.succeeded, "a transaction has failed silently")
+        return True
 
     # Reads
 

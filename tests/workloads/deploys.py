@@ -58,7 +58,7 @@ class Deploys(Workload):
         await Worker(self._release(version), [QUEUE, OWN_QUEUES[version]], prefetch=0, **options).run()
 
     def _release(self, version: str) -> App:
-        app = self.app(strict_workflows=True, task_defaults={"queue": QUEUE, "keep": DAY, **RETRIED})
+        app = self.app(task_defaults={"queue": QUEUE, "keep": DAY, **RETRIED})
         app.on_outcome(self._note_outcome)
         step = wf.step.using(**RETRIED)
         is_new = version == "new"

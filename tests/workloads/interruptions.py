@@ -39,7 +39,7 @@ class Interruptions(Workload):
 
     def _new_app(self) -> App:
         defaults = {"queue": QUEUE, "retries": math.inf, "backoff": 0.1, "backoff_max": 0.5, "keep": KEEP}
-        app = self.app(strict_workflows=True, task_defaults=defaults)
+        app = self.app(task_defaults=defaults)
 
         @app.task(name="export")
         def export(seconds: float) -> None:

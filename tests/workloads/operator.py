@@ -37,7 +37,7 @@ class Operator(Workload):
         self.model: dict[str, dict[str, Any]] = {}  # by id: the value of each filter that selects the task
         for name in CHOICES["name"]:
             self.own_app.task(name=name)(self._reach)
-        self.own_app.workflow(name="stray", strict=True)(self._stray)
+        self.own_app.workflow(name="stray")(self._stray)
 
     async def _stray(self, _state: str, _customer: str) -> None:
         """Go astray at the first replay, because the step's argument has changed."""

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from kvstore.client.errors import ClientError, NotFound, PreconditionFailed
 from kvstore.client.tasks import TaskInfo
+from kvstore.client.tasks.group_ids import group_task_id
 from kvstore.tasks import App, Handle, NonRetryable, NotCommitted, Retry, TaskCancelled, TaskFailed, Worker, current
-from kvstore.tasks.app import group_task_id
 from tests.workloads.base import OUTAGES, Workload, persistently
 
 PLAIN, LIMITED, UNSERVED, BACKLOG = (f"tasks/{name}" for name in ("plain", "limited", "unserved", "backlog"))

@@ -57,8 +57,7 @@ class Workflows(Workload):
 
     async def set_up(self) -> None:
         rng = self.rng
-        self.is_strict = rng.chance(0.85)
-        self.deploys = rng.choice([[], ["patched"], [rng.choice(INCOMPATIBLE), "old"] if self.is_strict else []])
+        self.deploys = rng.choice([[], ["patched"], [rng.choice(INCOMPATIBLE), "old"]])
         self.operations = ["plain", "slow", *rng.sample(OPERATIONS, rng.between(3, 8))]
         self.operations += ["patch", "patch"] if "patched" in self.deploys else []
         self.versions = ["old"] * rng.between(2, 3)  # the code that each worker should run
@@ -214,7 +213,7 @@ class Workflows(Workload):
         script = self.scripts[label]
         steps = [step for step in self.executions if step.rpartition("/")[0] == label]
         committed = [step for step in steps if step in keys]
-        if run.state == "done" or not self.is_strict:  # only an interrupted step may commit unnoticed
+        if run.state == "done":  # only an interrupted step may commit unnoticed
             unseen = [step for step in committed if step not in self.outcomes and not step.endswith(".race")]
             self.expect(not unseen, f"{label} has not seen the results of {unseen}")
         if run.state == "done":
@@ -265,21 +264,20 @@ class Code:
         # Only recorded steps change, so that no run depends on the incompatible version after the rollback.
         self.changed = set(workload.outcomes) if version in INCOMPATIBLE else set()
         defaults = {"queue": NAME, "keep": 86400, "heartbeat_timeout": workload.rng.choice([0, 0.5, 1]), **RETRIED}
-        self.app = workload.app(strict_workflows=workload.is_strict, task_defaults=defaults)
+        self.app = workload.app(task_defaults=defaults)
         self.workflow = self.app.workflow(name="workflows.follow")(self._follow)
         self.task = self.app.task(name="workflows.execute")(self._execute)
 
     async def _follow(self, label: str, results: list[Any]) -> list[Any]:
         script = self.workload.scripts[label]
         self.workload.settle(f"the id of {label}", current().id)
-        cancellation = asyncio.CancelledError if self.workload.is_strict else wf.Cancelled
         try:
             for at in range(len(results), len(script.operations)):
                 if script.operations[at] == "continue":
                     wf.continue_as_new(label, [*results, None])
                 result = await self._operate(script, at, f"{label}/{at}")
                 results = [*results, self.workload.settle(f"operation {label}/{at}", result)]
-        except cancellation:
+        except asyncio.CancelledError:
             await self._step("undo", f"{label}/stop")
             await self._sleep(f"{label}/undo")
             with suppress(TimeoutError):

@@ -15,6 +15,6 @@ TASKS = {
     "default": {
         "BACKEND": "kvstore.contrib.django.KvstoreBackend",
         "QUEUES": ["shop.invoices"],
-        "OPTIONS": {"defaults": "0.7", "prefix": "shop/django/"},
+        "OPTIONS": {"prefix": "shop/django/"},
     }
 }

@@ -17,7 +17,7 @@ from kvstore.client.durations import DURATION_SECONDS_MAX, InvalidOption
 from kvstore.client.errors import InvalidRequest
 from kvstore.contrib.django import records
 from kvstore.contrib.django.api import InvalidTask, base, normalize_json
-from kvstore.contrib.django.options import Options
+from kvstore.contrib.django.options import Options, check_json
 from kvstore.contrib.django.records import Enqueued
 from kvstore.contrib.errors import also_as
 from kvstore.pb.tasks_pb2 import Task
@@ -66,7 +66,7 @@ def build_message(
     args, kwargs = normalize_json(args), normalize_json(kwargs)
     payload_kwargs = {**kwargs, records.ENQUEUED: asdict(enqueued)}
     try:
-        backend.settings.check_json([args, kwargs])
+        check_json([args, kwargs])
         return make_task(task.module_path, args, payload_kwargs, task_options)
     except InvalidRequest as error:
         raise also_as(InvalidTask, error) from None

@@ -13,11 +13,10 @@ from kvstore.common.client_urls import default_endpoints
 from kvstore.common.reserved import DJANGO_KEYS
 from kvstore.contrib.endpoints import check_endpoints, check_tls
 from kvstore.tasks.app import App, ClientOptions
-from kvstore.tasks.defaults import Behaviour
 from kvstore.tasks.options import TaskOptions, task_template
 
 CLIENT_OPTIONS: Final = tuple(ClientOptions.__annotations__)
-APP_OPTIONS: Final = (*CLIENT_OPTIONS, "defaults", *Behaviour.__annotations__)
+APP_OPTIONS: Final = (*CLIENT_OPTIONS, "defaults")
 TASK_OPTIONS: Final = ("retries", "backoff", "backoff_max", "run_timeout", "start_timeout", "keep")
 BACKEND_OPTIONS: Final = ("prefix", "hooks", "enqueue_on_commit", "name", "schedules")
 OPTIONS: Final = ("endpoints", *APP_OPTIONS, *BACKEND_OPTIONS, *TASK_OPTIONS)
@@ -81,14 +80,6 @@ class Options:
         """Return whether a worker would record attempts where the other backend does not look for them."""
         return self._endpoints == other._endpoints and self.prefix != other.prefix
 
-    def check_json(self, data: object) -> None:
-        """Raise `InvalidOption` if `strict_json` refuses these arguments or this result."""
-        if self._app._behaviour.strict_json:
-            try:
-                json.dumps(data, allow_nan=False)
-            except (TypeError, ValueError) as error:
-                raise InvalidOption(f"the arguments and the result of a task must be JSON data: {error}") from None
-
     def new_app(self) -> App:
         return App(self._endpoints, name=self.name, **self._app_options)
 
@@ -96,3 +87,11 @@ class Options:
     def client(self) -> Client:
         """The client for the running event loop. Django creates a backend per thread or request, and they share it."""
         return self._app.client
+
+
+def check_json(data: object) -> None:
+    """Raise `InvalidOption` if these arguments or this result have a value that JSON lacks, such as NaN."""
+    try:
+        json.dumps(data, allow_nan=False)
+    except (TypeError, ValueError) as error:
+        raise InvalidOption(f"the arguments and the result of a task must be JSON data: {error}") from None

@@ -18,6 +18,7 @@ from kvstore.contrib.django import records
 from kvstore.contrib.django.api import base, normalize_json, signals
 from kvstore.contrib.django.backend import KvstoreBackend
 from kvstore.contrib.django.history import AttemptHistory
+from kvstore.contrib.django.options import check_json
 from kvstore.contrib.django.records import Enqueued
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import Attempt, NonRetryable, current
@@ -103,7 +104,7 @@ class _Execution:
             raise
         try:
             value = normalize_json(returned)
-            self.backend.settings.check_json(value)  # the worker would refuse it only after the signal
+            check_json(value)  # the worker would refuse it only after the signal
         except BaseException as error:
             self._handle_failure(error, is_result_invalid=isinstance(error, TypeError | ValueError))
             raise

@@ -59,7 +59,6 @@ class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
         serialization_failure=lambda error: UserError(f"the result of a step must be JSON data: {error}"),
         toolset_lifecycles={"function": "enter-always", "mcp": "enter-in-durable-unit", "dynamic": "enter-never"},
         unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),  # they would not be recorded
-        cancellation_error_types=(workflows.Cancelled,),
     )
 
     def __init__(self, *, steps: workflows.StepOptions | None = None, **options: Any) -> None:

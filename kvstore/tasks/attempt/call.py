@@ -48,7 +48,7 @@ class Call:
         except BaseException as error:
             return self._failure(error)
         finally:
-            self.attempt._close(self.app._behaviour)
+            self.attempt._close()
 
     async def run_async(self) -> Outcome:
         """Call a coroutine function. A workflow sets `attempt._failure` to replace its function's outcome."""
@@ -74,7 +74,7 @@ class Call:
         finally:
             # The function of a suspended run has not ended, and may stay in the worker's memory.
             if attempt._failure is None or attempt._failure.suspension is None:
-                attempt._close(self.app._behaviour)
+                attempt._close()
 
     def _call(self) -> object:
         function = self._bind_arguments()
@@ -102,7 +102,9 @@ class Call:
         if self.is_result_invalid and not failure.is_requested:
             return replace(failure, is_final=True)  # a retry would only repeat the function's effects
         if self.are_arguments_invalid:
-            return replace(failure, is_unfit=not isinstance(error, InvalidPayload), is_astray=self.function._is_strict)
+            return replace(
+                failure, is_unfit=not isinstance(error, InvalidPayload), is_astray=self.function._is_workflow
+            )
         # Only binding tells this from an error of the function itself. It is too slow to do before each call.
         if self.arguments is not None:
             return replace(failure, is_unfit=bool(self.function._signature().mismatch(*self.arguments)))

@@ -40,7 +40,7 @@ class Failure:
     is_requested: bool = False  # the task raised `Retry`
     is_throttled: bool = False  # put the task back with a backoff, as after `RateLimited` or `NoSpace`
     is_cancelled: bool = False  # a workflow run has stopped because it was cancelled
-    is_astray: bool = False  # this worker's code cannot replay a strict run, but that of another worker may
+    is_astray: bool = False  # this worker's code cannot replay a run, but that of another worker may
     is_unfit: bool = False  # the task does not fit this worker's code, so the other workers get it first
     suspension: Suspension | None = None  # a workflow run is waiting, and has not failed
     step_error: str = ""  # the error of a step that the suspended run will retry

@@ -1,12 +1,9 @@
 """Interrupts a task function that has exceeded its `run_timeout` in a thread or in a child process."""
 
 import asyncio
-import ctypes
 import logging
-import sys
 import threading
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar, final
 
@@ -19,22 +16,20 @@ T = TypeVar("T")
 class TimeLimit:
     """Interrupts a function at most once, and only while it runs, so that hooks and later tasks are never hit.
 
-    interrupts_threads: also interrupt a plain function. CPython may then skip a `finally` block or an `__exit__`, and
-        so leave a lock held. A coroutine is always cancelled, which is safe because it happens only at an `await`.
+    A coroutine is cancelled, which is safe because it happens only at an `await`. A plain function is interrupted only
+    by a signal handler in its own thread, as in a child process. Python may then skip a `finally` block or an
+    `__exit__`, and so leave a lock held, which a worker's threads could not survive.
     """
 
-    def __init__(self, *, interrupts_threads: bool = True) -> None:
-        self._interrupts_threads = interrupts_threads
+    def __init__(self) -> None:
         self.has_expired = False
         self._lock = threading.RLock()  # reentrant, because a signal handler may call `expire`
         self._interrupt: Callable[[], object] | None = None
 
     def run(self, function: Callable[[], T]) -> T:
-        """Call a function, in which `expire` raises `TimeLimitExceeded` if threads are interrupted."""
-        if not self._interrupts_threads:
-            return function()
+        """Call a function, in which `expire` raises `TimeLimitExceeded` if it is called in the same thread."""
         try:
-            self._arm(partial(_interrupt_thread, threading.get_ident()))
+            self._arm(partial(_raise_if_in_thread, threading.get_ident()))
             return function()
         finally:
             self._disarm()
@@ -71,24 +66,13 @@ class TimeLimit:
             self._interrupt = None
 
 
-def _interrupt_thread(thread: int) -> None:
-    """Raise `TimeLimitExceeded` in the thread as soon as it runs Python code again."""
-    this_thread = threading.get_ident()
-    if thread == this_thread:
+def _raise_if_in_thread(thread: int) -> None:
+    if thread == threading.get_ident():
         raise TimeLimitExceeded
-    raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc
-    exception = ctypes.py_object(TimeLimitExceeded)
-    with suppress(TimeLimitExceeded):
-        raise_in(ctypes.c_ulong(thread), exception)
-        if sys.version_info < (3, 12):
-            # One flag tells all threads of a pending exception. While it is set, a thread under a profiler or coverage
-            # hangs in its next call of a Python function. Taking an exception here clears the flag, and the other
-            # thread sets it again when it wakes.
-            raise_in(ctypes.c_ulong(this_thread), exception)
 
 
 def _release_logging_locks() -> None:
-    """Release the locks of `logging` that this thread holds. Otherwise the worker would hang at its next log line.
+    """Release the locks of `logging` that this thread holds. Otherwise another thread would hang at its next log line.
 
     Before Python 3.13, the exception can arrive between the `acquire` of such a lock and the `try` that releases it.
     """

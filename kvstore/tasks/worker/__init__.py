@@ -65,8 +65,6 @@ class Worker:
     grace: the seconds that running tasks have to finish after `stop`.
     prefetch: the number of extra tasks to hold, so that the next one can start while a completion is being committed.
     isolated: run all plain functions in child processes. Coroutine functions and workflows are not affected.
-    interrupt_threads: raise `TimeLimitExceeded` in a task's thread three seconds after its `run_timeout`. Python may
-        then skip a `finally` block or the end of a `with` block, and leave a lock held, so prefer `isolated`.
     max_tasks_per_child, max_memory_per_child: replace a child process after it has run this many attempts, or when it
         has this many resident bytes after an attempt. 0 means no limit.
     child_initializer: a picklable function that each child process calls before it imports the app.
@@ -88,7 +86,6 @@ class Worker:
         grace: Duration = GRACE_SECONDS,
         prefetch: int = 0,
         isolated: bool = False,
-        interrupt_threads: bool = False,
         max_tasks_per_child: int = 0,
         max_memory_per_child: int = 0,
         child_initializer: Callable[[], object] | None = None,
@@ -124,15 +121,7 @@ class Worker:
             entry_point=entry_point,
         )
         self._keeper = Keeper(lambda: (app.endpoints, app._options), self._queues)
-        self._runner = Runner(
-            app,
-            concurrency,
-            self._children,
-            self._keeper,
-            task_log,
-            self._stopping,
-            interrupts_threads=interrupt_threads,
-        )
+        self._runner = Runner(app, concurrency, self._children, self._keeper, task_log, self._stopping)
         self._metrics = self._new_metrics(metrics_address) if metrics_address else None
 
         # The parts that talk to the cluster
@@ -172,8 +161,6 @@ class Worker:
     def has_running_threads(self) -> bool:
         """Whether task functions are still running in threads. Python waits for them before it exits."""
         return bool(self._runner.thread_calls.running)
-
-    has_given_up = has_running_threads  # the former name
 
     @property
     def abandoned(self) -> int:
@@ -227,7 +214,7 @@ class Worker:
         capacity = self._registration.capacity()
         stream = self._app.client.tasks.work(session.lease, self._queues, capacity, reports_starts=True)
         stream.set_prefetch(self._prefetch)
-        stream._registration.supplies_limits = self._app._behaviour.declared_limits
+        stream._registration.supplies_limits = True
         stream._held = self._jobs
         stream.resumption.on_outage = self._outage_log.note
 

@@ -1,28 +1,29 @@
 """Keeps a task with a `key` or with `debounce` from being overtaken while its stopped function still runs.
 
 The cluster frees the task's key, and starts its duplicate, when the worker reports the attempt. So the worker delays
-that report until the function has ended, for at most the grace that the thread of a workflow's step has by default.
+that report until the function has ended, for at most GRACE_SECONDS.
 
 The wait covers a child process and the steps of a run, but no thread that the function has started, as with
 `asyncio.to_thread`. Meanwhile the task keeps its place in the worker, and a request to retry or delete it is refused.
-The app's `defaults` do not change this grace.
 """
 
 import asyncio
 import time
+from typing import Final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.worker.job import Job
-from kvstore.tasks.workflows import threads
 
 log = Logger("kvstore.tasks.worker")
+
+GRACE_SECONDS: Final = 10.0
 
 
 def key_grace_seconds(job: Job) -> float:
     """Return how long the job's report may wait for its function. As for a step, a `run_timeout` gives no grace."""
     holds_key = job.task.key or job.task.debounce
-    return threads.GRACE_SECONDS if holds_key and not job.has_timed_out else 0.0
+    return GRACE_SECONDS if holds_key and not job.has_timed_out else 0.0
 
 
 async def wait_for_leftovers(job: Job, attempt: Attempt) -> None:

@@ -51,7 +51,6 @@ class Reporter:
     def __init__(self, log: TaskLog) -> None:
         self._log = log
         self._conflicts = ConflictHistory()
-        self._cluster_ignores_delays = False  # True if the cluster has an older member, which ignores retry delays
 
     async def report(self, session: Session, job: Job, outcome: Outcome) -> None:
         """Report an outcome, retrying through outages until the cluster has it or the attempt is reassigned."""
@@ -122,11 +121,6 @@ class Reporter:
         return None
 
     async def _send_failure(self, session: Session, job: Job, failure: Failure) -> None:
-        """Send a failure. If the cluster ignores the delay of a released task, wait here instead."""
-        release_delay = failure.delay if failure.is_released else None
-        if release_delay and self._cluster_ignores_delays:
-            await asyncio.sleep(min(release_delay, RETRY_SECONDS))
-
         call = partial(
             job.client.tasks.fail,
             job.task.id,
@@ -143,9 +137,6 @@ class Reporter:
             took_ms=int(1000 * job.run_seconds),
         )
         job.task_state = await self._retry(session, job, call, transient=(ClientError,))
-
-        if release_delay:  # learn for the next release: a cluster that honours the delay reports "delayed"
-            self._cluster_ignores_delays = job.task_state == "waiting"
 
     async def _retry(
         self, session: Session, job: Job, call: Callable[[], Awaitable[T]], transient: tuple[type[ClientError], ...]

@@ -52,8 +52,6 @@ class Runner:
         keeper: Keeper,
         log: TaskLog,
         stopping: asyncio.Event,
-        *,
-        interrupts_threads: bool,
     ) -> None:
         self._app = app
         self._stopping = stopping
@@ -67,7 +65,7 @@ class Runner:
         self.is_tracing = False
         self.abandoned: set[Attempt] = set()
         self.loop_calls = LoopCalls(keeper, self.abandoned)
-        self.thread_calls = ThreadCalls(self.abandoned, interrupts_threads=interrupts_threads)
+        self.thread_calls = ThreadCalls(self.abandoned)
 
     @property
     def busy_slots(self) -> int:

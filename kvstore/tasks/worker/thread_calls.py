@@ -2,7 +2,7 @@
 
 A thread cannot be cancelled. If its attempt is stopped, it is *abandoned*: it keeps running, and its outcome is
 discarded. Soon after its `run_timeout`, a `TimeLimit` cancels the coroutine that the thread runs for the task, if there
-is one. Only with the worker's option `interrupt_threads` does it raise an exception in a plain function.
+is one.
 
 So a coroutine task with a thread of its own, as under Django, is cancelled three seconds after its time limit.
 """
@@ -17,7 +17,6 @@ from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import Outcome
 from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.change import Attempt
-from kvstore.tasks.django import close_connections
 from kvstore.tasks.threads import Threads
 from kvstore.tasks.worker.job import NOT_STARTED, Job
 
@@ -26,8 +25,7 @@ from kvstore.tasks.worker.job import NOT_STARTED, Job
 class ThreadCalls:
     """The task functions that are running in threads."""
 
-    def __init__(self, abandoned: set[Attempt], *, interrupts_threads: bool) -> None:
-        self.interrupts_threads = interrupts_threads
+    def __init__(self, abandoned: set[Attempt]) -> None:
         self.pool = Threads()
         self.running: set[Attempt] = set()  # includes those that are abandoned
         self.abandoned = abandoned  # shared with the runner
@@ -36,7 +34,7 @@ class ThreadCalls:
         """Run the function. If it is abandoned, its limit expires `cancel_seconds` after its deadline."""
         attempt = call.attempt
         if job.task.run_timeout_ms:
-            attempt._time_limit = TimeLimit(interrupts_threads=self.interrupts_threads)
+            attempt._time_limit = TimeLimit()
         thread_call = _ThreadCall(self, call)
 
         self.running.add(attempt)
@@ -79,13 +77,8 @@ class _ThreadCall:
     def run(self) -> Callable[[], None]:
         """In the thread: call the function. The pool calls the returned callback once the thread counts as idle."""
         attempt = self._call.attempt
-        limit = attempt._time_limit
         if not attempt.is_cancelled:
             self._outcome = self._context.run(self._call.run)
-        if limit is not None and limit.has_expired and self._calls.interrupts_threads:
-            # The exception may have left a Django connection or other thread-local state half changed.
-            close_connections()
-            self._calls.pool.retire()
         self._calls.running.discard(attempt)
         return self._wake_loop
 

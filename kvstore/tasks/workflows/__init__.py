@@ -1,6 +1,6 @@
 """Durable workflows: functions that survive crashes and deploys, because each of their steps is recorded.
 
-    @app.workflow(strict=True)
+    @app.workflow
     async def order(number: int) -> str:
         await step(charge, number)
         await wait_for("confirmed", timeout=timedelta(days=1))
@@ -15,7 +15,7 @@ coroutines in their order, and on Python 3.11, `asyncio.wait_for` works as it do
 """
 
 from kvstore.tasks.workflows.children import Child, child
-from kvstore.tasks.workflows.errors import Cancelled, StepFailed
+from kvstore.tasks.workflows.errors import StepFailed
 from kvstore.tasks.workflows.finishing import finish
 from kvstore.tasks.workflows.function import WorkflowFunction, continue_as_new
 from kvstore.tasks.workflows.reports import is_replaying, logger, set_status
@@ -25,7 +25,6 @@ from kvstore.tasks.workflows.values import now, patched, random, uuid
 from kvstore.tasks.workflows.waits import sleep, wait_for
 
 __all__ = [
-    "Cancelled",
     "Child",
     "StepFailed",
     "StepOptions",

@@ -2,10 +2,9 @@
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import Final, Literal, NamedTuple, cast
+from typing import Final, Literal, NamedTuple, TypeAlias
 
-from kvstore.client.errors import NotFound, PreconditionFailed
+from kvstore.client.errors import NotFound
 from kvstore.client.tasks import TaskInfo
 from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.app import App
@@ -13,14 +12,15 @@ from kvstore.tasks.attempt.group_results import decode_results, group_results
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.errors import FailedTask
+from kvstore.tasks.workflows.engine.scheduler import Scheduler
+from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 from kvstore.tasks.workflows.function import WorkflowFunction
-from kvstore.tasks.workflows.lenient.check import check_lenient
+from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.store import ignore_progress
-from kvstore.tasks.workflows.strict.check import check_strict
-from kvstore.tasks.workflows.strict.run import StrictRun
-from kvstore.tasks.workflows.verdict import Verdict
 
 _UNFINISHED: Final = ("waiting", "delayed", "running")
+
+_Verdict: TypeAlias = Literal["ok", "astray", "undecided"]
 
 
 class Checked(NamedTuple):
@@ -28,7 +28,7 @@ class Checked(NamedTuple):
 
     ok: the new code can continue the run.
     astray: the new code does not match the run's journal.
-    undecided: the check cannot tell, as when the code uses the result of a step that has not run yet.
+    undecided: the check cannot tell, as when the function does I/O outside a step.
     """
 
     id: str
@@ -57,11 +57,10 @@ async def check_runs(app: App, queues: Sequence[str] = ()) -> AsyncIterator[Chec
 
 async def _runs_in_other_queues(app: App, names: Iterable[str], app_queues: list[str]) -> AsyncIterator[Checked]:
     """Report runs without replaying them. They may belong to another app, so they must not fail the check."""
-    with suppress(PreconditionFailed):  # below feature level 7, there is no index of names
-        for name in names:
-            async for run in app.client.tasks.find_all(name=name):
-                if _is_unfinished_run(run) and run.queue not in app_queues:
-                    yield Checked(run.id, name, "undecided", f"to replay it, name its queue {run.queue} in --queues")
+    for name in names:
+        async for run in app.client.tasks.find_all(name=name):
+            if _is_unfinished_run(run) and run.queue not in app_queues:
+                yield Checked(run.id, name, "undecided", f"to replay it, name its queue {run.queue} in --queues")
 
 
 def _is_unfinished_run(task: TaskInfo) -> bool:
@@ -80,19 +79,41 @@ async def _check(app: App, run: TaskInfo) -> Checked:
     try:
         results = await group_results(app.client.tasks, task) if task.waits_for else ()  # a group's final task
         attempt.results = decode_results(app, results)
-        start_replay = partial(function.dry_run, attempt, journal)  # a check may need more than one replay
-        if function._run_type is StrictRun:
-            verdict = await check_strict(cast(StrictRun, await start_replay()))
-        else:
-            verdict = await check_lenient(start_replay)
+        verdict, reason = await _replay(await function.dry_run(attempt, journal))
     except ValueError as error:  # the run's arguments no longer fit
-        verdict = Verdict.of(Failure(str(error)))
-    return Checked(run.id, run.name, verdict.word, verdict.reason)
+        verdict, reason = "astray", Failure(str(error)).summary
+    return Checked(run.id, run.name, verdict, reason)
+
+
+async def _replay(run: Run) -> tuple[_Verdict, str]:
+    """Replay a run whose writes go nowhere. Returns whether the current code can continue it, and why not.
+
+    The verdict is "astray" if the replay differs from the journal, and "ok" if it provably repeats the run's past.
+    It is "undecided" if the replay cannot reach the end of that past, or if the journal holds too little to tell.
+    """
+    replay = run.replay
+    try:
+        await Scheduler(run).deliver_all()
+    except RunStopped as stopped:
+        was_stopped_by_io = stopped.failure is UNDECIDED
+        if not was_stopped_by_io:
+            return "astray", stopped.failure.summary
+        # The I/O does not matter if the whole past was verified before it.
+        if replay.is_in_past or replay.has_unverified_past:
+            return "undecided", "the function does I/O outside a step"
+    finally:
+        await run.close()
+
+    # Where fingerprints are missing, a difference may have gone unnoticed.
+    if replay.has_unverified_past and not run.unverified_past.is_provably_repeated(replay.last_unverified_number):
+        return "undecided", "it would go on, but its past has no fingerprint; that is safe if no call has changed"
+    return "ok", ""
 
 
 def _simulated_attempt(app: App, id_: str, task: Task) -> Attempt:
     """Return what `current()` would return on a worker that has been assigned the task."""
     attempt = Attempt(id_, number=1, tell=ignore_progress, app=app)
+    attempt.name = task.name
     attempt.failure = FailedTask.of(task)
     attempt._task = task
     attempt._payload = task.payload

@@ -43,8 +43,6 @@ class Child(Generic[R]):
         self._run = run
         self._start = operation  # the call of `child` that has started the task
         self._decode = decode
-        # A replay that only checks new code starts no child, and has a placeholder for its result. Otherwise None.
-        self._dry_run_result = run.unknown_result(started)
         self._outcome_entry: JournalEntry | None = None
         self._outcome_lock = asyncio.Lock()  # the entry is delivered once, but several asyncio tasks may ask for it
 
@@ -58,9 +56,6 @@ class Child(Generic[R]):
 
         timeout: raise `TimeoutError` if the child has not finished in this time. The child goes on.
         """
-        if self._dry_run_result is not None:
-            return cast(R, self._dry_run_result)
-
         seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
         async with timeouts.timeout(seconds):
             outcome = await self._wait_for_outcome()

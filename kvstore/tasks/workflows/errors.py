@@ -6,39 +6,11 @@ from typing import Final
 from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure, leaves
-from kvstore.tasks.errors import TaskCancelled
 from kvstore.tasks.workflows.error_records import restore_error
 
 log = Logger(__name__)
 
 UNDECIDED: Final = Failure("a dry run cannot tell how the function goes on")
-
-
-class Cancelled(TaskCancelled):
-    """Raised in each branch of a cancelled run, unless its workflow is strict: that gets `asyncio.CancelledError`.
-
-    No further step starts, the running steps finish, and the unfinished children are cancelled. Then each branch gets
-    `Cancelled`, whatever it waits for. To handle only failures, put `except Cancelled: raise` before `except
-    Exception`. If the function catches the exception and returns, the run is completed.
-
-    - A running step is not interrupted, and its `current().is_cancelled` stays False.
-
-    - The worker's log names the steps that the cancellation has kept from running, and so do the entries `cancelling`
-    and `failed`.
-
-    - A branch gets `Cancelled` also behind `shield`, and its parent branch follows when it has finished.
-
-    - A run that catches `Cancelled` and continues as new is cancelled. To get the exception from
-    `return_exceptions=True` is not to catch it: the next operation raises it.
-
-    - A branch that has caught `Cancelled` and comes back to its work, as a loop does, gets it again. So an `except
-    Exception` in a loop runs in each remaining round. A loop that catches it 10,000 times is dead-lettered.
-
-    - A cancellation does not interrupt cleanup, or the compensation of a failure. It waits for steps that are called in
-    an `except` or `finally` block or at the end of a `with` block, with all their retries. Sleeps, waits and children
-    in such a block get `Cancelled`. The worker warns, with the line, if the block was waiting for a child, or had an
-    `await`, a step or a child left. Finish that work by hand.
-    """
 
 
 class ContinueAsNew(BaseException):
@@ -47,10 +19,6 @@ class ContinueAsNew(BaseException):
     def __init__(self, payload: bytes) -> None:
         super().__init__(payload)
         self.payload = payload
-
-
-def has_cancelled(error: BaseException) -> bool:
-    return any(isinstance(leaf, Cancelled) for leaf in leaves(error))
 
 
 class StepFailed(Exception):

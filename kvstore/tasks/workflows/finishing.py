@@ -1,4 +1,4 @@
-"""Protects the compensation of a strict workflow from a cancellation."""
+"""Protects the compensation of a workflow from a cancellation."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -9,7 +9,7 @@ R = TypeVar("R")
 
 
 async def finish(coroutine: Coroutine[Any, Any, R]) -> R:
-    """Run the coroutine to its end in a strict workflow, and return its result or raise its error.
+    """Run the coroutine to its end, and return its result or raise its error.
 
     A cancellation or a timeout that arrives meanwhile is raised afterwards, unless the coroutine has failed.
 

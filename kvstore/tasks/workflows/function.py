@@ -21,14 +21,11 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.workflows.engine.ending import finish
 from kvstore.tasks.workflows.engine.scheduler import Scheduler
 from kvstore.tasks.workflows.engine.suspending import suspend, take_cached
+from kvstore.tasks.workflows.engine.timers import begin_asyncio_timer
 from kvstore.tasks.workflows.errors import ContinueAsNew, RunStopped
 from kvstore.tasks.workflows.journal.journal import Journal
-from kvstore.tasks.workflows.lenient.live_scheduler import LiveScheduler
-from kvstore.tasks.workflows.lenient.run import LenientRun
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.store import DryStore, Store, ignore_progress
-from kvstore.tasks.workflows.strict.run import StrictRun
-from kvstore.tasks.workflows.strict.scheduler import StrictScheduler
+from kvstore.tasks.workflows.store import DryStore, Store
 from kvstore.tasks.workflows.sync_bridge import run_branch
 
 P = ParamSpec("P")
@@ -69,10 +66,10 @@ class WorkflowFunction(TaskFunction[P, R]):
     Calling it from another workflow runs it as a part of that run.
     """
 
-    def __init__(self, function: Callable[P, Any], name: str, *, strict: bool = False, **options: Any) -> None:
+    _is_workflow = True
+
+    def __init__(self, function: Callable[P, Any], name: str, **options: Any) -> None:
         super().__init__(function, name, **options)
-        self._run_type: type[Run] = StrictRun if strict else LenientRun
-        self._is_strict = strict
         self._body = function
         self._code = getattr(inspect.unwrap(function), "__code__", None)
         if self._code is not None:
@@ -106,11 +103,11 @@ class WorkflowFunction(TaskFunction[P, R]):
             try:
                 run = self._new_run(journal, args, kwargs)
             except ValueError as error:  # the arguments of `continue_as_new` do not fit this code
-                attempt._failure = replace(Failure.of(error), is_unfit=True, is_astray=self._is_strict)
+                attempt._failure = replace(Failure.of(error), is_unfit=True, is_astray=True)
                 raise
 
         try:
-            suspension = await _scheduler_for(run).advance()
+            suspension = await Scheduler(run).advance()
         except BaseException:
             await run.close()
             raise
@@ -127,41 +124,21 @@ class WorkflowFunction(TaskFunction[P, R]):
         if journal.has_untried_workers and (mismatch := self._signature().mismatch(args, kwargs)):
             raise RunStopped(Failure.refusal(mismatch))
         body = partial(self._body, *args, **kwargs)
-        if self.is_async:
-            return self._run_type(journal, self, partial(_call_in_task, body))
-        return self._run_type(journal, self, partial(run_branch, body))  # runs the body in a thread
+        call_body = _call_in_task if self.is_async else run_branch  # the latter runs the body in a thread
+        return Run(journal, self, partial(call_body, body), begin_asyncio_timer)
 
-    async def dry_run(self, original: Attempt, snapshot: TaskJournalResponse, loaded_until: int | None = None) -> Run:
-        """Start a run that replays a snapshot of a journal, without running steps or writing entries.
-
-        loaded_until: on a worker, the number of the newest entry when `original` began. None in an offline check.
-        """
-        is_on_worker = loaded_until is not None  # there the body's I/O outside steps is repeated anyway
-        attempt = _dry_copy(original, self.name)
+    async def dry_run(self, attempt: Attempt, snapshot: TaskJournalResponse) -> Run:
+        """Start a run that replays a snapshot of a journal, without running steps or writing entries."""
         token = running.set(attempt)
         try:
-            journal = Journal(DryStore(attempt, snapshot, repeats_io=is_on_worker))
-            args, kwargs = self.decode_arguments(original._payload)
-            await journal.load(loaded_until)
+            journal = Journal(DryStore(attempt, snapshot))
+            args, kwargs = self.decode_arguments(attempt._payload)
+            await journal.load()
             return self._new_run(journal, args, kwargs)
         finally:
             running.reset(token)
 
 
-def _scheduler_for(run: Run) -> Scheduler:
-    return StrictScheduler(run) if isinstance(run, StrictRun) else LiveScheduler(run)
-
-
 async def _call_in_task(body: Callable[[], Any]) -> Any:
     """Delay the call until the run's task has started, since a decorator of the body may run code at once."""
     return await body()
-
-
-def _dry_copy(original: Attempt, name: str) -> Attempt:
-    """Return an attempt with the same inputs, whose writes and progress reports go nowhere."""
-    attempt = Attempt(original.id, original.number, tell=ignore_progress, results=original.results, app=original._app)
-    attempt.name = name
-    attempt.failure = original.failure
-    attempt.headers = original.headers
-    attempt._payload = original._payload
-    return attempt

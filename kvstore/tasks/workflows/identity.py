@@ -6,7 +6,7 @@ A digest must be the same in every process and every release, or the steps of ex
 import dataclasses
 import json
 from base64 import b64encode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -16,7 +16,7 @@ from pathlib import PurePath
 from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID
 
-from kvstore.common.codec.models import is_model
+from kvstore.common.codec.models import encode_model, is_model
 
 Fields: TypeAlias = Callable[[Any], dict[str, str]]  # returns the texts of a dataclass's or model's fields, by name
 
@@ -29,19 +29,23 @@ class Arguments(NamedTuple):
     positional_names: Callable[[], list[str]] = list  # only error messages need them
 
 
-def plain_fields(value: Any) -> dict[str, str]:
-    """Return the fields that differ from their defaults, so that a class may get a new field with a default."""
+def changed_fields(record: Any) -> dict[str, str]:
+    """Return the texts of the fields of a dataclass or a model that differ from their defaults.
+
+    The others do not count, so that a class may get a new field with a default.
+    """
     texts = {}
-    for name, default in defaults_of(value).items():
-        item = getattr(value, name)
-        if item != default:
-            texts[name] = text_of(item, plain_fields)
+    for name, default in defaults_of(record).items():
+        if getattr(record, name, default) != default:
+            texts[name] = field_text(record, name, changed_fields)
     return texts
 
 
-def digest(*values: object, fields: Fields = plain_fields) -> str:
+def digest(*values: object) -> str:
     """Return 128 bits as hexadecimal text. Raises TypeError if a value is not data."""
-    texts = [encode_basestring_ascii(value) if type(value) is str else text_of(value, fields) for value in values]
+    texts = [
+        encode_basestring_ascii(value) if type(value) is str else text_of(value, changed_fields) for value in values
+    ]
     return blake2b(f"[{','.join(texts)}]".encode(), digest_size=16).hexdigest()
 
 
@@ -80,6 +84,39 @@ def text_of(value: Any, fields: Fields) -> str:  # noqa: PLR0911
         return json.dumps(str(value))
     pairs = sorted(f"{encode_basestring_ascii(name)}:{text}" for name, text in fields(value).items())
     return kind.__name__ + "{" + ",".join(pairs) + "}"
+
+
+def field_text(record: Any, name: str, fields: Fields) -> str:
+    value = getattr(record, name)
+    try:
+        return text_of(value, fields)
+    except TypeError:
+        if not is_model(type(record)):
+            raise
+    return text_of(_without_order_of_sets(value, _serialized_field(record, name)), fields)
+
+
+def _serialized_field(model: Any, name: str) -> Any:
+    """Return a field that only its model can serialize, such as a URL. Raises TypeError unless a task could get it."""
+    try:
+        encode_model(model, type(model))
+    except ValueError as error:
+        raise TypeError(f"the field {name} of a {type(model).__name__} is not data") from error
+    data = model.model_dump(mode="json", by_alias=False, round_trip=True)
+    has_named_fields = isinstance(data, dict) and not model.__pydantic_root_model__
+    return data.get(name, data) if has_named_fields else data
+
+
+def _without_order_of_sets(value: Any, data: Any) -> Any:
+    """Sort the lists in a value's JSON data that stand for sets, whose order differs between processes."""
+    if not isinstance(value, Collection) or not isinstance(data, list | dict) or len(value) != len(data):
+        return data
+    if isinstance(value, dict) and isinstance(data, dict):
+        return dict(zip(data, map(_without_order_of_sets, value.values(), data.values()), strict=True))
+    if isinstance(data, dict):
+        return data
+    items = list(map(_without_order_of_sets, value, data))
+    return sorted(items, key=json.dumps) if isinstance(value, set | frozenset) else items
 
 
 def defaults_of(value: Any) -> dict[str, Any]:

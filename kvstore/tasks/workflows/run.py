@@ -9,29 +9,33 @@ A scheduler (engine/scheduler.py) delivers the entry. If the journal has none, i
 `charge` and writes the entry. The function and its asyncio tasks, the *branches*, have an event loop of their own.
 
 An operation's first entry is its *record*. A later attempt *replays* the function, and answers its calls from the
-journal.
+journal. To detect changed code, each new entry gets a *stamp* with a hash of the run's state, which later replays must
+reach too. A deliberate change must be guarded with `patched()`.
 """
 
 import asyncio
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import copy_context
+from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, final
 
 from kvstore.pb.tasks_pb2 import CANCELLED, WAITING, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
 from kvstore.tasks.workflows.engine.actions import Actions
+from kvstore.tasks.workflows.engine.arguments import value_hashes
+from kvstore.tasks.workflows.engine.cancellation import ChildCanceller
 from kvstore.tasks.workflows.engine.causes import Causes
 from kvstore.tasks.workflows.engine.closing import record_steps, shut_down
 from kvstore.tasks.workflows.engine.deliveries import Deliveries
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.replay import Operation, Replay
-from kvstore.tasks.workflows.engine.timers import begin_asyncio_timer
-from kvstore.tasks.workflows.errors import RunStopped, load_error
+from kvstore.tasks.workflows.engine.stamps import Stamp
+from kvstore.tasks.workflows.engine.unverified import UnverifiedPast
+from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.identity import Arguments
-from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.entries import PATCH_APPLIED, PATCH_RETIRED, PATCH_SKIPPED, Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branch, Branches
 from kvstore.tasks.workflows.loop.context import active, is_handling_error
@@ -55,15 +59,21 @@ def current_run() -> "Run":
     return run
 
 
-class Run(ABC):
-    """What `StrictRun` and `LenientRun` share. They differ in how they handle changed code and a cancellation."""
+@final
+class Run:
+    """The state of a workflow's function and of its operations.
 
-    replay: Replay[Any]
-    deliveries: Deliveries
-    _branches_type = Branches
-    _operation_type: Callable[..., Operation] = Operation
+    body: calls the workflow's function.
+    begin_timer: starts a durable timer for asyncio (engine/timers.py).
+    """
 
-    def __init__(self, journal: Journal, function: Any, body: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        function: Any,
+        body: Callable[[], Coroutine[Any, Any, Any]],
+        begin_timer: Callable[["Run", float, bool], Coroutine[Any, Any, None]],
+    ) -> None:
         self.journal = journal
         self.function = function  # the WorkflowFunction
         self.attempt = current()
@@ -76,8 +86,13 @@ class Run(ABC):
 
         # What the scheduler works with
         self.changed = asyncio.Event()  # wakes the scheduler
-        self.loop = self._new_loop()
+        self.loop = self._new_loop(partial(begin_timer, self))
         self.actions = Actions(self._action_ended)
+        self.replay = Replay(journal)
+        self.deliveries = Deliveries(journal, self.replay)
+        self.stamp = Stamp()  # the run's state at the last moment at which nothing was left to deliver
+        self.unverified_past = UnverifiedPast(journal, self.deliveries)  # for entries that have no fingerprint
+        self.child_canceller = ChildCanceller(self.actions)
         self.spin_detector = SpinDetector()
         self.is_repeatable = True  # only entries have woken the branches, so a replay sees the same order of events
 
@@ -87,21 +102,18 @@ class Run(ABC):
         self.is_closed = False
         self.is_handing_over = False  # it has been refused, and another worker must not overtake its interrupted steps
         self.stop_error: BaseException | None = None  # what the scheduler raises after `stop`
-        self.closing_note = ""  # a text for the run's timeline, which is stored in the FAILED entry
 
-        self._set_up()
-        self._load_records()
+        self.replay.load_records()
         journal.on_entry = self._entry_added
 
         context = copy_context()
         context.run(active.set, self)
         self.root = self.loop.create_task(body(), context=context)  # the branch of the function itself
 
-    def _new_loop(self) -> RunLoop:
-        branches = self._branches_type(self.stop, self.journal.store.id)
+    def _new_loop(self, begin_timer: Callable[[float, bool], Coroutine[Any, Any, None]]) -> RunLoop:
+        branches = Branches(self.stop, self.journal.store.id, self.journal.index.first_number_by_branch)
         branches.on_error = self._branch_raises
         io_guard = IoGuard(self, branches)
-        begin_timer = partial(begin_asyncio_timer, self)
         return RunLoop(branches, io_guard, begin_timer, wake_host=self.changed.set)  # type: ignore[abstract]
 
     @property
@@ -121,52 +133,6 @@ class Run(ABC):
             return POLL_SECONDS
         return CANCEL_POLLS * POLL_SECONDS
 
-    # For subclasses to implement or extend
-
-    @abstractmethod
-    def _set_up(self) -> None:
-        """Create `replay` and `deliveries`."""
-
-    @abstractmethod
-    async def patched(self, name: str, *, retired: bool) -> bool:
-        """Return whether the run takes the new code path of `if await patched(name)`."""
-
-    @property
-    def open_cancel_requests(self) -> list[int]:
-        """The CANCEL entries that still count after `continue_as_new`."""
-        return self.journal.index.cancel_requests
-
-    def result(self) -> Any:
-        """Return the result of the function that has ended, or raise its error."""
-        return self.root.result()
-
-    def recorded_error(self, entry: JournalEntry) -> Exception:
-        return load_error(entry)
-
-    def unknown_result(self, _entry: JournalEntry, /) -> object:
-        """Return a stand-in for the result, if a replay without effects (a dry run) has invented the entry."""
-        return None
-
-    def note_sleep(self, _operation: Operation, _wait_ms: int, /) -> None:
-        """Called when a sleep without a name begins."""
-        return
-
-    def _admit(self, _request: EntryRequest, /) -> None:
-        """Called before an operation begins to wait for an entry."""
-        return
-
-    def _must_yield_first(self, operation: Operation) -> bool:
-        """Whether an operation must yield to the event loop once before it begins to wait."""
-        if self.is_closed:  # a function that catches every exception in a loop must not block the event loop
-            return True
-        # After a `throw` into a coroutine, Python hides its callers' `except` blocks until it has yielded once.
-        # `receive` needs to see them, for `is_handling_error()`.
-        return operation.branch.proxy.was_thrown_into
-
-    def _load_records(self) -> None:
-        """Prepare to replay the entries that the journal has loaded at the start of an attempt."""
-        self.replay.load_records()
-
     # For operations
 
     def key(self, *identity: object) -> str:
@@ -182,9 +148,14 @@ class Run(ABC):
         """
         return self._begin(kind, name, self.replay.identity(kind, *identity), variant)
 
-    def begin_call(self, kind: str, name: str, identity: Sequence[object], _arguments: Arguments, /) -> Operation:
-        """Begin a step or a child, whose identity follows from these arguments."""
-        return self.begin_operation(kind, name, identity=identity)
+    def begin_call(self, kind: str, name: str, identity: Sequence[object], arguments: Arguments) -> Operation:
+        """Begin a step or a child, which finds its record even if the default of a field has changed."""
+        digest = self.replay.identity(kind, *identity)
+        hashes = value_hashes(kind, name, arguments)
+        operation = self._begin(kind, name, self.replay.recorded_identity(digest, hashes[0]))
+        operation.arguments = arguments
+        operation.value_hashes = hashes
+        return operation
 
     def _begin(self, kind: str, name: str, digest: str, variant: int = 0) -> Operation:
         """digest: the same for all equal calls."""
@@ -192,18 +163,26 @@ class Run(ABC):
             raise LookupError("this works only on the event loop on which the workflow's function was started")
         branch = self.loop.branches.current()
         call_hash = branch.next_id(digest, variant)  # unique to this call, and the same in every replay
-        operation = self._operation_type(kind, name, digest, branch, call_hash)
+        operation = Operation(kind, name, digest, branch, call_hash)
         self.replay.begin(operation)  # finds the key of its entries by that hash, or allocates a new key
         return operation
 
     def make_entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
-        """Make an entry of an operation."""
+        """Make an entry of an operation, and stamp it with the run's state."""
         entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
         entry.branch = operation.branch.id
         entry.call = operation.call_hash
         if kind == Kind.STEP and self.is_cancelled:
             # Mark the step itself as compensation, because a run that is stopped by force gets no FAILED entry.
             entry.compensated_from = self.journal.index.cancelling_at
+
+        # If the run fails and is resumed, these two tell whether the call must be repeated. `called_after` is the
+        # number of the newest entry that had been delivered at the call.
+        stamp = self.stamp._replace(
+            called_after=operation.called_after, is_handling_error=int(operation.is_handling_error)
+        )
+        entry.numbers.extend(stamp.numbers())
+        entry.numbers.extend(operation.value_hashes)
         return entry
 
     async def receive(self, request: EntryRequest) -> JournalEntry:
@@ -215,7 +194,6 @@ class Run(ABC):
                 raise asyncio.CancelledError
 
         operation.is_handling_error = is_handling_error()
-        self._admit(request)
         if operation.kind == "step":
             request.interrupt = self._interrupt
 
@@ -226,6 +204,14 @@ class Run(ABC):
         finally:
             self.deliveries.remove(request)
             self.actions.remove(request)
+
+    def _must_yield_first(self, operation: Operation) -> bool:
+        """Whether an operation must yield to the event loop once before it begins to wait."""
+        if self.is_closed:  # a function that catches every exception in a loop must not block the event loop
+            return True
+        # After a `throw` into a coroutine, Python hides its callers' `except` blocks until it has yielded once.
+        # `receive` needs to see them, for `is_handling_error()`.
+        return operation.branch.proxy.was_thrown_into
 
     async def record(
         self,
@@ -241,6 +227,38 @@ class Run(ABC):
             return self.journal.write(entry)
 
         return await self.receive(EntryRequest(operation, write, **request_options))
+
+    async def patched(self, name: str, *, retired: bool) -> bool:
+        """Return whether the run takes the new code path of `if await patched(name): ... else: ...`.
+
+        1. If the journal has an answer for this call, that answer holds.
+        2. Otherwise, if the run has passed this point before, it did so with the old code. The answer is False.
+        3. Otherwise the run is here for the first time. The answer is True, and is recorded for later replays.
+
+        With `retired`, the old code path has been deleted, so the answer is True in all three cases.
+        This never blocks, so that adding or removing the call cannot change the order of the run's asyncio tasks.
+        """
+        operation = self.begin_operation("patch", name, identity=[name])
+        if operation.has_record:
+            record = self.journal.undelivered[operation.key].popleft()
+            return retired or record.data != PATCH_SKIPPED
+        if self.replay.is_in_past:
+            return retired
+
+        operation.is_handling_error = is_handling_error()  # for the stamp; other operations set it as they wait
+        # Even a retired patch is recorded: during a deploy, a worker that still has both paths may replay the run.
+        answer = PATCH_RETIRED if retired else PATCH_APPLIED
+        entry = self.make_entry(operation, Kind.PATCH, data=answer)
+        self.loop.on_host(partial(self._write_patch, entry))  # the worker's loop writes it before the next delivery
+        return True
+
+    async def _write_patch(self, entry: JournalEntry) -> None:
+        if self.is_closed:
+            return
+        try:
+            await self.journal.write(entry)
+        except Exception as error:
+            self.stop(error)
 
     def _interrupt(self, request: EntryRequest) -> None:
         """Cancel a step, and record that once it has ended, unless it has an entry by then.
@@ -259,6 +277,8 @@ class Run(ABC):
 
     def stop(self, reason: Failure | BaseException) -> BaseException:
         """End the attempt, and return a `CancelledError` for the caller to raise. The function never sees `reason`."""
+        if isinstance(reason, Failure) and reason.is_final and self.replay.is_in_past:
+            reason = replace(reason, is_astray=True)  # other code has come further
         if not self.is_closed:
             self.stop_error = RunStopped(reason) if isinstance(reason, Failure) else reason
             self.is_closed = True
@@ -280,12 +300,10 @@ class Run(ABC):
             self.stop(error)
         self.changed.set()
 
-    def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
-        """Note that a branch is about to raise. A subclass may return a future for which it must wait first."""
+    def _branch_raises(self, branch: Branch, error: Exception) -> None:
         branch.has_failed_before = self.is_replaying  # keeps asyncio from logging the error in every replay
         # If this is a `TimeoutError` that fails the run, resuming the run must restart the timer that caused it.
         self.causes.blame_timer(error, branch.last_timer_entries)
-        return None
 
     # The life cycle
 
@@ -293,7 +311,8 @@ class Run(ABC):
         """Go on in a new attempt, after `Journal.load_more`."""
         # In all branches, `current()` still returns the first attempt's object, so that object takes on the new state.
         self.attempt.__dict__ = vars(attempt)
-        self._load_records()
+        self.stamp = Stamp()  # another worker may have advanced the run since the last stamp was taken
+        self.replay.load_records()
         self.step_failures.clear()
         self.loop.branches.attempt_context = copy_context()
 
@@ -326,9 +345,8 @@ class Run(ABC):
 
     def release(self) -> None:
         """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""
-        if not self.loop.branches.live and not self.actions.is_any_running:
-            self._delete_parts()
-
-    def _delete_parts(self) -> None:
+        if self.loop.branches.live or self.actions.is_any_running:
+            return
         self.loop.branches.root = None
         del self.journal, self.replay, self.loop, self.deliveries, self.root, self.actions
+        del self.unverified_past, self.child_canceller

@@ -32,11 +32,11 @@ class StepOptions(TypedDict, total=False):
 
     A `run_timeout` fails one try with `TimeoutError`. A thread is then abandoned, not stopped.
 
-    An interrupted thread that has not ended within `grace` is abandoned, with a warning. That wait also follows the
-    step's own `run_timeout`, before the next try. With `wait_for_steps` and no `grace`, it ends only at that
-    `run_timeout`. A worker that gives up the run, as when it stops or at a cancellation with `force`, waits only if the
-    run has a key or debounces, and for at most ten seconds. An `async` step has no thread of its own, so it refuses
-    `grace`.
+    A run waits for the thread of an interrupted step until that ends or reaches the step's `run_timeout`. With a
+    `grace`, the thread is abandoned after that time instead, with a warning. That wait also follows the step's own
+    `run_timeout`, before the next try. A worker that gives up the run, as when it stops or at a cancellation with
+    `force`, waits only if the run has a key or debounces, and for at most ten seconds. An `async` step has no thread of
+    its own, so it refuses `grace`.
 
     An argument that is not data, such as a connection, needs a `key`. Among calls with the same name and arguments, a
     step finds its record by its branch and its order in that branch. The object of a method and the variables of a
@@ -50,7 +50,7 @@ class StepOptions(TypedDict, total=False):
     backoff: Duration  # the wait before the first retry, doubled for each further one; the default is 1
     backoff_max: Duration  # the longest wait before a retry; the default is 600
     run_timeout: Duration  # the time limit of one try
-    grace: Duration  # the wait for an interrupted thread, or `math.inf`; for the default, see `App`'s `wait_for_steps`
+    grace: Duration  # the longest wait for an interrupted thread, or `math.inf`; by default, `run_timeout` ends it
     retry_if: Callable[[BaseException], bool]  # whether to retry after this exception; the default is always
     retry_after: Callable[[BaseException], Duration | None]  # the wait after this exception, or None for the backoff
 
@@ -108,8 +108,8 @@ class StepBase:
         Fails the run if another function has made a step with the same name and arguments.
         """
         if "key" in self._options:
-            return digest(self._options["key"], fields=run.replay.fields)
-        identity = digest(name, arguments, fields=run.replay.fields)
+            return digest(self._options["key"])
+        identity = digest(name, arguments)
         # Only their order would tell such steps apart, and new code may change that order.
         first_function = run.step_functions.setdefault(identity, function)
         if first_function != function:

@@ -26,14 +26,13 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import RETRY_SECONDS, Attempt
 from kvstore.tasks.connections import is_outage
-from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
+from kvstore.tasks.workflows.errors import RunStopped
 
 T = TypeVar("T")
 
 log = Logger(__name__)
 
 REMINDER_SECONDS: Final = 60.0  # how often the warning is repeated, since a wait for a quota may last long
-INVENTED_MAX: Final = 10_000  # a dry run gives up after this many entries that exist only in memory
 
 
 class Store:
@@ -43,7 +42,6 @@ class Store:
     """
 
     is_dry = False
-    allows_io = True  # whether the workflow's function may do I/O outside steps
 
     def __init__(self, attempt: Attempt) -> None:
         if attempt._app is None:
@@ -173,41 +171,21 @@ def _is_transient(error: errors.ClientError) -> bool:
 
 @final
 class DryStore(Store):
-    """Serves a copy of a journal for a replay without effects. New entries are *invented*: they stay in memory."""
+    """Serves a copy of a journal for a replay without effects, which starts no action."""
 
     is_dry = True
 
-    def __init__(self, attempt: Attempt, journal: TaskJournalResponse, *, repeats_io: bool) -> None:
-        """repeats_io: allow the function's I/O outside steps, as in a real replay, until an entry is invented."""
+    def __init__(self, attempt: Attempt, journal: TaskJournalResponse) -> None:
         super().__init__(attempt)
-        self.allows_io = repeats_io
-        self.is_stopping = lambda: False
-        self.clock = lambda: 0.0
         self._journal = journal
-        # The number of the last entry that is not invented.
-        self.last_real_number = journal.entries[-1].number if journal.entries else 0
-        self._last_number = self.last_real_number
 
     async def read(self, after: int) -> TaskJournalResponse:
-        journal = self._journal
-        if after == 0:  # the first read gets all entries, so later ones find none
-            return journal
-        return TaskJournalResponse(serial=journal.serial, offset_ms=journal.offset_ms)
+        """Return the whole journal. A replay without effects reads only once."""
+        return self._journal
 
     async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
-        """Pretend to append an entry. From then on the run rests on invented data, so it may do no more I/O."""
-        if self._last_number - self.last_real_number >= INVENTED_MAX:
-            raise RunStopped(UNDECIDED)
-        if checkpoint.HasField("entry"):
-            self._last_number += 1
-        self.allows_io = False
-        return TaskCompleteResponse(completed=True, number=self._last_number, time_ms=self._journal.now_ms)
-
-    async def cancel_child(self, id_: str) -> None:
-        pass
-
-    async def resume_child(self, id_: str) -> None:
-        pass
+        """Ignore the writes that need no action: the entry of a patch, and the deletion of obsolete entries."""
+        return TaskCompleteResponse(completed=False)
 
 
 def ignore_progress(_text: str) -> None:

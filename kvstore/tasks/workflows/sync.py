@@ -7,14 +7,13 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar, final, overload
 from kvstore.client.durations import Duration
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.workflows import children, reports, values, waits
-from kvstore.tasks.workflows.errors import Cancelled, StepFailed
+from kvstore.tasks.workflows.errors import StepFailed
 from kvstore.tasks.workflows.function import continue_as_new
 from kvstore.tasks.workflows.reports import is_replaying, logger
 from kvstore.tasks.workflows.steps import StepBase
 from kvstore.tasks.workflows.sync_bridge import blocking, run_branch
 
 __all__ = [
-    "Cancelled",
     "Child",
     "StepFailed",
     "child",

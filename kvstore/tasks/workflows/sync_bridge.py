@@ -52,8 +52,6 @@ class _Bridge:
 
     def __init__(self, loop: RunLoop) -> None:
         self._loop = loop
-        # The branch needs the user's calling line, as for error messages, but only the thread's stack shows it.
-        self._note_calling_line = loop.branches.current().site_recorder_for_thread()
         self._inbox: asyncio.Queue[_Request | Result] = asyncio.Queue()
         self._is_closed = False
 
@@ -99,7 +97,6 @@ class _Bridge:
 
     def call(self, operation: _Operation) -> Any:
         """Have the branch await an operation, and block until it has a result."""
-        self._note_calling_line()
         request = _Request(operation, is_handling_error(), Future())
         self._loop.host.call_soon_threadsafe(self._receive, request)
         outcome = request.future.result()  # blocks until the branch replies

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cache, partial
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.change import current
@@ -17,8 +17,6 @@ from kvstore.tasks.threads import Threads
 R = TypeVar("R")
 
 log = Logger(__name__)
-
-GRACE_SECONDS: Final = 10.0  # how long a run waits for the thread of an interrupted step, by default
 
 _MustWait: TypeAlias = Callable[[asyncio.Future[Any]], bool]
 
@@ -65,19 +63,19 @@ def start_in_thread(function: Callable[[], Any], done: Callable[[Result], object
     _threads(os.getpid()).start(job)
 
 
-async def call_in_thread(function: Callable[[], R], must_wait: _MustWait, grace: float | None) -> R:
+async def call_in_thread(function: Callable[[], R], must_wait: _MustWait, grace: float) -> R:
     """Call a function in a thread, and return its result.
 
     must_wait: called whenever this is cancelled, with a future for the thread's end. It returns whether to wait for
         the thread, or to abandon it.
-    grace: the longest such wait in seconds, or None for the default.
+    grace: the longest such wait in seconds, which may be infinity.
     """
     ended: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
     start_in_thread(function, ended.set_result, copy_context())
     try:
         result = await asyncio.shield(ended)
     except asyncio.CancelledError:
-        await _await_interrupted(ended, must_wait, GRACE_SECONDS if grace is None else grace)
+        await _await_interrupted(ended, must_wait, grace)
         raise
     return cast(R, result.value_or_raise())
 

@@ -47,8 +47,6 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
         check_name("a sleep", name)
 
     operation = run.begin_operation("sleep", name, identity=[name or duration_or_time_ms])
-    if not name:
-        run.note_sleep(operation, duration_or_time_ms)  # lets a replay find the sleep if new code has moved it
     start_entry = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _remaining_ms(run, duration)})
     await end_of_wait(run, operation, start_entry, reason=f"sleep {name}".rstrip())
 
@@ -96,10 +94,6 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
 
 
 def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> Any:
-    placeholder = run.unknown_result(entry)
-    if placeholder is not None:  # a dry run has invented the entry
-        return placeholder
-
     warning_if_any = codec.key_warning(f"the signal {name}", entry.data, value_type)
     warn(warning_if_any)
     if value_type in (bool, int, float) and entry.data.startswith(b'"'):
@@ -120,7 +114,7 @@ def _offer_to_other_workers(run: Run, reason: str) -> Failure | None:
     journal = run.journal
     # The known ones have been offered to all workers, which need not be repeated in each replay.
     new_signals = journal.unfit_signals - journal.known_unfit_signals
-    if new_signals <= 0 or not journal.has_other_workers or not run.function._is_strict:
+    if new_signals <= 0 or not journal.has_other_workers:
         return None
     # Another worker would repeat a running step, and the step's end may depend on what the run does next.
     if any(request.is_running_step for request in run.deliveries.requests):

@@ -127,7 +127,7 @@ async def compensating() -> None:
     try:
         await wf.step(work, "before")
         await wf.wait_for("never")
-    except wf.Cancelled:
+    except (Exception, asyncio.CancelledError):
         await rounds("equal_steps")
 
 

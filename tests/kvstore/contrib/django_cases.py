@@ -20,7 +20,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
-from django.core.management import BaseCommand, CommandError, call_command, load_command_class
+from django.core.management import CommandError, call_command, load_command_class
 from django.db import ConnectionHandler, connections, transaction
 from django.test import override_settings
 from django.utils import timezone
@@ -31,7 +31,7 @@ from kvstore.client import SyncClient
 from kvstore.contrib.django import KvstoreBackend, records
 from kvstore.contrib.django.api import InvalidTask, base, exceptions, signals, task_backends
 from kvstore.contrib.django.worker import worker_app
-from kvstore.tasks import LateWrite, NonRetryable, Retry, TaskCancelled, TaskFailed, TimeLimitExceeded, current
+from kvstore.tasks import LateWrite, NonRetryable, Retry, TaskCancelled, TaskFailed, current
 from kvstore.tasks.attempt.signals import restoring_stop_signals
 from kvstore.tasks.function import make_task
 from tests.kvstore.tasks.workers import working
@@ -114,14 +114,6 @@ def return_object():
 @base.task
 def return_nan():
     return [float("nan")]
-
-
-@base.task
-def slow():
-    try:
-        wait_for(lambda: False)
-    finally:
-        seen.append(sys.exc_info()[0])
 
 
 @base.task
@@ -383,13 +375,13 @@ def leak_attempt():
     seen.append(current())
 
 
-def test_defaults_reach_the_worker(configure):
-    configure(defaults="0.6")
+def test_late_write_raises_and_only_the_defaults_of_0_7_are_accepted(configure):
+    configure(defaults="0.7")
     work(leak_attempt.enqueue())
     with pytest.raises(LateWrite):
         seen.pop().put("late", "1")
-    configure(defaults=0.6)
-    assert [(error.id, "defaults must be" in error.msg) for error in checks.run_checks()] == [("kvstore.E002", True)]
+    configure(defaults="0.6")
+    assert [(error.id, "remove defaults=" in error.msg) for error in checks.run_checks()] == [("kvstore.E002", True)]
 
 
 def test_errors_name_the_invalid_setting_or_flag(configure):
@@ -468,36 +460,32 @@ def test_result_that_is_not_json_is_not_retried(configure):
     assert [error.exception_class for error in result.errors] == [TypeError]
 
 
-@pytest.mark.parametrize(("defaults", "status"), [("0.6", "SUCCESSFUL"), ("0.7", "FAILED")])
-def test_signal_and_store_agree_on_a_result_with_nan(configure, request, defaults, status):
+def test_signal_and_store_agree_on_a_result_with_nan(configure, request):
     def receive(task_result, **_):
         seen.append(task_result.status)
 
-    configure(defaults=defaults, retries=2, backoff=0)
+    configure(retries=2, backoff=0)
     signals.task_finished.connect(receive)
     request.addfinalizer(partial(signals.task_finished.disconnect, receive))
     work(result := return_nan.enqueue())
-    assert (seen, result.status, result.attempts) == ([status], status, 1)
+    assert (seen, result.status, result.attempts) == (["FAILED"], "FAILED", 1)
 
 
-def test_strict_json_refuses_nan_in_arguments(configure):
-    note.enqueue(float("nan"))
-    configure(defaults="0.7")
+def test_nan_in_arguments_is_refused():
     for enqueue in (partial(note.enqueue, float("nan")), partial(note.enqueue, value=[float("inf")])):
         with pytest.raises(InvalidTask, match="JSON"):
             enqueue()
 
 
-@pytest.mark.parametrize(("task", "error"), [(slow, TimeLimitExceeded), (slow_async, asyncio.CancelledError)])
-def test_time_limit_stops_the_task(configure, monkeypatch, task, error):
+def test_time_limit_cancels_a_coroutine(configure, monkeypatch):
     monkeypatch.setattr("kvstore.tasks.worker.runner.CANCEL_SECONDS", 0)
     for seconds in growing_timeouts():
         configure(run_timeout=seconds, retries=0)
-        work(task.enqueue(), interrupt_threads=task is slow)
+        work(slow_async.enqueue())
         wait_for(lambda: not any(thread.name.startswith("task_") for thread in threading.enumerate()))
         if seen:
             break
-    assert seen == [error]
+    assert seen == [asyncio.CancelledError]
 
 
 def test_worker_stores_the_declared_schedules_and_deletes_former_ones(configure, store):
@@ -574,22 +562,6 @@ def test_command_has_the_flags_of_kvstore_worker_except_those_that_are_settings(
     flags = vars(parser.parse_args(["--grace=2m"]))
     assert inspect.signature(worker).parameters.keys() - flags.keys() == {"app", "endpoints", "log_level"}
     assert flags["grace"] == 120
-
-
-def test_abbreviated_flags_of_version_0_3_keep_their_meaning():
-    released = BaseCommand().create_parser("", "")
-    for flag in ("--backend", "--queues", "--concurrency", "--grace", "--metrics-address"):
-        released.add_argument(flag)
-    released.add_argument("--batch", action="store_true")
-    actions = released._option_string_actions
-    parse = load_command_class("kvstore.contrib.django", "kvstore_worker").create_parser("", "").parse_args
-
-    for flag in actions.keys() - {"--help", "--version"}:
-        value = "" if actions[flag].nargs == 0 else "=2"
-        for length in range(3, len(flag)):
-            abbreviation = flag[:length]
-            if [other for other in actions if other.startswith(abbreviation)] == [flag]:
-                assert parse([abbreviation + value]) == parse([flag + value])
 
 
 def test_isolated_task_has_django_its_hooks_and_its_options_in_a_child(kvstore, store, tmp_path):

@@ -38,20 +38,14 @@ SECONDS = 60
 
 
 @pytest.fixture(scope="module")
-def member(strict):
-    """Each mode has a store of its own."""
+def member():
     with Member() as running:
         yield running
 
 
-@pytest.fixture(scope="module", params=[True, False], ids=["strict", "lenient"])
-def strict(request):
-    return request.param
-
-
 @pytest.fixture
-async def app(member, request, strict):
-    async with App(member.address, strict_workflows=strict, task_defaults={"queue": request.node.originalname}) as made:
+async def app(member, request):
+    async with App(member.address, task_defaults={"queue": request.node.originalname}) as made:
         yield made
 
 
@@ -114,16 +108,16 @@ def payments(app, requests, *, is_killed):
     return workflow
 
 
-async def work_until_killed(address, strict):
-    async with App(address, strict_workflows=strict == "True") as app:
+async def work_until_killed(address):
+    async with App(address) as app:
         payments(app, [], is_killed=True)
         await Worker(app).run()
 
 
-async def test_killed_agent_resumes_without_repeating_requests_or_writes(app, member, strict):
+async def test_killed_agent_resumes_without_repeating_requests_or_writes(app, member):
     requests = []
     handle = await app.submit(payments(app, requests, is_killed=False))
-    worker = await asyncio.create_subprocess_exec(sys.executable, "-m", __name__, member.address, str(strict), cwd=ROOT)
+    worker = await asyncio.create_subprocess_exec(sys.executable, "-m", __name__, member.address, cwd=ROOT)
     try:
         assert await asyncio.wait_for(worker.wait(), SECONDS) == -signal.SIGKILL
     finally:
@@ -319,7 +313,7 @@ async def test_equal_concurrent_tool_calls_keep_their_results_in_another_order(a
 
 
 @pytest.mark.parametrize("differs", ["prompt", "deps"])
-async def test_new_code_may_add_and_reorder_agent_runs_unless_it_is_strict(app, differs, strict):
+async def test_new_code_that_adds_an_agent_run_to_the_past_goes_astray(app, differs):
     calls = []
 
     async def greet(ctx: RunContext[Account]) -> str:
@@ -333,18 +327,12 @@ async def test_new_code_may_add_and_reorder_agent_runs_unless_it_is_strict(app, 
         runs = [agent.run(name) if differs == "prompt" else agent.run("Greet", deps=Account(name)) for name in names]
         return [result.output for result in await asyncio.gather(*runs)]
 
-    if strict:
-        with pytest.raises(TaskFailed, match="astray"):
-            await replayed(app, run)
-        assert sorted(calls) == ["ann", "bob"]
-        return
-    assert await replayed(app, run) == (["ann", "bob"], ["new", "bob", "ann"])
-    assert sorted(calls) == ["ann", "bob", "new"]
+    with pytest.raises(TaskFailed, match="astray"):
+        await replayed(app, run)
+    assert sorted(calls) == ["ann", "bob"]
 
 
-async def test_another_model_in_place_of_a_recorded_request_stops_the_run(app, strict):
-    line = ".*" if strict else ".*test_pydantic_ai.py.*"
-
+async def test_another_model_in_place_of_a_recorded_request_stops_the_run(app):
     async def echo(text: str) -> str:
         return text
 
@@ -361,7 +349,7 @@ async def test_another_model_in_place_of_a_recorded_request_stops_the_run(app, s
     async def run(is_deployed):
         return (await agent.run("Echo", model="new" if is_deployed else None)).output
 
-    with pytest.raises(TaskFailed, match=rf"astray at {line} the step clerk__model.request.new, but"):
+    with pytest.raises(TaskFailed, match=r"astray at .* the step clerk__model.request.new, but"):
         await replayed(app, run)
 
 
@@ -385,7 +373,7 @@ async def test_only_transient_errors_are_retried_and_all_keep_their_class(app, k
 
 
 @pytest.mark.parametrize(("header", "seconds"), [("30", 30), ("9999", 600)])
-def test_retry_waits_as_long_as_the_provider_asks_and_the_error_keeps_its_classes(header, seconds, strict):
+def test_retry_waits_as_long_as_the_provider_asks_and_the_error_keeps_its_classes(header, seconds):
     async def refuse(_messages, _info):
         raise ModelHTTPError.for_category(
             ModelRateLimitError, status_code=429, model_name="m", headers={"retry-after": header}
@@ -399,7 +387,7 @@ def test_retry_waits_as_long_as_the_provider_asks_and_the_error_keeps_its_classe
         return isinstance(raised.value, ModelHTTPError) and raised.value.status_code
 
     test = InlineRun(crash=True)
-    assert (test.run(App(strict_workflows=strict).workflow(chat)), test.elapsed) == (429, seconds)
+    assert (test.run(App().workflow(chat)), test.elapsed) == (429, seconds)
 
 
 async def test_work_that_cannot_be_recorded_is_refused(app):
@@ -421,8 +409,7 @@ async def test_work_that_cannot_be_recorded_is_refused(app):
     assert calls == ["connect"]
 
 
-async def test_cancelled_run_stops_its_agent_and_compensates(app, strict):
-    cancellation = asyncio.CancelledError if strict else wf.Cancelled
+async def test_cancelled_run_stops_its_agent_and_compensates(app):
     requests = []
 
     async def book() -> str:
@@ -438,7 +425,7 @@ async def test_cancelled_run_stops_its_agent_and_compensates(app, strict):
     async def trip():
         try:
             await agent.run("Book")
-        except cancellation:
+        except asyncio.CancelledError:
             await wf.step(undo)
             raise
 
@@ -461,7 +448,7 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("changes", [False, True])
 @pytest.mark.parametrize("kind", ["data", "object", "connection"])
-async def test_tool_that_changes_deps_is_reported(kind, changes, strict):
+async def test_tool_that_changes_deps_is_reported(kind, changes):
     log_once.cache_clear()
     seen = []
     deps = {"data": seen, "object": SimpleNamespace(seen=seen), "connection": SimpleNamespace(seen=seen, close=bool)}
@@ -472,7 +459,7 @@ async def test_tool_that_changes_deps_is_reported(kind, changes, strict):
 
     agent = agent_of([("note", {})], tools=[note])
 
-    @App(strict_workflows=strict).workflow(name="noting")
+    @App().workflow(name="noting")
     async def noting():
         await agent.run("go", deps=deps[kind])
 

@@ -24,9 +24,8 @@ class Engine:
 
     name = "kvstore"
 
-    def __init__(self, address, strict):
+    def __init__(self, address):
         self.address = address
-        self.strict = strict
 
     def durability(self):
         return KvstoreDurability(steps={"retries": 0})
@@ -55,7 +54,7 @@ class Engine:
     async def _attempt(self, id_, body, preparations=()):
         """Start or wake the run, and let a new worker run `body` in it until the run is suspended."""
         outputs = []
-        async with App(self.address, strict_workflows=self.strict) as app:
+        async with App(self.address) as app:
 
             @app.around_task
             async def prepare(function, attempt):
@@ -101,6 +100,6 @@ class TestKvstore(DurableEngineSuite):
     def anyio_backend(self):
         return "asyncio"
 
-    @pytest.fixture(params=[pytest.param(True, id="strict"), pytest.param(False, id="lenient", marks=pytest.mark.long)])
-    def engine(self, member, request):
-        return Engine(member.address, request.param)
+    @pytest.fixture
+    def engine(self, member):
+        return Engine(member.address)

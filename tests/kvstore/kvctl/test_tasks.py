@@ -105,7 +105,7 @@ async def test_submit_options_are_applied_to_the_task() -> None:
 async def test_timeout_of_zero_overrides_the_declared_one(member: RunningMember) -> None:
     (await task("submit", "report", "--id=unset")).ok()
     (await task("submit", "report", "--id=zero", "--run-timeout=0s", "--heartbeat-timeout=0")).ok()
-    declaring = App(member.url, defaults="0.7")
+    declaring = App(member.url)
     report = declaring.task(name="report", run_timeout=1, heartbeat_timeout=2)(lambda: None)
     lease = await app.client.lease_grant(60)
     async with aclosing(aiter(app.client.tasks.work(lease.id, ["default"], capacity=2))) as responses:

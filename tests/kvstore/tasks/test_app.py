@@ -154,7 +154,6 @@ async def test_a_task_may_have_any_parameter_names(worker: Worker) -> None:
     for id_ in submitted:
         assert await app.handle(id_).result(20) == list(NAMES)
     assert anything(**NAMES) == InlineAttempt().run(anything, **NAMES) == list(NAMES)
-    assert await (await app.submit_group(tasks=[], function=anything, name=1)).result(20) == ["name"]
 
 
 async def test_results_have_their_declared_types(worker: Worker) -> None:

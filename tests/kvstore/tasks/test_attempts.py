@@ -14,7 +14,6 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client, txn
 from kvstore.client.errors import NotConnected
-from kvstore.client.tasks import TaskCalls
 from kvstore.embedded import Member
 from kvstore.errors import NO_LEADER
 from kvstore.pb.tasks_pb2 import Task
@@ -180,27 +179,6 @@ async def test_unknown_task_is_delayed_until_a_worker_has_registered_it(app: App
         app.task(name="new")(lambda: current().number)
         member.server.clock += 11
         assert await handle.result(20) == 1
-
-
-async def test_a_cluster_that_ignores_delays_does_not_make_the_worker_spin(app: App, monkeypatch) -> None:
-    fail = TaskCalls.fail
-    sleep = asyncio.sleep
-    steps = []
-
-    async def fail_without_delay(*arguments: Any, delay: float | None, **options: Any) -> str:
-        steps.append("release")
-        return await fail(*arguments, **options)
-
-    async def noted_sleep(_: float) -> None:
-        steps.append("wait")
-        await sleep(0.01)
-
-    monkeypatch.setattr(TaskCalls, "fail", fail_without_delay)
-    monkeypatch.setattr("kvstore.tasks.worker.reporter.asyncio", SimpleNamespace(sleep=noted_sleep))
-    async with working(app):
-        await app.client.tasks.submit([Task(name="new")])
-        await until(lambda: len(steps) >= 5)
-    assert steps[:5] == ["release", "wait", "release", "wait", "release"]
 
 
 async def test_transaction_conflicts_do_not_use_up_attempts(app: App, member: RunningMember) -> None:

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 KEY = {"key": "acme"}
 DEBOUNCE = {"unique_key": "prices", "debounce": True}
-GRACE = "kvstore.tasks.workflows.threads.GRACE_SECONDS"
+GRACE = "kvstore.tasks.worker.grace.GRACE_SECONDS"
 
 
 @pytest.fixture
@@ -64,7 +64,6 @@ class Index:
         app.task(name="thread")(thread)
         app.task(name="coroutine")(coroutine)
         app.workflow(name="thread step")(thread_step)
-        app.workflow(name="strict step", strict=True)(thread_step)
         app.workflow(name="coroutine step")(coroutine_step)
         self.write_new = app.task(name="new")(lambda: self.written.append("new"))
         self.ping = app.task(name="ping")(lambda: None)
@@ -94,7 +93,7 @@ async def run_other_tasks(app: App, function: Any) -> None:
 
 
 @pytest.mark.parametrize("options", [KEY, DEBOUNCE], ids=["key", "debounce"])
-@pytest.mark.parametrize("name", ["thread", "coroutine", "thread step", "strict step", "coroutine step"])
+@pytest.mark.parametrize("name", ["thread", "coroutine", "thread step", "coroutine step"])
 async def test_next_task_waits_for_a_cancelled_function(index: Index, name: str, options: dict) -> None:
     app = index.app
     async with index.running(name, **options) as (_, old):

@@ -58,7 +58,7 @@ async def test_a_transaction_commits_each_kind_of_operation_with_its_task(app):
 
 
 async def test_a_transaction_fails_if_a_key_that_it_read_has_changed(app):
-    async with app.transaction() as change:
+    async with app.transaction(must_commit=False) as change:
         change.put("copy", await change.aget("key") or "none")
         await app.client.put("key", "new")
     assert not change.succeeded
@@ -72,7 +72,7 @@ async def test_duplicate_submission_is_reported_as_a_duplicate(app, options):
     second = await app.submit(once)
     assert (first.duplicate, second.duplicate, second.id) == (False, True, first.id)
     for write in (Change.put, Change.increment, lambda *_: None):
-        async with app.transaction() as change:
+        async with app.transaction(must_commit=False) as change:
             write(change, "key")
             id_ = change.submit(once)
         assert (change.succeeded, change.duplicates) == (False, (id_,))

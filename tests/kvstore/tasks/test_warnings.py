@@ -57,7 +57,7 @@ async def test_the_stored_id_of_a_follow_up_leads_to_the_task_that_has_its_uniqu
 async def test_transaction_that_a_duplicate_has_prevented(app, option, has_signal):
     run = app.workflow(name="run")(lambda: None).using(**{option: "k"})
     await app.submit(run)
-    async with app.transaction() as change:
+    async with app.transaction(must_commit=False) as change:
         id_ = change.submit(run)
         change.signal(id_, "go") if has_signal else change.put("key")
     assert change.duplicates

@@ -162,7 +162,7 @@ async def test_false_transaction_condition_fails_the_attempt(member: RunningMemb
 
 async def test_transaction_writes_keys_and_submits_tasks_atomically(member: RunningMember) -> None:
     for expected in (True, False):
-        async with app.transaction() as change:
+        async with app.transaction(must_commit=False) as change:
             change.when(txn.version("orders/7").equals(0))
             change.put("orders/7", "cat")
             id_ = change.submit(add, 7)

@@ -124,7 +124,7 @@ def test_timeline_follows_a_run_and_links_to_its_child(browser, client, app, mem
 
 
 def test_cancelled_sleep_stops_counting(browser, client, app):
-    @app.workflow(name="nap", strict=True)
+    @app.workflow(name="nap")
     async def nap():
         try:
             await asyncio.gather(wf.sleep(3600, name="nap"), asyncio.sleep(3600))

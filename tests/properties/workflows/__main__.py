@@ -1,4 +1,4 @@
-"""`python -m tests.properties.workflows FIRST COUNT [strict] [careless | changes | switches | resumes | WAY...]`
+"""`python -m tests.properties.workflows FIRST COUNT [careless | changes | resumes | WAY...]`
 
 The digest of the journals must be the same on every version of Python.
 """
@@ -6,7 +6,6 @@ The digest of the journals must be the same on every version of Python.
 import gc
 import sys
 from collections import Counter
-from functools import partial
 from hashlib import blake2b
 
 from tests.properties.workflows.changes import check_change
@@ -14,12 +13,10 @@ from tests.properties.workflows.checks import WAYS, check, check_careless, check
 from tests.properties.workflows.worlds import Violation
 
 first, count = map(int, sys.argv[1:3])
-strict = "strict" in sys.argv
-ways = [word for word in sys.argv[3:] if word != "strict"] or WAYS
+ways = sys.argv[3:] or WAYS
 special = {
     "careless": check_careless,
     "changes": check_change,
-    "switches": partial(check_change, is_switching=True),
     "resumes": check_resume,
 }.get(ways[0])
 counts = Counter()
@@ -29,9 +26,9 @@ with quiet_engine():
     for seed in range(first, first + count):
         try:
             if special:
-                counts[": ".join(special(seed, strict=strict))] += 1
+                counts[": ".join(special(seed))] += 1
                 continue
-            journal = check(seed, ways, strict=strict)
+            journal = check(seed, ways)
         except Violation as violation:
             counts[kind := f"VIOLATION {str(violation).partition(':')[0]}"] += 1
             print(violation if counts[kind] == 1 else f"seed {seed}: {kind}", flush=True)

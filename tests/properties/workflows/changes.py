@@ -5,7 +5,6 @@ import random
 from dataclasses import replace
 from types import SimpleNamespace
 
-from kvstore.tasks import App
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.check import _check
 from tests.properties.workflows.checks import described, faults, signal_times
@@ -32,13 +31,8 @@ CHANGES = {
 class Changing(Interpreter):
     """After the deploy, one node has other code. It returns the same value, so only decisions can differ."""
 
-    def __init__(self, world):
-        super().__init__(world)
-        self.begun = set()
-
     async def evaluate(self, node):
         world = self.world
-        self.begun.add(node.label)
         is_changed = world.is_deployed and node.label == world.changed_label
         if is_changed and (not world.is_patched or await wf.patched("change")):
             return await getattr(self, world.change)(node, super().evaluate)
@@ -95,17 +89,12 @@ class Deploying(Durable):
     is_deployed = False
     deploy_before = None  # the number of an attempt
     past = None
-    is_switching = False  # the deploy also turns on strict mode
 
     async def next_attempt(self):
         if self.attempts == self.deploy_before:
             self.is_deployed = True
             self.records_before = self.records()
             self.calls_before = self.calls.copy()
-            if self.is_switching:
-                self.is_strict = True
-                self.app = App(strict_workflows=True)
-                self.function = self.app.workflow(self.function._body)
             app = SimpleNamespace(functions=self.app.functions, client=self)
             self.verdict = (await _check(app, SimpleNamespace(id="run", name=self.function.name))).verdict
         return await super().next_attempt()
@@ -117,25 +106,18 @@ class Deploying(Durable):
         if not self.is_deployed:
             self.past = dict(self.interpreter.decisions)
 
-    def is_removed(self, label):
-        """Whether the new code does not make this call. If `b` raises, `b; a` is the same program as `b` alone."""
-        if self.change == "removal":
-            return label == self.changed_label
-        is_moved = self.change == "other_order" and label.startswith(self.changed_label)
-        return is_moved and self.changed_label in self.interpreter.begun and label not in self.interpreter.begun
-
     def records(self):
         return sum(entry.kind < entry.SIGNAL for entry in self.entries)
 
 
-def check_change(seed, *, strict, is_switching=False):
+def check_change(seed):
     """Return the change, and what has become of the run."""
     rng = random.Random(seed)
     change = rng.choice(list(CHANGES))
     way = rng.choice(["replayed", "replayed", "handed over", "mixed"])
 
     def make_world():
-        return Deploying(node, signals, cancel_at, faults(way, random.Random(seed)), None, Changing, strict=strict)
+        return Deploying(node, signals, cancel_at, faults(way, random.Random(seed)), None, Changing)
 
     while True:
         node = generate(rng)
@@ -147,7 +129,6 @@ def check_change(seed, *, strict, is_switching=False):
         if targets and unchanged.attempts > 1:
             break
     world = make_world()
-    world.is_switching = is_switching
     world.change = change
     world.changed_label = rng.choice(targets)
     world.is_patched = rng.random() < 0.3
@@ -164,14 +145,12 @@ def check_outcome(world, outcome):
     is_stopped = "went astray" in str(outcome)
     if twice := [label for label, times in world.commits.items() if times > 1]:
         raise Violation(f"committed twice: {twice}")
-    if world.is_switching and world.verdict == "undecided" and not is_stopped:
-        return "undecided"
-    if is_stopped and world.is_patched and not world.is_switching:
+    if is_stopped and world.is_patched:
         raise Violation(f"stopped: {outcome}")
-    if world.is_strict and world.verdict != ("astray" if is_stopped else "ok"):
+    if world.verdict != ("astray" if is_stopped else "ok"):
         raise Violation(f"wrong verdict: {world.verdict}, but the outcome is {outcome}")
     if is_stopped:
-        if world.is_strict and (world.records(), world.calls) != (world.records_before, world.calls_before):
+        if (world.records(), world.calls) != (world.records_before, world.calls_before):
             raise Violation("an effect before the stop")
         return "stopped"
     decisions = world.interpreter.decisions
@@ -184,6 +163,4 @@ def check_outcome(world, outcome):
     }
     if not changed:
         return "went on"
-    if not (world.is_strict or world.is_patched) and all(map(world.is_removed, changed)):
-        return "went on, without a removed or moved call"
     raise Violation(f"another past: {changed}")

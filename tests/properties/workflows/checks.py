@@ -5,12 +5,10 @@ import gc
 import logging
 import random
 from contextlib import contextmanager
-from math import inf
 from unittest.mock import patch
 
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.attempt.outcome import leaves
-from tests.properties.workflows.programs import LONGEST_MS, Broken, Interpreter, Node, generate
+from tests.properties.workflows.programs import LONGEST_MS, Interpreter, Node, generate
 from tests.properties.workflows.worlds import Durable, Kind, Plain, Violation, run_virtually
 
 WAYS = ("replayed", "cached", "crashed", "handed over", "mixed")
@@ -57,16 +55,16 @@ def signal_times(node, rng):
     return {one.label: rng.randrange(1, 3 * LONGEST_MS) / 1000 for one in node.walk() if one.kind == "signal"}
 
 
-def check(seed, ways=WAYS, *, strict=False):
+def check(seed, ways=WAYS):
     """Returns the journal of the first way."""
     rng = random.Random(seed)
     node = generate(rng)
     signals = signal_times(node, rng)
-    cancel_at = rng.randrange(1, 2 * LONGEST_MS) / 1000 * (rng.random() < (0.7 if strict else 0.3))
+    cancel_at = rng.randrange(1, 2 * LONGEST_MS) / 1000 * (rng.random() < 0.7)
     journals = []
     for way in ways:
         with cache_for(way) as cache:
-            world = Durable(node, signals, cancel_at, faults(way, rng), cache, strict=strict)
+            world = Durable(node, signals, cancel_at, faults(way, rng), cache)
             try:
                 check_run(world, node, run_virtually(world.outcome()))
             except Violation as violation:
@@ -91,34 +89,14 @@ def check_run(world, node, outcome):
         raise Violation(f"repeated without a crash: {twice}")
     if world.problems:
         raise Violation(world.problems[0])
-    if world.is_strict:
-        check_strict(world, node, outcome)
-    elif cancelling := next((one.number for one in world.entries if one.kind == one.CANCELLING), 0):
-        # The function may have returned before the cancellation, which then ends the branches that it has left behind.
-        has_returned = isinstance(outcome, list) and not world.run.is_root_cancelled
-        # A timeout around a compensation replaces `Cancelled` with a `TimeoutError`, which the program catches.
-        has_timed_out = any(one.kind == one.TIMEOUT for one in world.entries[cancelling:])
-        is_replaced = has_timed_out and any(one.name == "undo" and one.state for one in world.entries[cancelling:])
-        # A `TaskGroup` may raise a step's error or a timeout together with `Cancelled`. Then the run has failed.
-        has_failed = str(outcome).startswith("failed") and is_mixed(world.run.root.exception())
-        if outcome != "cancelled" and not (has_returned or has_failed or (is_replaced and isinstance(outcome, list))):
-            raise Violation(f"not cancelled: the outcome is {outcome}")
-        if skipped := [label for label in world.owed if label not in world.ends]:
-            raise Violation(f"no compensation: {skipped}")
-    elif all(outcome != plain_outcome(world, node, head_start) for head_start in HEAD_STARTS):
-        raise Violation(f"other outcome: {outcome}, but plain asyncio gives {plain_outcome(world, node, 0)}")
+    check_outcome(world, node, outcome)
 
 
-def is_mixed(error):
-    kinds = {type(one) for one in leaves(error)}
-    return wf.Cancelled in kinds and len(kinds) > 1 and kinds <= {wf.Cancelled, TimeoutError, Broken}
-
-
-def check_strict(world, node, outcome):
+def check_outcome(world, node, outcome):
     """The function and each of its nodes end as they do in a plain task that is cancelled at the same time."""
 
     async def plain(head_start):
-        program = Interpreter(Plain(step_ends(world, head_start), world.signals, world.compensated))
+        program = Interpreter(Plain(step_ends(world, head_start), world.signals))
         task = asyncio.create_task(program.main(node))
         if world.cancel_at:
             asyncio.get_running_loop().call_at(world.cancel_at, task.cancel)
@@ -134,18 +112,12 @@ def step_ends(world, head_start):
     return {label: (end - head_start * is_cut, is_cut) for label, (end, is_cut) in world.ends.items()}
 
 
-def plain_outcome(world, node, head_start):
-    # A run may finish before its cancellation begins. It receives no signal that has arrived after the request.
-    signals = {name: inf if 0 < world.cancel_at < at else at for name, at in world.signals.items()}
-    return run_virtually(Interpreter(Plain(step_ends(world, head_start), signals, world.compensated)).main(node))
-
-
-def check_resume(seed, *, strict):
+def check_resume(seed):
     """Unchanged code must not go astray when a cancelled run is resumed, or a completed one is rerun from a step."""
     rng = random.Random(seed)
     node = generate(rng)
     cancel_at = rng.randrange(1, 2 * LONGEST_MS) / 1000
-    world = Durable(node, signal_times(node, rng), cancel_at, faults("replayed", rng), strict=strict)
+    world = Durable(node, signal_times(node, rng), cancel_at, faults("replayed", rng))
 
     async def twice():
         is_cancelled = await world.outcome() == "cancelled"
@@ -182,7 +154,7 @@ class Careless(Interpreter):
         return value
 
 
-def check_careless(seed, *, strict=False):
+def check_careless(seed):
     """Plant non-determinism in a program. Return its source, and how the run has ended."""
     rng = random.Random(seed)
     source = seed % len(SOURCES)
@@ -202,7 +174,6 @@ def check_careless(seed, *, strict=False):
             faults(rng.choice(["replayed", "handed over"]), rng),
             None,
             Careless,
-            strict=strict,
         )
         outcome = run_virtually(world.outcome())
         label = next(one.label for one in node.walk() if one.kind == "planted")

@@ -47,6 +47,8 @@ def generate(rng: random.Random, label="r", depth=3) -> Node:
 class Interpreter:
     """`world` has the operations `step`, `sleep` and `wait_for`, and `as_completed`."""
 
+    compensated = (Exception, asyncio.CancelledError)  # what a saga catches
+
     def __init__(self, world):
         self.world = world
         self.passed = []  # the labels of the nodes that have returned
@@ -57,7 +59,7 @@ class Interpreter:
         try:
             value = await self.run(node)
         except (Broken, TimeoutError, ExceptionGroup) as error:
-            if self.world.is_cancellation(error):
+            if self.is_cancellation(error):
                 raise
             value = "raised"
         finally:
@@ -83,6 +85,10 @@ class Interpreter:
 
     def is_closed(self):
         """A worker that drops a run interrupts its function, which is no part of the run's history."""
+        return False
+
+    def is_cancellation(self, _error):
+        """Whether an `Exception` stands for a cancellation, as it did in the lenient mode of earlier releases."""
         return False
 
     def start(self, node):
@@ -130,8 +136,7 @@ class Interpreter:
     async def saga(self, node):
         try:
             return await self.run(node.children[0])
-        except self.world.compensated as error:
-            self.world.compensates(node, error)
+        except self.compensated:
             await self.world.step("undo", f"{node.label}u", node.seconds)
             self.decide(f"{node.label}u", "undone")
             raise
@@ -224,6 +229,6 @@ class Interpreter:
         try:
             return await self.run(node)
         except Exception as error:
-            if self.world.is_cancellation(error):
+            if self.is_cancellation(error):
                 raise
             return "error"

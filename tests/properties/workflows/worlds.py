@@ -15,7 +15,7 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.tasks import App, Attempt, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.attempt.call import Call
-from kvstore.tasks.attempt.outcome import Success, leaves
+from kvstore.tasks.attempt.outcome import Success
 from kvstore.tasks.workflows.run import current_run
 from tests.properties.workflows.programs import Broken, Interpreter
 
@@ -66,10 +66,9 @@ async def sleep_until(seconds):
 class Plain:
     """Plain asyncio. `ends` has the time at which each step ends, and whether that is the end of its interruption."""
 
-    def __init__(self, ends, signals, compensated):
+    def __init__(self, ends, signals):
         self.ends = ends
         self.signals = signals
-        self.compensated = compensated
 
     async def step(self, kind, label, _seconds, *_):
         end, is_interrupted = self.ends.get(label, (inf, False))
@@ -100,19 +99,11 @@ class Plain:
         """Start them in their order, which is one of those that a set may have."""
         return asyncio.as_completed(list(map(asyncio.ensure_future, coroutines)), timeout=timeout)
 
-    def is_cancellation(self, _error):
-        return False
-
-    def compensates(self, _node, _error):
-        pass
-
 
 class Durable:
     """The operations of a workflow, its steps, and the cluster. `fault(point)` says whether to inject one there."""
 
-    def __init__(self, node, signals, cancel_at, fault, cache=None, interpreter=Interpreter, *, strict=False):
-        self.is_strict = strict
-        self.compensated = (Exception, asyncio.CancelledError) if strict else Exception  # what a saga catches
+    def __init__(self, node, signals, cancel_at, fault, cache=None, interpreter=Interpreter):
         self.seen = 0  # of the last suspension
         self.signals = signals
         self.cancel_at = cancel_at
@@ -128,7 +119,6 @@ class Durable:
         self.excused = Counter()
         self.in_progress = Counter()
         self.ends = {}
-        self.owed = set()
         self.problems = []
         self.run = self.attempt = None
         self.notified = asyncio.Event()
@@ -150,7 +140,7 @@ class Durable:
                 if not (run.is_closed or run.journal.store.is_dry):  # a run from the cache is not the latest
                     self.interpreter = program
 
-        self.app = App(strict_workflows=True) if strict else App()
+        self.app = App()
         self.function = self.app.workflow(main)
 
     # Operations
@@ -169,13 +159,6 @@ class Durable:
     def as_completed(self, coroutines, timeout):
         return asyncio.as_completed(coroutines, timeout=timeout)
 
-    def is_cancellation(self, error):
-        return any(isinstance(one, wf.Cancelled) for one in leaves(error))
-
-    def compensates(self, node, error):
-        if self.is_cancellation(error):
-            self.owed.add(f"{node.label}u")
-
     # Steps
 
     async def draw(self) -> int:
@@ -189,8 +172,6 @@ class Durable:
             await asyncio.Event().wait()  # its worker has crashed
         if kind == "flaky" and current().number == 1:
             raise OSError
-        if not self.is_strict and kind != "undo" and any(one.kind == Kind.CANCEL for one in self.entries):
-            self.problems.append(f"after cancel: the step {label} has started")
         if kind == "undo" and (early := [one for one in +self.in_progress if one.endswith("!")]):
             self.problems.append(f"overtaken: {label} has started before the end of {early}")
         self.calls[label] += 1

@@ -9,21 +9,25 @@ of children.
 
 An event is *postponed* while a timer that was due before its arrival has not fired, so that a timeout wins against a
 late signal even if no worker had the run at that time.
+
+The run's *fingerprint* is a hash of the deliveries so far, and of the calls that are waiting. A replay must reach the
+same fingerprints as the earlier attempts.
 """
 
 from collections import defaultdict
 from heapq import heappop, heappush
 from itertools import count
-from math import inf
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.replay import Replay
-from kvstore.tasks.workflows.journal.entries import Kind, is_event
+from kvstore.tasks.workflows.journal.entries import INTERIM, Kind, is_event
 from kvstore.tasks.workflows.journal.journal import Journal
 
-FIRST_EVENT: Final = 0  # no event has a lower number, so `events_blocked_from=FIRST_EVENT` blocks them all
+# Journals hold fingerprints, so the way to compute them must not change.
+_MODULUS: Final = 2**61 - 1
+_FACTOR: Final = 1_000_003
 
 RequestSet: TypeAlias = dict[EntryRequest, None]  # an ordered set
 
@@ -31,15 +35,13 @@ RequestSet: TypeAlias = dict[EntryRequest, None]  # an ordered set
 class Delivery(NamedTuple):
     """An entry, and the request that is going to receive it."""
 
-    rank: float  # the position in the order of delivery: the entry's number, or a fraction to go between two
     slot: str
     entry: JournalEntry
     request: EntryRequest
 
 
 class _Offer(NamedTuple):
-    rank: float  # entries are delivered in this order
-    number: int
+    number: int  # entries are delivered in this order
     slot: str
 
 
@@ -62,10 +64,11 @@ class _Timers:
         return False
 
 
+@final
 class Deliveries:
     """The open requests of a run, and the entries that can be delivered to them."""
 
-    def __init__(self, journal: Journal, replay: Replay[Any]) -> None:
+    def __init__(self, journal: Journal, replay: Replay) -> None:
         self._journal = journal
         self._replay = replay
         self.requests: RequestSet = {}
@@ -76,6 +79,15 @@ class Deliveries:
         self._offers: list[_Offer] = []  # a heap
         self._timers = _Timers()
         self._postponed: dict[str, None] = {}  # an ordered set of the slots whose next event waits for a timer
+
+        self._deliveries_hash = 0  # a hash of which operation has received which entry, in order
+        self._waiting_sum = 0  # the sum of the waiting calls' hashes, which does not depend on their order
+        self.last_end_number = 0  # the newest delivered entry that has ended an operation
+
+    @property
+    def fingerprint(self) -> int:
+        state_hash = (self._deliveries_hash * _FACTOR + self._waiting_sum) % _MODULUS
+        return 1 + state_hash  # 0 is reserved for "no fingerprint"
 
     def add(self, request: EntryRequest) -> None:
         self.requests[request] = None
@@ -90,7 +102,7 @@ class Deliveries:
         del self.requests[request]
         self._count(request, -1)
         for slot in request.slots:
-            discard(self._requests_by_slot, slot, request)
+            _discard(self._requests_by_slot, slot, request)
         if request.operation.kind == "timer":  # the entries that had to wait for a timer get another chance
             postponed = self._postponed
             self._postponed = {}
@@ -99,6 +111,7 @@ class Deliveries:
 
     def _count(self, request: EntryRequest, sign: int) -> None:
         """Count a request that is added (`sign` is 1) or removed (-1)."""
+        self._waiting_sum += sign * request.operation.call_hash
         if request.is_wait:
             self.wait_count += sign
         if request.reason:
@@ -118,37 +131,32 @@ class Deliveries:
         """Make the slot's next entry a candidate for delivery."""
         entries = self._journal.undelivered.get(slot)
         if entries and slot in self._requests_by_slot:
-            entry = entries[0]
-            heappush(self._offers, _Offer(self._rank(entry), entry.number, slot))
+            heappush(self._offers, _Offer(entries[0].number, slot))
 
-    def _rank(self, entry: JournalEntry) -> float:
-        """Return the entry's position in the order of delivery. A subclass may depart from the journal's order."""
-        return entry.number
-
-    def select_next(self, events_blocked_from: float = inf) -> Delivery | None:
+    def select_next(self, *, blocks_events: bool = False) -> Delivery | None:
         """Drop the offers that no request can take now, and return the next delivery, which `deliver` carries out.
 
         A dropped entry is offered again when its slot gets a new request or, if postponed, when a timer ends.
 
-        events_blocked_from: also drop the events from this number on, until the caller offers them again.
+        blocks_events: also drop the events.
         """
         while self._offers:
             offer = self._offers[0]
-            entry = self._offered_entry(offer, events_blocked_from)
+            entry = self._offered_entry(offer, blocks_events=blocks_events)
             if entry is not None:
                 if self._must_follow_timer(entry):
                     self._postponed[offer.slot] = None
                 elif (request := self._receiver(offer.slot, entry)) is not None:
-                    return Delivery(offer.rank, offer.slot, entry, request)
+                    return Delivery(offer.slot, entry, request)
             heappop(self._offers)
         return None
 
-    def _offered_entry(self, offer: _Offer, events_blocked_from: float) -> JournalEntry | None:
+    def _offered_entry(self, offer: _Offer, *, blocks_events: bool) -> JournalEntry | None:
         """Return the offer's entry, unless it has been delivered already or is blocked."""
         entries = self._journal.undelivered[offer.slot]
         if not entries or entries[0].number != offer.number:
             return None
-        is_blocked = is_event(entries[0]) and offer.number >= events_blocked_from
+        is_blocked = blocks_events and is_event(entries[0])
         return None if is_blocked else entries[0]
 
     def _must_follow_timer(self, entry: JournalEntry) -> bool:
@@ -166,22 +174,25 @@ class Deliveries:
         delivery = self.select_next()
         assert delivery is not None
         heappop(self._offers)
-        return self._deliver_from(delivery.slot, delivery.request)
-
-    def _deliver_from(self, slot: str, request: EntryRequest) -> JournalEntry:
-        entry = self._journal.undelivered[slot].popleft()
+        slot, entry, request = delivery
+        self._journal.undelivered[slot].popleft()
         if entry.kind == Kind.SIGNAL:
             self._journal.received_signals += 1
-        self._complete(request, entry)
+        self._note_delivery(request, entry)
+        request.complete(entry)
         self.offer(slot)
         return entry
 
-    def _complete(self, request: EntryRequest, entry: JournalEntry) -> None:
-        self._replay.note_delivery(request.operation, entry)
-        request.complete(entry)
+    def _note_delivery(self, request: EntryRequest, entry: JournalEntry) -> None:
+        delivery = request.operation.call_hash + entry.number
+        self._deliveries_hash = (self._deliveries_hash * _FACTOR + delivery) % _MODULUS
+        ends_operation = entry.kind not in INTERIM or request.is_interrupted
+        if ends_operation:
+            self.last_end_number = max(self.last_end_number, entry.number)
+        self._replay.note_delivery(entry.number)
 
 
-def discard(groups: dict[str, RequestSet], name: str, request: EntryRequest) -> None:
+def _discard(groups: dict[str, RequestSet], name: str, request: EntryRequest) -> None:
     """Remove a request from a group, and the group if it is then empty."""
     group = groups.get(name)
     if group is None:

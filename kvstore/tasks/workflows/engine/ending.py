@@ -15,7 +15,7 @@ from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.workflows.engine.suspending import suspended_outcome
-from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew, RunStopped
+from kvstore.tasks.workflows.errors import ContinueAsNew, RunStopped
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.run import Run
@@ -27,7 +27,7 @@ async def finish(run: Run, attempt: Attempt) -> Any:
     """Return the result of a function that has ended, or write its last entry and raise."""
     journal = run.journal
     try:
-        result = run.result()
+        result = run.root.result()
     except BaseException as error:  # even `SystemExit` must end only this run
         payload = _continuation_payload(error)
         if payload is not None:
@@ -56,7 +56,6 @@ async def _record_failure(run: Run, error: BaseException) -> Failure:
         key="failed",
         error="" if is_cancelled else failure.summary,
         numbers=_entries_to_forget(run, error, is_cancelled=is_cancelled),
-        data=run.closing_note.encode(),  # shown in the run's timeline
         compensated_from=run.causes.first_compensation(error),  # the first step that has undone earlier work
     )
     await run.journal.write(entry)
@@ -83,7 +82,8 @@ async def _continue_as_new(run: Run, attempt: Attempt, payload: bytes) -> Failur
 def _entries_to_keep(run: Run) -> set[int]:
     """Return the entries that outlive `continue_as_new`: unread signals, cancel requests and the last `set_status`."""
     kept = {signal.number for signal in run.journal.unread_signals()}
-    kept.update(run.open_cancel_requests)
+    if not run.is_root_cancelled:  # a request counts until it has reached the function
+        kept.update(run.journal.index.cancel_requests)
     status_number = run.status_number or _inherited_status(run.journal)
     if status_number is not None:
         kept.add(status_number)
@@ -98,8 +98,6 @@ def _inherited_status(journal: Journal) -> int | None:
 
 
 def _is_cancellation(run: Run, error: BaseException) -> bool:
-    if isinstance(error, Cancelled):
-        return True
     return run.is_root_cancelled and isinstance(error, asyncio.CancelledError)
 
 

@@ -8,22 +8,33 @@ each call `step(charge, 7)`, three values describe these operations:
     call_hash    a hash of the branch and of its call        differs, and is the same in every replay
 
 The journal stores entries by key. A replayed operation looks up its key by its `call_hash`, and so *claims* the record
-that its own branch has made. Older workers stored no hashes, so their records are claimed in the order of the keys.
+that its own branch has made. Release 0.2 stored no hashes, so its records are claimed in the order of the keys.
 
 A *patch* is a call of `patched(name)`, which guards a change of the code. It is *applied* if the run took the new path.
+
+The *past* is what earlier attempts have done. The replay must claim its records, and must also reach the *fingerprint*,
+a hash of the run's state, in each entry's *stamp*. If `step(a)` becomes `gather(step(a), step(b))`, all records are
+claimed, but the fingerprint differs. The past is *unverified* if its newest record has no fingerprint to compare with:
+lenient code wrote it, the state depended on timing, or resuming the run has undone that state.
 """
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from heapq import heappop, heappush
+from math import inf
+from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.identity import Arguments, Fields, digest, plain_fields
-from kvstore.tasks.workflows.journal.entries import PATCH_APPLIED, Kind
+from kvstore.tasks.workflows.engine.arguments import recorded_hashes
+from kvstore.tasks.workflows.engine.resumption import Resumption
+from kvstore.tasks.workflows.engine.stamps import NO_FINGERPRINT, Stamp, has_stamp
+from kvstore.tasks.workflows.identity import Arguments, digest
+from kvstore.tasks.workflows.journal.entries import FINGERPRINTED, PATCH_APPLIED, Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branch
+
+END_OF_JOURNAL: Final = inf  # the position after all entries, for comparisons with their numbers
 
 
 @dataclass(eq=False, slots=True)
@@ -39,7 +50,7 @@ class Operation:
     record_number: int = 0  # the number of its first entry, if an earlier attempt has written that; otherwise 0
     called_after: int = 0  # the number of the newest delivered entry when the operation was called
     is_handling_error: bool = False  # it was called while an exception was being handled
-    # Only for the steps and children of a strict run (strict/arguments.py)
+    # Only for the steps and children (arguments.py)
     arguments: Arguments | None = None
     value_hashes: Sequence[int] = ()
 
@@ -52,39 +63,63 @@ class Operation:
         return self.kind in ("step", "child")
 
 
-OperationT = TypeVar("OperationT", bound=Operation)
-
-
-class Replay(Generic[OperationT]):
-    """Assigns keys to operations, and tracks the records that no operation has claimed yet.
-
-    The subclasses in strict/ and lenient/ extend the small methods, and choose the type of the operations.
-    """
+@final
+class Replay:
+    """Assigns keys to operations, and tracks the records and the stamps that the replay has not reached yet."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self.fields: Fields = plain_fields  # how the dataclasses and models in a call count towards its identity
         self.unclaimed: OrderedDict[str, JournalEntry] = OrderedDict()  # records by key, in the journal's order
         # The number of the newest delivered entry. A replay starts at 0, or at the last `continue_as_new`.
         self.last_delivered = journal.continued.number
-        self.unclaimed_patches: dict[str, JournalEntry] = {}  # the unclaimed records of applied patches
+        self._unclaimed_patches: dict[str, JournalEntry] = {}  # the unclaimed records of applied patches
         self._used_keys = set(journal.rewinds.discarded_keys)  # a rerun from a step must not find its old records
         self._last_suffixes: dict[str, int] = defaultdict(int)  # by identity: the number in the last key that was tried
+        self._identities_by_values: dict[int, set[str]] = {}  # of the recorded calls, by their first value hash
+        self._pending_stamps: list[Stamp] = []  # a heap of the stamps that the replay has not reached yet
+        self.last_unverified_number = 0  # the number of the newest record if it has no valid fingerprint; otherwise 0
+        self.follows_lenient_code = False  # lenient code has written the newest record
 
     def load_records(self) -> None:
-        """Add the records that the journal has newly loaded to the unclaimed ones."""
-        for entry in self._journal.past.take_records():
-            if entry.key not in self._used_keys:
-                self._add_unclaimed(entry)
+        """Collect the newly loaded stamps that the replay must match, and the records that it must claim."""
+        past = self._journal.past
+        resumption = Resumption(self._journal)  # a run that has failed and was resumed need not repeat everything
+        for entry in past.newly_loaded:
+            self._load_stamp(entry, resumption)
+            if hashes := recorded_hashes(entry):
+                self._identities_by_values.setdefault(hashes[0], set()).add(_identity_of(entry))
+        for record in resumption.required_records():
+            if record.key not in self._used_keys:
+                self._add_unclaimed(record)
+        past.clear_loaded()
 
-    def _add_unclaimed(self, entry: JournalEntry) -> None:
-        self.unclaimed[entry.key] = entry
-        if entry.kind == Kind.PATCH and entry.data == PATCH_APPLIED:
-            self.unclaimed_patches[entry.key] = entry
+    def _load_stamp(self, entry: JournalEntry, resumption: Resumption) -> None:
+        """Queue the entry's stamp for comparison, and note whether a past that ends with this entry is verified."""
+        stamp = Stamp.of(entry)
+        must_match = stamp.fingerprint != NO_FINGERPRINT and resumption.is_stamp_valid(stamp, entry.number)
+        if must_match:
+            heappush(self._pending_stamps, stamp)
+        if entry.kind in FINGERPRINTED:
+            self.last_unverified_number = 0 if must_match else entry.number
+            self.follows_lenient_code = not has_stamp(entry)
+
+    def _add_unclaimed(self, record: JournalEntry) -> None:
+        if record.kind == Kind.PATCH:
+            if record.data != PATCH_APPLIED:  # it has not chosen the new of two paths, so code without it is the same
+                return
+            self._unclaimed_patches[record.key] = record
+        self.unclaimed[record.key] = record
+
+    # Keys
 
     def identity(self, *values: object) -> str:
         """Return a digest of the values. It changes whenever the run continues as new, so old records never match."""
-        return digest(self._journal.continued.number, *values, fields=self.fields)
+        return digest(self._journal.continued.number, *values)
+
+    def recorded_identity(self, identity: str, value_hash: int) -> str:
+        """Return the identity under which the journal has a call with these values, or else the call's own."""
+        recorded = self._identities_by_values.get(value_hash)
+        return identity if recorded is None or identity in recorded else min(recorded)
 
     def allocate_key(self, identity: str, branch: Branch | None = None) -> str:
         """Allocate the next key for this identity that is neither in use, nor recorded for another call.
@@ -121,57 +156,71 @@ class Replay(Generic[OperationT]):
             return False
         return any(record_number < resume.number <= branch_start for resume in index.resumes)
 
-    def begin(self, operation: OperationT) -> None:
-        """Give an operation its key."""
-        key = self._recorded_key(operation)
+    def begin(self, operation: Operation) -> None:
+        """Give an operation its key, and the record under that key if an earlier attempt has written one."""
+        index = self._journal.index
+        key = index.key_by_call.get(operation.call_hash)
         if key is None or key in self._used_keys:
             key = self.allocate_key(operation.identity, operation.branch)
-        operation.called_after = self.last_delivered
-        self.claim(operation, key)
-
-    def _recorded_key(self, operation: OperationT) -> str | None:
-        return self._journal.index.key_by_call.get(operation.call_hash)
-
-    def claim(self, operation: OperationT, key: str) -> None:
-        """Give the operation this key, and the record under it if an earlier attempt has written one."""
         self._used_keys.add(key)
-        record_number = self._journal.index.first_number_by_key.get(key, 0)
-        operation.key = key
-        is_from_earlier_attempt = 0 < record_number <= self._journal.past.loaded_until
-        operation.record_number = record_number if is_from_earlier_attempt else 0
         self._remove_unclaimed(key)
 
+        record_number = index.first_number_by_key.get(key, 0)
+        is_from_earlier_attempt = record_number <= self._journal.past.loaded_until
+        operation.key = key
+        operation.record_number = record_number if is_from_earlier_attempt else 0
+        operation.called_after = self.last_delivered
+
     def _remove_unclaimed(self, key: str) -> None:
-        self.unclaimed_patches.pop(key, None)
+        self._unclaimed_patches.pop(key, None)
         self.unclaimed.pop(key, None)
 
     def retire_patch(self, name: str) -> None:
         """Stop expecting calls for a patch whose old code path has been deleted."""
-        for key in [key for key, entry in self.unclaimed_patches.items() if entry.name == name]:
+        for key in [key for key, entry in self._unclaimed_patches.items() if entry.name == name]:
             self._remove_unclaimed(key)
 
-    def note_delivery(self, _operation: OperationT, entry: JournalEntry, /) -> None:
-        self.last_delivered = max(self.last_delivered, entry.number)
+    # The position in the past
+
+    def note_delivery(self, entry_number: int) -> None:
+        self.last_delivered = max(self.last_delivered, entry_number)
+
+    @property
+    def is_in_past(self) -> bool:
+        """Whether earlier attempts have come further than the replay."""
+        return bool(self.unclaimed or self._pending_stamps)
+
+    @property
+    def has_unverified_past(self) -> bool:
+        return self.last_unverified_number != 0
+
+    @property
+    def is_in_unverified_past(self) -> bool:
+        """Whether earlier attempts have passed this point, but have left no fingerprint to compare with."""
+        if not self.has_unverified_past:
+            return False
+        is_before_newest_record = self.last_delivered < self.last_unverified_number
+        if is_before_newest_record:
+            return True
+        # The run may have read further entries, without writing any, before it was last suspended.
+        return self.last_delivered <= self._journal.past.suspended_at
+
+    def skipped_record(self, before_number: float) -> JournalEntry | None:
+        """Return a record whose operation should have been called before the entry `before_number` is delivered."""
+        record = next(iter(self.unclaimed.values()), None)
+        if record is None or record.number >= before_number:
+            return None
+        return record
+
+    def consume_until_mismatch(self, before_number: float, fingerprint: int) -> Stamp | None:
+        """Consume the stamps taken before that entry number. Stop at one with another fingerprint, and return it."""
+        while self._pending_stamps and self._pending_stamps[0].taken_after < before_number:
+            if self._pending_stamps[0].fingerprint != fingerprint:
+                return self._pending_stamps[0]
+            heappop(self._pending_stamps)
+        return None
 
 
-def identity_of(record: JournalEntry) -> str:
+def _identity_of(record: JournalEntry) -> str:
     identity, _, _number = record.key.rpartition(".")
     return identity
-
-
-def describe(entry: JournalEntry) -> str:
-    kind = "step" if entry.kind == Kind.RETRY else Kind.Kind.Name(entry.kind).lower()
-    return f"the {kind} {entry.name}".rstrip()
-
-
-def went_astray(line: str, difference: str) -> Failure:
-    """Return the failure of a replay that diverges from its journal. `line` is the user's code line, or ""."""
-    where = f" at {line}" if line else ""
-    advice = "Make the function deterministic, or guard the change with patched(), and then resume the run"
-    return Failure(f"the replay went astray{where}: {difference}. {advice}", is_final=True)
-
-
-def unknown_patch(patch: JournalEntry) -> Failure:
-    """Return the outcome that puts the run back for a worker with newer code."""
-    reason = f"this worker's code does not know the patch {patch.name!r}"
-    return Failure(reason, is_released=True, is_throttled=True, is_unfit=True)

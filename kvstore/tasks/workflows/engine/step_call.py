@@ -28,10 +28,11 @@ from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows.engine.causes import ReturnedStep
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.moved_errors import with_current_modules
 from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.engine.step_function import call_step_function
 from kvstore.tasks.workflows.error_records import dump_error
-from kvstore.tasks.workflows.errors import RunStopped, StepFailed, lost_parts
+from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run
@@ -73,15 +74,12 @@ class StepCall:
 
         # If the run fails and is resumed, `causes` tells which steps to try again.
         if entry.error:
-            raise run.causes.blame(run.recorded_error(entry), [*failed_entry_numbers, entry.number])
+            raise run.causes.blame(_recorded_error(entry), [*failed_entry_numbers, entry.number])
         is_in_root_branch = operation.branch is run.root
         run.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, is_in_root_branch))
         return self._decode_result(entry)
 
     def _decode_result(self, entry: JournalEntry) -> Any:
-        stand_in = self.run.unknown_result(entry)
-        if stand_in is not None:  # a dry run, which only tests the workflow's code, has not called the function
-            return None if self.signature.returns_none else stand_in
         result = decode_or_stop(self.run, self.signature.decode_result, entry.data)
         if self.operation.has_record and self.signature.contradicts(result):
             text = "a step's recorded result does not have its return type"
@@ -91,10 +89,6 @@ class StepCall:
     async def _try(self, try_number: int) -> None:
         """Call the function, and write an entry for its result or its exception."""
         journal = self.run.journal
-        if journal.store.is_dry:  # a dry run must have no effect, so it only pretends that the step has returned
-            await journal.write(self.run.make_entry(self.operation, Kind.STEP))
-            return
-
         started = asyncio.get_running_loop().time()
         self.run.step_failures.pop(self.operation.key, None)
         try:
@@ -203,11 +197,15 @@ def decode_or_stop(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any
     try:
         return decode(data)
     except ValueError as error:
-        raise run.stop(replace(Failure.of(error), is_final=True, is_astray=run.function._is_strict)) from None
+        raise run.stop(replace(Failure.of(error), is_final=True, is_astray=True)) from None
 
 
 def failed_entry(run: Run, operation: Operation, error: BaseException, text: str) -> JournalEntry:
     return run.make_entry(operation, Kind.STEP, data=dump_error(error), error=text)
+
+
+def _recorded_error(entry: JournalEntry) -> Exception:
+    return load_error(JournalEntry(name=entry.name, error=entry.error, data=with_current_modules(entry.data)))
 
 
 def _warn_of_lost_parts(error: BaseException, entry: JournalEntry) -> None:

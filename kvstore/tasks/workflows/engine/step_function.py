@@ -9,7 +9,6 @@ from typing import Any
 
 from kvstore.common import timeouts
 from kvstore.tasks.change import Attempt, running
-from kvstore.tasks.defaults import Behaviour
 from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.threads import call_in_thread
@@ -25,8 +24,7 @@ async def call_step_function(
     running.set(attempt)
     seconds = timeout_ms / 1000
     limit = timeouts.timeout(seconds) if seconds else None
-    behaviour: Behaviour = run.function.app._behaviour
-    longest_wait = math.inf if grace is None and behaviour.wait_for_steps else grace
+    longest_wait = math.inf if grace is None else grace
     interrupted_thread: asyncio.Future[Any] | None = None
 
     def cancel_thread(ended: "asyncio.Future[Any]") -> bool:
@@ -56,9 +54,9 @@ async def call_step_function(
         raise
     finally:
         if interrupted_thread is None:
-            attempt._close(behaviour)
+            attempt._close()
         else:  # the function may still be running, and must not be broken off at its next write
-            interrupted_thread.add_done_callback(lambda _: attempt._close(behaviour))
+            interrupted_thread.add_done_callback(lambda _: attempt._close())
 
 
 def _has_expired(limit: asyncio.Timeout | None) -> bool:

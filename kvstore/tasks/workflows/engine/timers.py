@@ -7,46 +7,18 @@ A replay that finds both entries does not wait at all.
 """
 
 import math
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Protocol
+from collections.abc import Coroutine
+from typing import Any
 
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.journal.entries import Kind
-from kvstore.tasks.workflows.journal.journal import Journal
+from kvstore.tasks.workflows.run import Run
 
 
-class TimedRun(Protocol):
-    """What a timer needs from its `Run`."""
-
-    journal: Journal
-
-    def begin_operation(self, kind: str, name: str, *, identity: Sequence[object] = (), variant: int = 0) -> Operation:
-        """Begin a call. `identity` makes its journal key, and `variant` tells apart calls of equal identity."""
-
-    def note_sleep(self, operation: Operation, wait_ms: int, /) -> None:
-        """Note the duration by which later replays recognise a sleep."""
-
-    async def receive(self, request: EntryRequest) -> JournalEntry:
-        """Wait for an entry."""
-
-    async def record(
-        self,
-        operation: Operation,
-        kind: "JournalEntry.Kind.ValueType",
-        make_fields: Callable[[], dict[str, Any]] = ...,
-        **request_options: Any,
-    ) -> JournalEntry:
-        """Return the operation's next entry, which is written first if the journal has none.
-
-        The options are those of `EntryRequest`. `due_ms` delays the write until that time, a `signal` that arrives
-        earlier is returned instead, and `is_wait` lets a run that ends abandon the call.
-        """
-
-
-def begin_asyncio_timer(run: TimedRun, seconds: float, is_sleep: bool) -> Coroutine[Any, Any, None]:
+def begin_asyncio_timer(run: Run, seconds: float, is_sleep: bool) -> Coroutine[Any, Any, None]:
     """Return a coroutine that ends when the timer of an `asyncio.sleep` or of a timeout fires.
 
     The operation begins at once, and not in the coroutine, because it is identified by the calling task and line.
@@ -54,8 +26,6 @@ def begin_asyncio_timer(run: TimedRun, seconds: float, is_sleep: bool) -> Corout
     wait_ms = _wait_ms(seconds)
     identifying_ms = wait_ms or 0  # a timer that never fires has no duration by which to recognise it
     operation = run.begin_operation("timer", "asyncio", identity=[is_sleep], variant=identifying_ms)
-    if is_sleep:
-        run.note_sleep(operation, identifying_ms)
 
     async def wait_for_timer() -> None:
         start = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
@@ -78,7 +48,7 @@ def _wait_ms(seconds: float) -> int | None:
 
 
 async def end_of_wait(
-    run: TimedRun,
+    run: Run,
     operation: Operation,
     start: JournalEntry,
     *,

@@ -38,7 +38,7 @@ class JournalIndex:
     def add(self, entry: JournalEntry) -> None:
         kind = entry.kind
         key = entry.key
-        if entry.call:  # 0 if the entry belongs to no operation, or an older worker has written it
+        if entry.call:  # 0 if the entry belongs to no operation, or release 0.2 has written it
             self._add_call(entry)
             self.branch_by_key[key] = entry.branch
         if self.is_new_record(entry):
@@ -86,12 +86,10 @@ class Past:
         self.newly_loaded: list[JournalEntry] = []
         self.records_to_claim: list[JournalEntry] = []
 
-    def take_records(self) -> list[JournalEntry]:
-        """Return `records_to_claim`, and empty both lists."""
-        records = self.records_to_claim
-        self.records_to_claim = []
+    def clear_loaded(self) -> None:
+        """Empty both lists, once the replay has read them."""
+        self.records_to_claim.clear()
         self.newly_loaded.clear()
-        return records
 
     def note_suspension(self, last_seen: int) -> None:
         self.acted_until = max(self.acted_until, last_seen)

@@ -16,7 +16,7 @@ from typing import final
 
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Checkpoint, JournalEntry, Task, TaskJournalResponse
-from kvstore.tasks.workflows.journal.entries import INTERIM, NOTE, Kind, is_event
+from kvstore.tasks.workflows.journal.entries import NOTE, Kind, is_event
 from kvstore.tasks.workflows.journal.index import JournalIndex, Past
 from kvstore.tasks.workflows.journal.rewinds import Rewinds
 from kvstore.tasks.workflows.store import Store
@@ -77,10 +77,6 @@ class Journal:
     def unread_signals(self) -> list[JournalEntry]:
         return [entry for entries in self.undelivered.values() for entry in entries if entry.kind == Kind.SIGNAL]
 
-    def recorded_end(self, key: str) -> JournalEntry | None:
-        """Return the undelivered entry that ends an operation, unlike a retry or the start of a wait."""
-        return next((entry for entry in self.undelivered[key] if entry.kind not in INTERIM), None)
-
     def timeout_start_ms(self, start_entry: JournalEntry) -> int:
         """Return the log time from which a timeout counts. Resuming a run restarts its unexpired timeouts."""
         resumes = self.index.resumes
@@ -91,11 +87,8 @@ class Journal:
 
     # Reading and writing
 
-    async def load(self, loaded_until: int | None = None) -> None:
-        """Read the journal, and delete what the run has left behind when it continued as new.
-
-        loaded_until: the number of the last entry that belongs to earlier attempts. By default, all entries do.
-        """
+    async def load(self) -> None:
+        """Read the journal, and delete what the run has left behind when it continued as new."""
         entries = await self._read(after=0)
         self.rewinds.read(entries)
 
@@ -106,9 +99,7 @@ class Journal:
                 obsolete.update(entry.numbers)  # in this kind of entry, `numbers` lists the entries to delete
         await self.store.drop([entry for entry in entries if entry.number in obsolete])
 
-        if loaded_until is None:
-            loaded_until = entries[-1].number if entries else 0
-        self.past.loaded_until = loaded_until
+        self.past.loaded_until = entries[-1].number if entries else 0
         for entry in entries:
             if entry.number not in obsolete:
                 self._add(entry)

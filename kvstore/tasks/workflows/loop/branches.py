@@ -6,23 +6,24 @@ They run on an event loop of the run's own. The worker's event loop, which drive
 import asyncio
 import inspect
 import zlib
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Container, Coroutine, Iterator
 from contextvars import Context, copy_context
 from itertools import count
-from types import FrameType
-from typing import Any, Final, cast
+from typing import Any, Final, cast, final
 
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.errors import io_failure
 from kvstore.tasks.workflows.identity import short_digest
 from kvstore.tasks.workflows.loop.context import branch_context, switch_attempt_context
 from kvstore.tasks.workflows.loop.coroutine_proxy import CoroutineProxy, begin_await, calling_frames
-from kvstore.tasks.workflows.loop.lines import shown_line, user_frames
+from kvstore.tasks.workflows.loop.lines import user_line
 
 # A branch's *serial* is its hash. A run counts them up from a checksum of its id, shifted left by this many bits.
 _SERIAL_BITS: Final = 12
+_WAIT_FOR_NAMES: Final = ("wait_for", "_wait_in_place")
 
 
+@final
 class Branch(asyncio.Task[Any]):
     """A task of a run's loop.
 
@@ -55,7 +56,6 @@ class Branch(asyncio.Task[Any]):
         if parent is not None:
             self.id = parent.next_id(*branches.identity(parent, coroutine))
             self.attempt_context = parent.attempt_context
-            self._inherit(parent)
 
         self.proxy = CoroutineProxy(coroutine, observer=self)  # calls the hooks below
         super().__init__(self.proxy, loop=loop, name=name, context=context or branch_context())
@@ -129,9 +129,8 @@ class Branch(asyncio.Task[Any]):
         refusal = self.branches.fail_run(io_failure("awaits a future of another loop", self.blocked_line()))
         return self._coroutine.throw(refusal)  # if the coroutine catches it, this returns what it awaits next
 
-    def delay_error(self, error: Exception) -> asyncio.Future[None] | None:
-        """Return a future to wait for before the branch ends with this error, or None if it may end now."""
-        return self.branches.on_error(self, error)
+    def note_error(self, error: Exception) -> None:
+        self.branches.on_error(self, error)
 
     def note_blocked(self, awaited: Any) -> None:
         self.awaited = awaited
@@ -145,35 +144,19 @@ class Branch(asyncio.Task[Any]):
     # The lines of the user's code that error messages name
 
     def calling_line(self) -> str:
-        return self.line_of(calling_frames())
+        return user_line(calling_frames())
 
     def blocked_line(self) -> str:
         frames = [coroutine.cr_frame for coroutine in self._coroutines() if coroutine.cr_frame]
         frames.reverse()
-        return self.line_of(frames)
-
-    def line_of(self, frames: list[FrameType]) -> str:
-        return shown_line([(frame.f_code.co_filename, frame.f_lineno) for frame in user_frames(frames)])
-
-    # For subclasses
-
-    def _inherit(self, parent: "Branch") -> None:
-        """Called when `parent` starts this branch."""
-
-    def note_throw(self, error: BaseException) -> None:
-        """Called before the branch is resumed with an exception."""
-
-    def site_recorder_for_thread(self) -> Callable[[], None]:
-        """Return a callback with which the thread of a synchronous workflow records the line that it has reached."""
-        return lambda: None
+        return user_line(frames)
 
 
+@final
 class Branches:
     """The branches of one run."""
 
-    branch_type = Branch
-
-    def __init__(self, fail_run: Callable[[Failure], BaseException], run_id: str) -> None:
+    def __init__(self, fail_run: Callable[[Failure], BaseException], run_id: str, recorded_ids: Container[int]) -> None:
         self.fail_run = fail_run  # returns the exception to raise in the branch
         self.root: Branch | None = None  # runs the workflow's function
         self.live: dict[Branch, None] = {}  # an ordered set
@@ -186,8 +169,9 @@ class Branches:
         # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
         self.serials = count(zlib.crc32(run_id.encode()) << _SERIAL_BITS)
         self.attempt_context = copy_context()  # the context variables that the worker has set for this attempt
-        # Called with a branch that is about to raise. It may return a future to wait for first.
-        self.on_error: Callable[[Branch, Exception], asyncio.Future[None] | None] = lambda *_: None
+        self.on_error: Callable[[Branch, Exception], None] = lambda *_: None  # called when a branch raises
+        self._recorded_ids = recorded_ids  # the branches that have entries in the journal
+        self._wait_for_name = ""  # the name of `asyncio.wait_for` in the journal, once it is known
 
     def current(self) -> Branch:
         """Return the running branch. A plain callback counts as part of the root."""
@@ -226,7 +210,7 @@ class Branches:
             return False
         return self.root.done()
 
-    def identity(self, _parent: Branch, coroutine: Any, /) -> list[object]:
+    def identity(self, parent: Branch, coroutine: Any) -> list[object]:
         """Return the coroutine's name, and those of its arguments that are text or integers."""
         code = getattr(coroutine, "cr_code", None)
         if code is None:
@@ -234,4 +218,19 @@ class Branches:
         values = inspect.getcoroutinelocals(coroutine)
         parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
         arguments = [values.get(name) for name in parameters]
-        return [code.co_name, *[argument for argument in arguments if type(argument) in (str, int)]]
+        identifying = [argument for argument in arguments if type(argument) in (str, int)]
+        if code is asyncio.wait_for.__code__:  # noqa: TID251
+            return [self._recorded_wait_for_name(parent, identifying) or code.co_name, *identifying]
+        return [code.co_name, *identifying]
+
+    def _recorded_wait_for_name(self, parent: Branch, arguments: list[object]) -> str:
+        """Return the name that the coroutine of `asyncio.wait_for` has in the journal, or "" if it has none yet.
+
+        The name is another one on Python 3.11, where ordering.py replaces the function. A run keeps the name of its
+        journal, so that it can move between versions of Python.
+        """
+        if not self._wait_for_name:
+            for name in _WAIT_FOR_NAMES:
+                if parent.peek_id(name, *arguments) in self._recorded_ids:
+                    self._wait_for_name = name
+        return self._wait_for_name

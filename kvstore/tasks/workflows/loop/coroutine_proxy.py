@@ -13,17 +13,14 @@ from typing import Any, Protocol, final
 
 
 class Observer(Protocol):
-    def note_throw(self, error: BaseException) -> None:
-        """Called before an exception is thrown into the coroutine."""
-
     def note_resume(self) -> None:
         """Called each time before the coroutine runs."""
 
     def check_await(self, awaited: Any) -> Any:
         """Return the future that the coroutine awaits, or another future for the task to wait for."""
 
-    def delay_error(self, error: Exception) -> asyncio.Future[None] | None:
-        """Return a future to wait for before the coroutine's exception ends the task, or None to end it now."""
+    def note_error(self, error: Exception) -> None:
+        """Called with the exception with which the coroutine ends."""
 
     def note_blocked(self, awaited: Any) -> None:
         """Called with the future for which the task is going to wait."""
@@ -32,27 +29,20 @@ class Observer(Protocol):
 @final
 class CoroutineProxy(Coroutine[Any, Any, Any]):
     def __init__(self, coroutine: Coroutine[Any, Any, Any], observer: Observer) -> None:
-        self.to_throw: BaseException | None = None  # set this to raise an error in the coroutine when it next resumes
         self.was_thrown_into = False  # the coroutine has last been resumed with an exception
         self._coroutine = coroutine
         self._observer = observer
-        self._delayed_error: Exception | None = None
 
     def detach(self) -> None:
         """Drop the reference to the observer, once the coroutine has ended."""
         del self._observer
 
     def send(self, value: object) -> Any:
-        if self.to_throw is None:
-            self.was_thrown_into = False
-            return self._resume(self._coroutine.send, value)
-        error = self.to_throw
-        self.to_throw = None
-        return self.throw(error)
+        self.was_thrown_into = False
+        return self._resume(self._coroutine.send, value)
 
     def throw(self, error: Any, *_: Any) -> Any:
         self.was_thrown_into = True
-        self._observer.note_throw(error)
         return self._resume(self._coroutine.throw, error)
 
     def close(self) -> None:
@@ -67,20 +57,14 @@ class CoroutineProxy(Coroutine[Any, Any, Any]):
     def _resume(self, resume: Callable[[Any], Any], value: object) -> Any:
         """Run the coroutine until it blocks, and return the future for which the task must wait."""
         observer = self._observer
-        if self._delayed_error is not None:  # the coroutine has raised earlier, and the delay is over
-            raise self._delayed_error
-
         observer.note_resume()
         try:
             awaited = observer.check_await(resume(value))
         except StopIteration:  # the coroutine has returned
             raise
         except Exception as error:
-            delay = observer.delay_error(error)
-            if delay is None:
-                raise
-            self._delayed_error = error
-            awaited = begin_await(delay)
+            observer.note_error(error)
+            raise
         observer.note_blocked(awaited)
         return awaited
 

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import leaves
-from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew
+from kvstore.tasks.workflows.errors import ContinueAsNew
 from kvstore.tasks.workflows.loop.branches import Branch, Branches
 from kvstore.tasks.workflows.loop.client_proxy import ClientProxy
 from kvstore.tasks.workflows.loop.context import branch_context
@@ -29,7 +29,7 @@ log = Logger(__name__)
 
 TURNS_MAX: Final = 1000  # after this many iterations, `run_ready` returns so that the host can run
 _END_SLEEP: Final = vars(asyncio.futures)["_set_result_unless_cancelled"]  # the callback of `asyncio.sleep`
-_CONTROL_FLOW: Final = (Cancelled, asyncio.CancelledError, ContinueAsNew)
+_CONTROL_FLOW: Final = (asyncio.CancelledError, ContinueAsNew)
 
 
 class _HostCall(NamedTuple):
@@ -213,7 +213,7 @@ class RunLoop(OrderedLoop):
     def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None, **_: object) -> Branch:
         if not asyncio.iscoroutine(coro):
             raise TypeError(f"a coroutine was expected, got {coro!r}")
-        return self.branches.branch_type(coro, self, self.branches, name, context)
+        return Branch(coro, self, self.branches, name, context)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
         self.io_guard.raise_if_forbidden()

@@ -4,7 +4,7 @@
     awaiting a call of kvstore's client    is tolerated, with a warning
     `asyncio.to_thread`                    is tolerated
 
-A dry run, which only tests whether the code fits a journal, may forbid even the tolerated I/O. It then ends undecided.
+A dry run, which only tests whether the code fits a journal, forbids even the tolerated I/O. It then ends undecided.
 """
 
 from asyncio import AbstractEventLoop
@@ -46,7 +46,7 @@ class IoGuard:
 
     def raise_if_forbidden(self) -> None:
         """Stop a run that may do no I/O at all."""
-        if not self._run.journal.store.allows_io or self._run.is_closed:
+        if self._run.journal.store.is_dry or self._run.is_closed:
             raise self._run.stop(UNDECIDED)
 
     def warn_once_per_line(self, call: str) -> None:

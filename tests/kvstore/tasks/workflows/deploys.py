@@ -83,8 +83,8 @@ async def other_arguments():
     await wf.step(charge, 7, "USD")
 
 
-def release(member, code, strict=False):
-    app = App(member.address, strict_workflows=strict)
+def release(member, code):
+    app = App(member.address)
 
     @app.workflow(name="order")
     async def order():
@@ -94,8 +94,8 @@ def release(member, code, strict=False):
     return app, order
 
 
-async def begin(member, code, strict=False):
-    app, order = release(member, code, strict)
+async def begin(member, code):
+    app, order = release(member, code)
     async with app, working(app):
         await suspended(await app.submit(order.using(id="run")), "go")
 

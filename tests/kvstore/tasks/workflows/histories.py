@@ -16,10 +16,9 @@ class History(Durable):
         super().__init__(None, {}, 0, lambda _: False)
         self.loop = asyncio.get_running_loop()
         self.done = []
-        self.defaults = None
 
     def deploy(self, function):
-        self.app = App(defaults=self.defaults, strict_workflows=self.is_strict)
+        self.app = App()
         self.function = self.app.workflow(name="workflow")(function)
 
     async def do(self, what, seconds=0):

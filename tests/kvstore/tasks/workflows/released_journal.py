@@ -1,4 +1,4 @@
-"""A strict workflow whose journal release 0.4 has written, in released_journal.json.
+"""A workflow whose journal release 0.4 has written, in released_journal.json.
 
 To record it, run this file with the Python of that release, from the root of its checkout.
 """
@@ -58,7 +58,7 @@ def workflow(history, finish=asyncio.shield):
 
 async def record():
     history = History()
-    history.is_strict = True
+    history.is_strict = True  # for the `History` of that release
     history.deploy(workflow(history))
     await history.until_waiting()
     return history.entries

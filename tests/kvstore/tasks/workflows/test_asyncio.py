@@ -46,15 +46,13 @@ def test_timers_are_durable_and_the_time_of_the_loop_follows_the_journal():
     assert (result, test.elapsed) == ([3, True], 3 * 86_400 + 60)
 
 
-def test_sleep_with_jitter_keeps_its_first_duration():
+def test_sleep_whose_duration_differs_in_each_replay_goes_astray():
     durations = iter(range(100, 10**6))
 
     async def jitter():
         await asyncio.sleep(next(durations))
 
-    test = InlineRun()
-    test.run(App().workflow(jitter))
-    assert test.elapsed == 100
+    inline(jitter, error=TaskFailed, match="went astray")
 
 
 def test_as_completed_starts_its_coroutines_in_their_order_in_a_workflow_only():
@@ -163,7 +161,7 @@ def test_each_task_of_a_cancelled_group_compensates_before_its_parent():
     async def leg(name, wait, seconds):
         try:
             await wait()
-        except wf.Cancelled:
+        except asyncio.CancelledError:
             await asyncio.sleep(seconds)
             await wf.step(undo, name)
             raise
@@ -173,14 +171,14 @@ def test_each_task_of_a_cancelled_group_compensates_before_its_parent():
             async with asyncio.TaskGroup() as group:
                 group.create_task(leg("signal", lambda: wf.wait_for("never"), 1))
                 group.create_task(leg("slow", lambda: wf.sleep(999), 50))
-                group.create_task(leg("event", asyncio.Event().wait, 1))
-        except* wf.Cancelled:
+                group.create_task(leg("event", asyncio.Event().wait, 2))
+        except* asyncio.CancelledError:
             pass
         await wf.step(undo, "trip")
         return "stopped"
 
     result, test = inline(trip, cancel_after=5)
-    assert (result, undone[:4], set(test.keys.values())) == ("stopped", ["signal", "slow", "event", "trip"], {b"1"})
+    assert (result, undone[:4], set(test.keys.values())) == ("stopped", ["signal", "event", "slow", "trip"], {b"1"})
 
 
 @pytest.mark.parametrize("style", ["catches", "collects", "ordinary"])
@@ -208,17 +206,6 @@ def test_loop_that_ignores_its_errors_does_not_go_on_after_a_cancellation(style)
 
     _, test = inline(locals()[style], cancel_after=15, error=TaskCancelled)
     assert sorted(test.keys) == ["printed/0", "printed/1", "sent/0"]
-
-
-@pytest.mark.slow
-def test_function_that_keeps_catching_its_cancellation_is_dead_lettered():
-    async def stubborn():
-        while True:
-            with suppress(Exception):
-                await wf.step(count, "round")
-                await wf.sleep(10)
-
-    inline(stubborn, cancel_after=5, error=TaskFailed, match=r"keeps catching Cancelled at .*test_asyncio.py")
 
 
 async def test_cancellation_reaches_a_function_that_polls_or_awaits_a_bare_future(app):

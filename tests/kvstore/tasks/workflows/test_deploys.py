@@ -32,25 +32,16 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(
-    ("code", "verdict", "more"),
-    [
-        (added, "ok", {"note": 2}),
-        (added_and_used, "undecided", {"check": 1}),
-        (removed, "undecided", {}),
-        (reordered_into_branches, "ok", {}),
-        (added_and_removed_elsewhere, "undecided", {"check": 1}),
-        (guarded, "ok", {}),
-    ],
-)
-async def test_new_code_may_add_remove_and_reorder_steps(member, code, verdict, more):
+@pytest.mark.parametrize("code", [added, added_and_used, removed, reordered_into_branches, added_and_removed_elsewhere])
+async def test_new_code_must_not_add_remove_or_reorder_the_steps_of_the_past(member, code):
     await begin(member, original)
     async with release(member, code)[0] as app:
-        assert (await verdicts(app), await counts(app)) == ([verdict], {"charge": 1, "note": 1})
+        assert await verdicts(app) == ["astray"]
         async with working(app):
             await app.handle("run").signal("go")
-            await app.handle("run").result(SECONDS)
-        assert await counts(app) == {"charge": 1, "note": 1} | more
+            with pytest.raises(TaskFailed, match="went astray"):
+                await app.handle("run").result(SECONDS)
+        assert await counts(app) == {"charge": 1, "note": 1}
 
 
 @pytest.mark.parametrize(
@@ -58,7 +49,7 @@ async def test_new_code_may_add_remove_and_reorder_steps(member, code, verdict, 
     [
         (other_arguments, "the step charge, but entry 1 of the journal is the step charge with other arguments"),
         (renamed, "the step charge_elsewhere, but entry 1 of the journal is the step charge"),
-        (broken, "the step count to handle KeyError.*, but entry 1 of the journal is the step charge"),
+        (broken, "the step count, but entry 1 of the journal is the step charge"),
     ],
 )
 async def test_replay_that_goes_astray_stops_before_any_step_and_resumes_with_fixed_code(member, app, code, text):
@@ -76,17 +67,16 @@ async def test_replay_that_goes_astray_stops_before_any_step_and_resumes_with_fi
     assert await counts(app) == {"charge": 1, "note": 1}
 
 
-@pytest.mark.parametrize("strict", [True, False])
-async def test_worker_that_does_not_know_a_patch_puts_the_run_back(member, app, strict):
+async def test_worker_that_does_not_know_a_patch_puts_the_run_back(member, app):
     async def is_put_back():
         return "does not know the patch 'provider'" in (await handle.info()).error
 
-    await begin(member, guarded, strict)
+    await begin(member, guarded)
     handle = app.handle("run")
     await handle.signal("go")
-    async with release(member, original, strict)[0] as old, working(old):
+    async with release(member, original)[0] as old, working(old):
         await until(is_put_back)
-    async with release(member, retired, strict)[0] as newest, working(newest):
+    async with release(member, retired)[0] as newest, working(newest):
         await handle.result(SECONDS)
     assert await counts(app) == {"elsewhere": 1}
 
@@ -105,10 +95,10 @@ async def test_equal_steps_keep_their_branches_if_new_code_starts_these_in_anoth
         return lambda: asyncio.gather(*map(invoice, customers))
 
     await begin(member, code(["ann", "bob"]))
-    async with release(member, code(["new", "bob", "ann"]))[0] as new, working(new):
+    async with release(member, code(["bob", "ann"]))[0] as new, working(new):
         await app.handle("run").signal("go")
         await app.handle("run").result(SECONDS)
-    assert (len(seen["ann"]), len(seen["bob"]), next(drawn)) == (1, 1, 3)
+    assert (len(seen["ann"]), len(seen["bob"]), next(drawn)) == (1, 1, 2)
 
 
 isolated_app = App()

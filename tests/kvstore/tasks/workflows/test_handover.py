@@ -17,15 +17,12 @@ from tests.kvstore.tasks.workflows.deploys import verdicts
 from tests.kvstore.tasks.workflows.support import SECONDS, kinds, once
 from tests.support.waiting import until
 
-both_modes = pytest.mark.parametrize("strict", [True, False])
-
 
 class Shop:
     """Deploys versions of the run "run". The bank hangs for the worker of `interrupt`, and responds to later ones."""
 
-    def __init__(self, member, strict):
+    def __init__(self, member):
         self.member = member
-        self.strict = strict
         self.calls = []
         self.keys = set()
         self.is_slow = True
@@ -39,7 +36,7 @@ class Shop:
             raise OSError
 
     def release(self, code):
-        app = App(self.member.address, strict_workflows=self.strict)
+        app = App(self.member.address)
 
         @app.workflow(name="order")
         async def order():
@@ -65,11 +62,10 @@ class Shop:
 
 
 @pytest.fixture
-def shop(member, strict):
-    return Shop(member, strict)
+def shop(member):
+    return Shop(member)
 
 
-@both_modes
 @pytest.mark.parametrize("numbers", [[7], [7, 7, 8]])
 async def test_patch_leaves_interrupted_steps_their_keys_and_their_retries(shop, app, numbers):
     async def old():
@@ -88,7 +84,6 @@ async def test_patch_leaves_interrupted_steps_their_keys_and_their_retries(shop,
     assert shop.calls == [(number, "EUR", 1) for number in numbers] * 3
 
 
-@both_modes
 async def test_unguarded_change_of_an_interrupted_step_goes_astray(shop):
     await shop.interrupt(partial(wf.step, shop.charge, 7))
     with pytest.raises(TaskFailed, match="with other arguments"):
@@ -96,7 +91,6 @@ async def test_unguarded_change_of_an_interrupted_step_goes_astray(shop):
     assert len(shop.calls) == 1
 
 
-@both_modes
 async def test_resuming_takes_the_interruption_of_a_failed_step_out_of_the_past(shop, app):
     async def fixed():
         await once(shop.charge, 7, "EUR" if await wf.patched("currency") else "lira")
@@ -106,11 +100,10 @@ async def test_resuming_takes_the_interruption_of_a_failed_step_out_of_the_past(
     with pytest.raises(TaskFailed, match="OSError"):
         await shop.finish(broken)
     await app.handle("run").retry()
-    await shop.finish(fixed, verdict="undecided" if shop.strict else "ok")  # a resumption leaves no fingerprint
+    await shop.finish(fixed, verdict="undecided")  # a resumption leaves no fingerprint
     assert shop.calls[-1] == (7, "EUR", 1)
 
 
-@both_modes
 async def test_run_can_be_cancelled_at_an_interrupted_step(shop, app):
     code = partial(wf.step, shop.charge, 7)
     await shop.interrupt(code)
@@ -120,7 +113,6 @@ async def test_run_can_be_cancelled_at_an_interrupted_step(shop, app):
     assert len(shop.calls) == 1
 
 
-@both_modes
 async def test_step_that_commits_as_it_is_interrupted_gets_no_further_entry(shop, app):
     async def stubborn():
         with suppress(asyncio.CancelledError):
@@ -130,7 +122,6 @@ async def test_step_that_commits_as_it_is_interrupted_gets_no_further_entry(shop
     assert await kinds(app.handle("run")) == ["step"]
 
 
-@both_modes
 async def test_thread_that_outlives_its_worker_is_recorded(shop, app):
     responded = threading.Event()
 
@@ -145,7 +136,6 @@ async def test_thread_that_outlives_its_worker_is_recorded(shop, app):
         responded.set()
 
 
-@both_modes
 async def test_key_keeps_the_idempotency_key_of_a_step_that_could_not_be_recorded(shop, app, monkeypatch):
     keyed = wf.step.using(key=7)
 

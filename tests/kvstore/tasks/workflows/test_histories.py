@@ -6,13 +6,10 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 
 import pytest
-from structlog.testing import capture_logs
 
-from kvstore.client.logs import log_once
-from kvstore.tasks import NonRetryable, current
+from kvstore.tasks import NonRetryable
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.cache import RunCache
-from kvstore.tasks.workflows.function import WorkflowFunction
 from tests.kvstore.tasks.workflows.histories import History, in_virtual_time
 from tests.properties.workflows.worlds import Kind
 
@@ -76,92 +73,8 @@ async def test_an_added_timeout_does_not_take_the_record_of_a_sleep(history):
 
         return main
 
-    assert (await history.upgrade(version), history.done) == ("finished", ["added"])
-
-
-@in_virtual_time
-async def test_older_code_goes_on_after_newer_code_has_inserted_a_step(history):
-    def version(is_new):
-        async def main():
-            if is_new:
-                await wf.step(history.do, "added")
-            await wf.step(history.do, "first")
-            await wf.wait_for("go")
-            await wf.step.using(name="last")(history.do, "last")
-            return "finished"
-
-        return main
-
-    for is_new in (False, True):
-        history.deploy(version(is_new))
-        await history.until_waiting()
-    assert (await history.finish(version(False)), history.done) == ("finished", ["first", "added", "last"])
-
-
-@in_virtual_time
-async def test_a_step_that_is_added_to_a_loop_needs_no_dry_run_for_each_round(history, monkeypatch):
-    def version(is_new):
-        async def main():
-            for number in range(20):
-                if is_new:
-                    await wf.step.using(name="added")(history.do, -number)
-                await wf.step(history.do, number)
-            await wf.wait_for("go")
-            return "finished"
-
-        return main
-
-    dry_runs = []
-    dry_run = WorkflowFunction.dry_run
-    monkeypatch.setattr(WorkflowFunction, "dry_run", lambda *arguments: dry_runs.append(1) or dry_run(*arguments))
-    assert (await history.upgrade(version), len(history.done), len(dry_runs)) == ("finished", 40, 2)
-
-
-@in_virtual_time
-async def test_a_step_keeps_its_idempotency_key_when_its_branch_is_renamed_after_a_crash(history):
-    keys = []
-
-    async def charge():
-        keys.append(current().idempotency_key)
-
-    async def pay():
-        await wf.step(charge)
-        await wf.step(charge)
-
-    async def renamed():
-        await pay()
-
-    async def main():
-        return await asyncio.gather(renamed() if keys else pay())
-
-    history.fault = lambda point: point[0] == "before" and len(keys) == 2
-    await history.finish(main)
-    assert keys[0] != keys[1] == keys[2]
-
-
-@pytest.mark.parametrize("make_cache", [lambda: None, RunCache])
-@in_virtual_time
-async def test_a_cancellation_stops_a_run_whose_journal_has_unused_records(history, make_cache):
-    async def send(number):
-        history.done.append(number)
-        if number == 2:
-            history.append(Kind(kind=Kind.CANCEL))
-
-    def version(is_new):
-        async def prepare():
-            if not is_new:
-                await wf.step(asyncio.sleep, 0)
-            await wf.wait_for("go")
-
-        async def main():
-            await asyncio.gather(prepare())
-            for number in range(60):
-                await wf.step(send, number)
-
-        return main
-
-    history.cache = make_cache()
-    assert (await history.upgrade(version), history.done) == ("cancelled", [0, 1, 2])
+    assert "went astray" in await history.upgrade(version)
+    assert history.done == []
 
 
 @pytest.mark.parametrize("pause", [wf.sleep, asyncio.sleep, lambda _: wf.wait_for("never")])
@@ -176,18 +89,6 @@ async def test_a_loop_that_catches_errors_does_no_work_after_a_cancellation_in_i
 
     history.cancel_at = 5
     assert (await history.finish(main), history.done) == ("cancelled", [])
-
-
-@in_virtual_time
-async def test_an_endless_loop_of_distinct_steps_ends_after_a_cancellation(history, monkeypatch):
-    async def main():
-        for number in itertools.count():
-            with suppress(Exception):
-                await wf.step(history.do, number, 1)
-
-    monkeypatch.setattr("kvstore.tasks.workflows.lenient.cancellation.admission.REFUSALS_MAX", 200)
-    history.cancel_at = 2.5
-    assert "keeps catching Cancelled" in await history.finish(main)
 
 
 @in_virtual_time
@@ -246,18 +147,18 @@ async def test_a_rerun_leaves_alone_a_parallel_step_that_began_earlier(history):
 
 
 @in_virtual_time
-async def test_a_rerun_forgets_a_cancellation_that_came_during_its_step(history):
+async def test_a_rerun_forgets_a_cancellation_that_came_after_its_step(history):
     async def main():
-        with suppress(wf.Cancelled):
-            await wf.step(history.do, "first", 5)
-            await wf.step(history.do, "second")
+        with suppress(asyncio.CancelledError):
+            await wf.step(history.do, "first")
+            await wf.step(history.do, "second", 5)
         return "finished"
 
     history.cancel_at = 2
     await history.finish(main)
     history.cancel_at = 0
     history.append(Kind(kind=Kind.RESUME, numbers=[one.number for one in history.entries if one.kind == Kind.STEP]))
-    assert (await history.outcome(), history.done) == ("finished", ["first", "first", "second"])
+    assert (await history.outcome(), history.done) == ("finished", ["first", "second", "first", "second"])
 
 
 @in_virtual_time
@@ -304,52 +205,9 @@ async def test_a_changed_step_does_not_run_although_it_has_moved_or_its_result_s
     assert history.done == ([0, 1, 2] if "loop" in change else [0])
 
 
-@pytest.mark.parametrize("steps", ["pay pack charge", "pay pack", "charge pack ship", "pack pay"])
+@pytest.mark.parametrize("change", ["pause added", "pause removed", "in a task", "duration computed"])
 @in_virtual_time
-async def test_a_step_that_is_renamed_and_moved_is_logged_with_both_names(history, steps):
-    def version(is_new):
-        async def main():
-            for name in steps.split() if is_new else ["charge", "pack"] if steps == "pack pay" else ["pack", "charge"]:
-                await wf.step.using(name=name)(history.do, name)
-            await wf.wait_for("go")
-            await wf.wait_for("go")
-
-        return main
-
-    history.deploy(version(is_new=False))
-    await history.until_waiting()
-    log_once.cache_clear()
-    with capture_logs() as logs:
-        history.deploy(version(is_new=True))
-        history.append(Kind(kind=Kind.SIGNAL, name="go", data=b"null"))
-        await history.until_waiting()
-    found = [(one["records"], one["new"]) for one in logs if "unused" in one["event"]]
-    assert found == [(("the step charge",), ("the step pay",))] * ("charge" not in steps)
-
-
-@in_virtual_time
-async def test_an_added_call_of_a_recorded_function_may_steer(history):
-    async def fetch(what):
-        history.done.append(what)
-        return what
-
-    def version(is_new):
-        async def main():
-            if not is_new or await wf.step(fetch, "flags"):
-                await wf.step(fetch, "user")
-            await wf.wait_for("go")
-            return "finished"
-
-        return main
-
-    assert (await history.upgrade(version), history.done) == ("finished", ["user", "flags"])
-
-
-@pytest.mark.parametrize(
-    ("change", "days"), [("pause added", 30), ("pause removed", 40), ("in a task", 30), ("duration computed", 30)]
-)
-@in_virtual_time
-async def test_a_sleep_takes_only_its_own_record(history, change, days):
+async def test_a_sleep_takes_only_its_own_record(history, change):
     def version(is_new):
         async def main():
             if change == ("pause added" if is_new else "pause removed"):
@@ -367,12 +225,12 @@ async def test_a_sleep_takes_only_its_own_record(history, change, days):
     history.deploy(version(is_new=False))
     await history.until_waiting()
     await asyncio.sleep(0 if change == "pause removed" else 86400)
-    assert await history.finish(version(is_new=True)) == days
+    assert "went astray" in await history.finish(version(is_new=True))
 
 
 @pytest.mark.parametrize("shape", ["poller", "batch", "batches", "continuing"])
 @in_virtual_time
-async def test_a_function_that_swallows_its_cancellation_ends_as_cancelled(history, shape):
+async def test_a_handler_of_exceptions_does_not_swallow_a_cancellation(history, shape):
     async def main():
         for number in range(1000):
             try:
@@ -390,20 +248,6 @@ async def test_a_function_that_swallows_its_cancellation_ends_as_cancelled(histo
     history.cancel_at = 2.5
     assert (await history.finish(main), history.done) == ("cancelled", [0, 1])
     assert history.clock() < 200
-
-
-@in_virtual_time
-async def test_a_cancellation_that_was_gathered_as_a_result_is_raised_by_the_next_operation(history):
-    async def main():
-        try:
-            await asyncio.gather(wf.wait_for("never"), return_exceptions=True)
-            await wf.step(history.do, "ship")
-        except Exception:
-            await wf.step(history.do, "refund")
-            raise
-
-    history.cancel_at = 5
-    assert (await history.finish(main), history.done) == ("cancelled", ["refund"])
 
 
 @in_virtual_time
@@ -451,8 +295,10 @@ def test_a_function_that_catches_everything_does_not_spin_when_it_is_collected()
 async def test_cleanup_runs_once_after_a_cancellation(history, shape):
     @asynccontextmanager
     async def locked():
-        yield
-        await wf.step(history.do, "unlock")
+        try:
+            yield
+        finally:
+            await wf.step(history.do, "unlock")
 
     async def main():
         if shape == "with block":
@@ -462,7 +308,7 @@ async def test_cleanup_runs_once_after_a_cancellation(history, shape):
             try:
                 await wf.step(history.do, "work", 5)
                 await wf.step(history.do, "unlock")
-            except wf.Cancelled:
+            except asyncio.CancelledError:
                 await wf.step(history.do, "unlock")
                 await wf.sleep(5)
                 raise
@@ -480,7 +326,7 @@ async def test_cleanup_runs_once_after_a_cancellation(history, shape):
 
 
 @in_virtual_time
-async def test_compensation_may_pause_beside_a_branch_that_swallows_the_cancellation(history):
+async def test_compensation_may_pause_beside_a_branch_that_goes_on(history):
     async def heartbeat():
         for _ in range(5):
             with suppress(Exception):
@@ -490,7 +336,7 @@ async def test_compensation_may_pause_beside_a_branch_that_swallows_the_cancella
         beating = asyncio.create_task(heartbeat())
         try:
             await wf.wait_for("never")
-        except wf.Cancelled:
+        except asyncio.CancelledError:
             for item in "abcd":
                 await wf.step(history.do, item)
                 await wf.sleep(5)

@@ -44,10 +44,10 @@ async def deployed(app, old, new):
     return results, {kv.key.decode(): int(kv.value) for kv in (await app.client.get("", prefix=True)).kvs}
 
 
-async def test_new_code_runs_only_the_steps_that_have_no_record(app):
-    old = [({}, first, "moved"), ({"key": 1}, second, "ignored"), ({}, first, "removed")]
-    new = [({"key": 1}, second, "other"), ({}, second, "new"), ({"name": "first"}, first, "moved")]
-    assert await deployed(app, old, new) == ([2, 2, "text"], {"first": 2, "second": 2})
+async def test_step_keeps_its_record_by_its_key_or_its_name(app):
+    old = [({}, first, "renamed"), ({"key": 1}, second, "ignored")]
+    new = [({"name": "first"}, first, "renamed"), ({"key": 1}, second, "other")]
+    assert await deployed(app, old, new) == (["text", 2], {"first": 1, "second": 1})
 
 
 async def test_recorded_result_that_no_longer_fits_its_type_fails_the_run(app):

@@ -150,7 +150,7 @@ async def test_each_branch_of_a_cancelled_run_finishes_its_compensation(app):
         async def leg(name, steps):
             try:
                 await wf.wait_for(name)
-            except wf.Cancelled:
+            except asyncio.CancelledError:
                 for number in range(steps):
                     await wf.step(count, f"{name}{number}")
                 raise
@@ -177,7 +177,7 @@ async def test_failed_compensation_dead_letters_the_run_and_is_what_resuming_ret
     async def order():
         try:
             await wf.wait_for("never")
-        except wf.Cancelled:
+        except asyncio.CancelledError:
             await once(refund)
             raise
 
@@ -289,7 +289,7 @@ async def test_cancelled_run_gets_its_own_cancellation_and_not_that_of_its_child
     async def parent():
         try:
             await (await wf.child(idle)).result()
-        except wf.Cancelled:
+        except asyncio.CancelledError:
             await wf.step(count, "compensated")
             raise
 

@@ -21,7 +21,7 @@ async def test_runs_finish_while_both_versions_run(member, runs):
     outcomes = Counter()
 
     def release(version):
-        app = App(member.address, strict_workflows=True)
+        app = App(member.address)
         app.on_outcome(lambda outcome: outcomes.update([outcome.kind]))
 
         @app.workflow(name="order", retries=0)
@@ -60,7 +60,7 @@ async def test_runs_finish_while_both_versions_run(member, runs):
 
 
 def saga(member, text="mail", argument=str, result=str):
-    app = App(member.address, strict_workflows=True)
+    app = App(member.address)
 
     def mail(text) -> result:
         return count(text)
@@ -106,7 +106,7 @@ async def test_astray_child_is_checked_and_resumed_without_compensation(member, 
 
 
 async def test_run_with_the_id_of_a_cancelled_one_starts_after_its_compensation(app):
-    @app.workflow(strict=True)
+    @app.workflow
     async def upload(version: str):
         try:
             return version, await wf.wait_for("go")

@@ -1,8 +1,6 @@
 """Cancellation, resuming and new code must not make a replay take another path than the run has taken."""
 
 import asyncio
-import math
-from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
@@ -10,7 +8,6 @@ import pytest
 from kvstore.client import txn
 from kvstore.tasks import App, NonRetryable, TaskCancelled, TaskFailed, current
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.workflows import sync
 from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, kinds, once, suspended
@@ -26,8 +23,8 @@ async def fails(handle, error=TaskFailed, match=None):
         await handle.result(SECONDS)
 
 
-@pytest.mark.parametrize("style", ["awaited", "gathered", "ordinary"])
-def test_cancel_does_not_interrupt_the_compensation_of_a_failure(style):
+@pytest.mark.parametrize("style", ["awaited", "gathered"])
+def test_cancel_does_not_interrupt_the_compensation_of_a_failure_in_finish(style):
     def refund():
         assert current().number > 1
         count("refunded")
@@ -36,41 +33,21 @@ def test_cancel_does_not_interrupt_the_compensation_of_a_failure(style):
         await wf.step.using(backoff=60)(refund)
         await wf.step(count, "informed")
 
+    async def gathered():
+        await asyncio.gather(undo())
+
     async def coroutine():
         try:
             await wf.step(refuse)
         except Exception:
-            await (undo() if style == "awaited" else asyncio.gather(undo()))
-            raise
-
-    def ordinary():
-        try:
-            sync.step(refuse)
-        except Exception:
-            sync.gather(lambda: sync.step.using(backoff=60)(refund))
-            sync.step(count, "informed")
+            await wf.finish(undo() if style == "awaited" else gathered())
             raise
 
     test = InlineRun(crash=True)
     test.cancel(after=1)
-    with pytest.raises(TaskFailed, match="refused"):
-        test.run(App().workflow(ordinary if style == "ordinary" else coroutine))
+    with pytest.raises(TaskCancelled):
+        test.run(App().workflow(coroutine))
     assert test.keys == {"refunded": b"1", "informed": b"1"}
-
-
-async def test_cancel_stops_a_step_that_the_failed_function_has_left_behind(app):
-    def flaky():
-        raise OSError
-
-    @app.workflow
-    async def job():
-        await asyncio.gather(wf.step(refuse), wf.step.using(retries=math.inf, backoff=600)(flaky))
-
-    async with working(app):
-        handle = await app.submit(job)
-        await suspended(handle)
-        await handle.cancel()
-        await fails(handle, match="refused")
 
 
 async def test_one_resume_retries_all_parallel_steps_that_have_failed(app):
@@ -184,10 +161,13 @@ async def test_class_of_an_argument_counts_and_the_state_of_an_object_does_not(a
     async with working(app):
         handle = await app.submit(job)
         await suspended(handle)
-        commands.insert(0, Release(7))
+        commands[0] = Release(7)
         await handle.signal("go")
-        assert await handle.result(SECONDS) == ["Release", "Reserve"]
-    assert [await counted(app, "Release"), await counted(app, "Reserve")] == [1, 1]
+        await fails(handle, match="went astray")
+        commands[0] = Reserve(7)
+        await handle.retry()
+        assert await handle.result(SECONDS) == ["Reserve"]
+    assert [await counted(app, "Release"), await counted(app, "Reserve")] == [0, 1]
 
 
 async def test_resume_does_not_retry_a_parallel_failure_that_was_handled(app):
@@ -230,51 +210,6 @@ async def test_cancellation_survives_continue_as_new_with_a_branch_left_behind(a
     async with working(app):
         await fails(await app.submit(loop, 1), TaskCancelled)
     assert await counted(app, "billed") == 1
-
-
-async def test_compensation_with_values_and_helpers_is_not_cancelled(app):
-    async def ship():
-        await app.handle(current().id).cancel()
-        refuse()
-
-    async def undo():
-        with suppress(NonRetryable):
-            await asyncio.gather(wf.step(refuse))
-        await wf.step(count, "refunded")
-
-    @app.workflow
-    async def order():
-        try:
-            await wf.step(ship)
-        except Exception:
-            await wf.uuid("refund")
-            await undo()
-            raise
-
-    async with working(app):
-        await fails(await app.submit(order), match="refused")
-    assert await counted(app, "refunded") == 1
-
-
-def test_other_branches_stand_still_while_a_cancellation_waits_for_compensation():
-    async def compensating():
-        try:
-            await wf.step(refuse)
-        except Exception:
-            await wf.step.using(backoff=60)(divmod, 1, 0)
-
-    async def shipping():
-        await wf.sleep(10)
-        await wf.step(count, "shipped")
-
-    async def both():
-        await asyncio.gather(compensating(), shipping())
-
-    test = InlineRun()
-    test.cancel(after=5)
-    with pytest.raises(TaskFailed, match="ZeroDivisionError"):
-        test.run(App().workflow(both))
-    assert test.keys == {}
 
 
 async def test_calls_that_only_their_order_would_tell_apart_are_refused(app):

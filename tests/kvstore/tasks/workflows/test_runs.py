@@ -139,7 +139,7 @@ async def test_cancel_runs_compensation_in_the_run_and_its_children(app):
         try:
             await wf.step(count, f"booked/{name}")
             await wf.sleep(timedelta(days=30))
-        except Exception:
+        except asyncio.CancelledError:
             await wf.sleep(0.02)
             await wf.step(count, f"undone/{name}")
             raise
@@ -149,7 +149,7 @@ async def test_cancel_runs_compensation_in_the_run_and_its_children(app):
         started = await wf.child(leg.using(id="leg"), "a")
         try:
             await started.result()
-        except wf.Cancelled:
+        except asyncio.CancelledError:
             await wf.step(count, "refunded")
             raise
 
@@ -269,14 +269,12 @@ async def test_new_code_resumes_and_compensates_old_runs(app):
 
     @app.workflow
     async def order(name: str):
-        if is_new:
-            await wf.step(count, f"inserted/{name}")
-            if await wf.patched("review"):
-                await wf.step(count, f"reviewed/{name}")
+        if is_new and await wf.patched("review"):
+            await wf.step(count, f"reviewed/{name}")
         await wf.step(count, f"charged/{name}")
         try:
             await wf.wait_for("go")
-        except wf.Cancelled:
+        except asyncio.CancelledError:
             await wf.step(count, f"refunded/{name}")
 
     async with working(app):
@@ -288,5 +286,5 @@ async def test_new_code_resumes_and_compensates_old_runs(app):
         await old.cancel()
         await asyncio.gather(old.result(SECONDS), new.result(SECONDS))
     found = {kv.key.decode(): kv.value for kv in (await app.client.get("", prefix=True)).kvs}
-    names = ["inserted/old", "charged/old", "refunded/old", "inserted/new", "reviewed/new", "charged/new"]
+    names = ["charged/old", "refunded/old", "reviewed/new", "charged/new"]
     assert found == dict.fromkeys(names, b"1")

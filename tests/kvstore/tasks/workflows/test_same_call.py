@@ -1,4 +1,4 @@
-"""In a strict run, the same call with the same values is the same call."""
+"""The same call with the same values is the same call."""
 
 import asyncio
 import json
@@ -12,10 +12,9 @@ from pydantic import BaseModel, HttpUrl, SecretStr, create_model
 
 from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows.engine.moved_errors import with_current_modules
 from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.identity import digest
-from kvstore.tasks.workflows.strict.arguments import changed_fields
-from kvstore.tasks.workflows.strict.moved_errors import with_current_modules
 from tests.kvstore.tasks.workflows import released_journal
 from tests.kvstore.tasks.workflows.histories import in_virtual_time
 from tests.properties.workflows.worlds import Kind, run_virtually
@@ -50,7 +49,6 @@ async def test_changed_default_or_added_field_changes_no_call(history, make_clas
 
         return main
 
-    history.is_strict = True
     assert await history.upgrade(version) == history.done == [300, 600, 300, 600, 300]
     assert await history.finish(version(is_new=False)) == history.done
 
@@ -63,7 +61,6 @@ async def test_classes_with_one_name_and_equal_values_keep_their_own_records(his
         await wf.wait_for("go")
         return len(history.done)
 
-    history.is_strict = True
     assert await history.upgrade(lambda is_new: main) == 2
 
 
@@ -78,7 +75,6 @@ async def test_error_names_the_arguments_that_differ(history):
 
         return main
 
-    history.is_strict = True
     assert "(the difference is in text, urgent)" in await history.upgrade(version)
 
 
@@ -101,7 +97,6 @@ async def test_exception_is_caught_after_its_class_has_moved(history):
         OutOfLamps.__module__ = "shop.errors" if is_new else "shop"
         return main
 
-    history.is_strict = True
     assert await history.upgrade(version) == "caught"
 
 
@@ -134,13 +129,12 @@ async def test_step_takes_a_model_that_a_workflow_takes(history, new_url, outcom
 
         return main
 
-    history.is_strict = True
     assert outcome in await history.upgrade(version)
 
 
 def test_masked_secret_identifies_no_call():
     with pytest.raises(TypeError, match="secrets"):
-        digest(Source(url="http://a.test", password="word"), fields=changed_fields)
+        digest(Source(url="http://a.test", password="word"))
 
 
 def released_entries():
@@ -158,7 +152,6 @@ def name_wait_for(monkeypatch, name):
 async def test_released_journal_replays_on_each_python(history, monkeypatch, name):
     name_wait_for(monkeypatch, name)
     history.entries = released_entries()
-    history.is_strict = True
     assert (await history.finish(released_journal.workflow(history, wf.finish)), history.done) == ("finished", [])
 
 

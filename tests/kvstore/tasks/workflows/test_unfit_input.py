@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def apps(member):
-    return [App(member.address, strict_workflows=True, task_defaults={"retries": 0}) for _ in range(2)]
+    return [App(member.address, task_defaults={"retries": 0}) for _ in range(2)]
 
 
 async def both_registered(app):
@@ -36,17 +36,17 @@ async def both_working(old, new):
         yield
 
 
-@pytest.mark.parametrize(("kind", "options"), [("task", {}), ("workflow", {}), ("workflow", {"strict": False})])
-async def test_arguments_find_the_worker_that_they_fit(apps, kind, options):
+@pytest.mark.parametrize("kind", ["task", "workflow"])
+async def test_arguments_find_the_worker_that_they_fit(apps, kind):
     old, new = apps
     calls = []
 
-    @getattr(old, kind)(name="deliver", **options)
+    @getattr(old, kind)(name="deliver")
     async def old_deliver(day: date | None):
         calls.append(day)
         return len(day)
 
-    @getattr(new, kind)(name="deliver", **options)
+    @getattr(new, kind)(name="deliver")
     async def deliver(day: str | None, express: bool = False):
         calls.append(day)
         return express or len(day)
@@ -164,7 +164,7 @@ async def test_hook_that_replaces_the_exception_does_not_hide_unfit_arguments(ap
 
 
 async def test_refused_run_waits_for_its_interrupted_step(member):
-    old, new = [App(member.address, defaults="0.6") for _ in range(2)]
+    old, new = [App(member.address) for _ in range(2)]
     events = []
     refunded = threading.Event()
 

@@ -3,7 +3,7 @@
 import asyncio
 import os
 import sys
-from argparse import SUPPRESS, ArgumentParser
+from argparse import ArgumentParser
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -35,7 +35,6 @@ WORKER_OPTIONS: Final = (
     "grace",
     "prefetch",
     "isolated",
-    "interrupt_threads",
     "max_tasks_per_child",
     "max_memory_per_child",
     "until_empty",
@@ -57,11 +56,6 @@ class Command(BaseCommand):  # type: ignore[misc]
         add("--grace", type=duration, default=GRACE_SECONDS, help="Time for running tasks to finish after SIGTERM.")
         add("--prefetch", type=int, default=0, help="Number of additional tasks to prefetch.")
         add("--isolated", action="store_true", help="Run all tasks in child processes, which can be killed.")
-        add(
-            "--interrupt-threads",
-            action="store_true",
-            help="Raise an exception in a thread at its time limit. This can leak locks.",
-        )
         add("--max-tasks-per-child", type=int, default=0, help="Replace a child process after this many tasks.")
         add("--max-memory-per-child", type=parse_bytes, default=0, help="Replace a child of this size, such as 500MB.")
         add("--no-sync-schedules", dest="sync_schedules", action="store_false", help="Do not store the schedules.")
@@ -70,13 +64,6 @@ class Command(BaseCommand):  # type: ignore[misc]
         mode("--batch", action="store_true", help="Exit when the queues have no task that is due or running.")
         mode("--until-empty", action="store_true", help="Exit when they have no delayed task either.")
         mode("--reload", action="store_true", help="Restart when a Python file under the current directory changes.")
-
-        # Earlier releases accepted these abbreviations, which newer flags would make ambiguous.
-        add_hidden = partial(add, default=SUPPRESS, help=SUPPRESS)
-        add_hidden("--i", dest="isolated", action="store_true")
-        add_hidden("--m", dest="metrics_address")
-        add_hidden("--p", dest="pythonpath")
-        add_hidden("--n", "--no", "--no-", dest="no_color", action="store_true")
 
     def execute(self, *args: Any, **options: Any) -> Any:
         if options.get("reload"):

@@ -50,7 +50,7 @@ async def resume(release, name, handled):
     # This cluster finds an entry by its position, so those that `continue_as_new` has deleted need placeholders.
     cluster.journals[name] = [entries.get(number, Kind(number=number)) for number in range(1, max(entries) + 1)]
 
-    app = App(defaults="0.7")
+    app = App()
     task = Situations(app, handled).workflows[name].using(id=name).task()
     plan = CrashPlan()
     worker = InlineWorker(app, cluster, plan)

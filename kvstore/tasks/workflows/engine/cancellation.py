@@ -1,4 +1,12 @@
-"""Cancels the child tasks of a strict run that has been cancelled."""
+"""The cancellation of a workflow run. It has three stages:
+
+1. Requested: the journal has a CANCEL entry, which waits for its turn like any other entry.
+2. Delivered: the function's asyncio task, `root`, is cancelled, so it gets a `CancelledError`.
+3. Propagated: the run's children are cancelled, and a CANCELLING entry records that. Only then may the function start
+   further steps and children to clean up. A child that started earlier would be cancelled with the others.
+
+The scheduler takes a run through these stages, and this module times the last one.
+"""
 
 from contextvars import copy_context
 from typing import final

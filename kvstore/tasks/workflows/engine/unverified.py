@@ -1,8 +1,8 @@
 """Decides whether a replay has repeated a part of the run's past that has no fingerprints.
 
-A strict replay is normally verified with fingerprints, which are hashes of the run's state in its journal. They are
-missing if, for example, the run began before its workflow had `strict=True`. Then the journal shows which calls were
-made, but not which of them were waiting at the same time. That is enough only if the run made one call after another.
+A replay is normally verified with fingerprints, which are hashes of the run's state in its journal. They are missing
+if, for example, lenient code has recorded the run. Then the journal shows which calls were made, but not which of them
+were waiting at the same time. That is enough only if the run made one call after another.
 """
 
 from typing import final

@@ -1,27 +1,24 @@
-"""Finds out whether a strict replay differs from the earlier attempts, and describes how.
+"""Finds out whether a replay differs from the earlier attempts, and describes how.
 
 A *record* is the journal entry that an earlier attempt wrote for a call. A *stamp* in an entry holds a *fingerprint*,
 which is a hash of the run's state at that time. A replay that differs from either fails with a message such as:
 
     the replay went astray at shop.py:12: it calls the step bill, but entry 2 of the journal is the step charge
 
-*Lenient* code is a version of the workflow without `strict=True`.
-
 An *operation* is one call, and has a *request* while it waits for the *delivery* of its entry. A run that only waits
 is *suspended*: it leaves its worker.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.engine.replay import Operation, describe, unknown_patch, went_astray
+from kvstore.tasks.workflows.engine.arguments import differing_arguments
+from kvstore.tasks.workflows.engine.deliveries import Deliveries
+from kvstore.tasks.workflows.engine.replay import END_OF_JOURNAL, Operation, Replay
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branches
-from kvstore.tasks.workflows.strict.arguments import differing_arguments
-from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
-from kvstore.tasks.workflows.strict.replay import END_OF_JOURNAL, StrictReplay
 
 
 @dataclass(slots=True)
@@ -29,8 +26,8 @@ class DifferenceFinder:
     """Compares a replay with its journal, at moments when all its branches (asyncio tasks) are blocked."""
 
     journal: Journal
-    replay: StrictReplay
-    deliveries: StrictDeliveries
+    replay: Replay
+    deliveries: Deliveries
     branches: Branches
 
     def check_up_to(self, entry_number: float) -> Failure | None:
@@ -41,8 +38,8 @@ class DifferenceFinder:
         record = self.replay.skipped_record(entry_number)
         if record is not None:
             if record.kind == Kind.PATCH:  # the run took the new path of a `patched()` call that this code lacks
-                return unknown_patch(record)
-            return self._contrast_with(f"entry {record.number} of the journal is {describe(record)}", record)
+                return _unknown_patch(record)
+            return self._contrast_with(f"entry {record.number} of the journal is {_describe(record)}", record)
 
         mismatching_stamp = self.replay.consume_until_mismatch(entry_number, self.deliveries.fingerprint)
         if mismatching_stamp is not None:
@@ -51,7 +48,7 @@ class DifferenceFinder:
 
         interruption = self._missed_interruption(entry_number)
         if interruption is not None:
-            step = describe(interruption)
+            step = _describe(interruption)
             return self._contrast_with(f"the run had interrupted {step} at entry {entry_number} of the journal")
 
         if entry_number == END_OF_JOURNAL and self._has_added_call_before_suspension():
@@ -128,7 +125,21 @@ class DifferenceFinder:
 
 
 def _astray(line: str, difference: str) -> Failure:
-    return replace(went_astray(line, difference), is_astray=True)
+    """Return the failure of a replay that diverges from its journal. `line` is the user's code line, or ""."""
+    where = f" at {line}" if line else ""
+    advice = "Make the function deterministic, or guard the change with patched(), and then resume the run"
+    return Failure(f"the replay went astray{where}: {difference}. {advice}", is_final=True, is_astray=True)
+
+
+def _unknown_patch(patch: JournalEntry) -> Failure:
+    """Return the outcome that puts the run back for a worker with newer code."""
+    reason = f"this worker's code does not know the patch {patch.name!r}"
+    return Failure(reason, is_released=True, is_throttled=True, is_unfit=True)
+
+
+def _describe(entry: JournalEntry) -> str:
+    kind = "step" if entry.kind == Kind.RETRY else Kind.Kind.Name(entry.kind).lower()
+    return f"the {kind} {entry.name}".rstrip()
 
 
 def _most_similar(calls: list[Operation], record: JournalEntry) -> Operation:

@@ -1,40 +1,25 @@
-"""The two rules of strict workflows. tests/properties/workflows checks them with generated programs."""
+"""How a run is cancelled, and that it must repeat its past. tests/properties/workflows has generated programs."""
 
 import asyncio
-import sys
 from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 
-from kvstore.tasks import App, InvalidOption, NonRetryable, TaskCancelled, current
+from kvstore.tasks import App, NonRetryable, TaskCancelled, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows import sync
 from kvstore.tasks.workflows.check import _check
 from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows import deploys
-from tests.kvstore.tasks.workflows.histories import History, in_virtual_time
+from tests.kvstore.tasks.workflows.histories import in_virtual_time
 from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, suspended
-from tests.properties.workflows.worlds import Kind, run_virtually
+from tests.properties.workflows.worlds import Kind
 
 
-def strictly(test):
-    """Run a test in virtual time, with a strict `History`."""
-
-    async def main():
-        history = History()
-        history.is_strict = True
-        await test(history)
-
-    return lambda: run_virtually(main())
-
-
-@pytest.mark.parametrize(
-    ("default", "own", "is_strict"), [(True, None, True), (True, False, False), (False, True, True)]
-)
-def test_option_of_a_workflow_overrides_that_of_its_app(default, own, is_strict):
-    @App(strict_workflows=default).workflow(strict=own)
+def test_ordinary_function_gets_the_cancellation_of_asyncio():
+    @App().workflow
     def waiting():
         try:
             sync.gather(lambda: sync.wait_for("never"))
@@ -43,12 +28,7 @@ def test_option_of_a_workflow_overrides_that_of_its_app(default, own, is_strict)
 
     test = InlineRun(crash=True)
     test.cancel(after=1)
-    assert test.run(waiting.using(priority=1)) == ("CancelledError" if is_strict else "Cancelled")
-
-
-def test_option_must_be_a_truth_value():
-    with pytest.raises(InvalidOption, match="True or False"):
-        App().workflow(strict="no")
+    assert test.run(waiting.using(priority=1)) == "CancelledError"
 
 
 async def test_step_that_commits_as_the_cancellation_arrives_is_compensated(app):
@@ -57,7 +37,7 @@ async def test_step_that_commits_as_the_cancellation_arrives_is_compensated(app)
         with suppress(asyncio.CancelledError):  # on a busy machine, the worker may notice it before the response
             await app.handle(current().id).cancel()
 
-    @app.workflow(strict=True)
+    @app.workflow
     async def order():
         try:
             await wf.step(charge)
@@ -73,11 +53,11 @@ async def test_step_that_commits_as_the_cancellation_arrives_is_compensated(app)
 
 
 async def test_cancellation_reaches_the_children_but_not_those_of_the_compensation(app):
-    @app.workflow(strict=True)
+    @app.workflow
     async def waiting():
         return await wf.wait_for("go")
 
-    @app.workflow(strict=True)
+    @app.workflow
     async def parent():
         with suppress(asyncio.CancelledError):
             await (await wf.child(waiting.using(id="work"))).result()
@@ -93,7 +73,7 @@ async def test_cancellation_reaches_the_children_but_not_those_of_the_compensati
             await app.handle("work").result(SECONDS)
 
 
-@strictly
+@in_virtual_time
 async def test_cancelled_run_can_be_resumed(history):
     async def main():
         try:
@@ -112,7 +92,7 @@ async def test_cancelled_run_can_be_resumed(history):
 
 
 def test_cancellation_that_was_caught_does_not_come_again_after_continue_as_new():
-    @App().workflow(strict=True)
+    @App().workflow
     async def main(is_again: bool):
         try:
             await wf.sleep(5)
@@ -126,7 +106,7 @@ def test_cancellation_that_was_caught_does_not_come_again_after_continue_as_new(
     assert test.run(main, False)
 
 
-@strictly
+@in_virtual_time
 async def test_resumed_run_may_change_its_failed_step_but_not_one_that_ran_beside_it(history):
     async def charge(customer, currency):
         if (customer, currency) == ("ann", "ZZZ"):
@@ -148,7 +128,7 @@ async def test_resumed_run_may_change_its_failed_step_but_not_one_that_ran_besid
     assert (await history.finish(version("EUR", "ZZZ")), history.done) == ("charged", ["bob", "ann"])
 
 
-@strictly
+@in_virtual_time
 async def test_run_is_resumed_after_a_bug_of_its_function_without_its_compensation(history):
     def version(divisor):
         async def main():
@@ -168,7 +148,7 @@ async def test_run_is_resumed_after_a_bug_of_its_function_without_its_compensati
     assert (await history.finish(version(1)), history.done) == (1, ["work", "undo"])
 
 
-@strictly
+@in_virtual_time
 async def test_rerun_repeats_a_step_and_what_follows(history):
     async def main():
         for name in "abc":
@@ -181,7 +161,7 @@ async def test_rerun_repeats_a_step_and_what_follows(history):
     assert (await history.outcome(), history.done) == ("finished", list("abcbc"))
 
 
-@strictly
+@in_virtual_time
 async def test_progress_that_has_led_to_no_entry_is_a_part_of_the_past(history):
     def version(is_new):
         async def confirm():
@@ -200,36 +180,13 @@ async def test_progress_that_has_led_to_no_entry_is_a_part_of_the_past(history):
     assert history.done == []
 
 
-@strictly
-async def test_replay_looks_at_no_stack_and_makes_no_dry_run(history):
-    def version(is_new):
-        async def main():
-            if is_new and await wf.patched("added"):
-                await wf.step(history.do, "added")
-            await asyncio.gather(wf.step(history.do, "work"), asyncio.sleep(1))
-            await wf.wait_for("go")
-            return "finished"
-
-        return main
-
-    called = set()
-    sys.setprofile(lambda frame, *_: called.update([frame.f_globals.get("__name__", ""), frame.f_code.co_name]))
-    try:
-        assert (await history.upgrade(version), history.done) == ("finished", ["work"])
-    finally:
-        sys.setprofile(None)
-    assert "kvstore.tasks.workflows.strict.run" in called
-    assert not [name for name in called if "lenient" in name or name in ("calling_frames", "user_frames", "dry_run")]
-
-
-@pytest.mark.parametrize("was_strict", [True, False])
-async def test_replay_command_decides_each_change_and_the_switch_of_the_mode(member, was_strict):
-    await deploys.begin(member, deploys.original, was_strict)
+async def test_replay_command_decides_each_change(member):
+    await deploys.begin(member, deploys.original)
     harmless = [deploys.original, deploys.guarded]
     for code in (*harmless, deploys.added_and_used, deploys.removed, deploys.renamed, deploys.broken, deploys.retired):
-        async with deploys.release(member, code, strict=True)[0] as app:
+        async with deploys.release(member, code)[0] as app:
             assert await deploys.verdicts(app) == ["ok" if code in harmless else "astray"]
-    async with deploys.release(member, deploys.guarded, strict=not was_strict)[0] as app, working(app):
+    async with deploys.release(member, deploys.guarded)[0] as app, working(app):
         await app.handle("run").signal("go")
         await app.handle("run").result(SECONDS)
         assert await deploys.counts(app) == {"charge": 1, "note": 1}
@@ -245,13 +202,21 @@ async def verdict(history, function):
     return (await _check(app, SimpleNamespace(id="run", name="workflow"))).verdict
 
 
+def remove_stamps(history):
+    """Make the journal one of lenient code. That wrote no checkpoints, so each becomes a note without a meaning."""
+    for entry in history.entries:
+        entry.ClearField("numbers")
+        if entry.name == "checkpoint":
+            entry.kind = Kind.UNKNOWN
+
+
 async def fail():
     raise NonRetryable
 
 
 @pytest.mark.parametrize(("past", "word"), [("lenient", "astray"), ("resumed", "astray"), ("crashed", "undecided")])
 @in_virtual_time
-async def test_step_that_is_added_before_a_switch_or_a_resume_is_not_ok(history, past, word):
+async def test_step_that_is_added_to_a_past_without_fingerprints_is_not_ok(history, past, word):
     def version(is_new):
         async def confirm():
             async with asyncio.timeout(60):
@@ -269,16 +234,15 @@ async def test_step_that_is_added_before_a_switch_or_a_resume_is_not_ok(history,
         return main
 
     history.signals = {"confirmed": 5}
-    history.is_strict = past == "resumed"
     history.deploy(version(is_new=False))
     if past == "resumed":
         await history.outcome()
         history.append(Kind(kind=Kind.RESUME))
     else:
         await history.until_waiting()
+        remove_stamps(history)
     if past == "crashed":
         history.seen = 0
-    history.is_strict = True
     assert await verdict(history, version(is_new=False)) == "undecided"
     assert await verdict(history, version(is_new=True)) == word
 
@@ -297,7 +261,7 @@ async def test_change_that_leaves_no_record_in_a_lenient_past_is_not_ok(history,
     history.append(Kind(kind=Kind.SIGNAL, name="early"))
     history.deploy(version(has_wait=not is_added))
     await history.until_waiting()
-    history.is_strict = True
+    remove_stamps(history)
     assert await verdict(history, version(has_wait=is_added)) == "undecided"
 
 
@@ -317,7 +281,6 @@ async def test_handler_before_the_failure_stays_in_the_past_of_a_resumed_run(his
 
         return main
 
-    history.is_strict = True
     await history.finish(version(1))
     history.append(Kind(kind=Kind.RESUME))
     assert [await verdict(history, version(amount)) for amount in (1, 2)] == ["undecided", "astray"]
@@ -335,11 +298,10 @@ async def test_retired_patch_fits_the_code_before_it_and_after_it(history, is_de
 
         return main
 
-    history.is_strict = True
     assert (await history.upgrade(version), history.done) == ("finished", [True])
 
 
-@strictly
+@in_virtual_time
 async def test_cancellation_does_nothing_once_the_function_has_ended(history):
     async def undo():
         await wf.step(history.do, "release", 5)
@@ -366,7 +328,6 @@ async def test_finish_outlasts_cancellations_and_reports_its_failure(history, ou
         async with asyncio.timeout(1), asyncio.timeout(3):
             await wf.finish(undo())
 
-    history.is_strict = True
     history.cancel_at = 3
     assert outcome in await history.finish(main)
     assert history.done == ["refund"]

@@ -1,14 +1,13 @@
-"""`App(defaults=...)`, and the options of its tables. The tests of workflows cover `wait_for_steps`."""
+"""An app refuses what would otherwise be lost in silence: a failed commit, a late write, and NaN."""
 
 import asyncio
 import threading
 from contextlib import nullcontext, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 import pytest
 
 from kvstore.client import txn
-from kvstore.client.errors import KvstoreWarning
 from kvstore.embedded import Member
 from kvstore.tasks import (
     App,
@@ -22,21 +21,10 @@ from kvstore.tasks import (
     current,
 )
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.defaults import TABLES
 from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import suspended
 from tests.support.waiting import WAIT_SECONDS, until
-
-# The options that each table turns on. Programs rely on these rows: add new ones, and never edit one.
-PINNED = {
-    None: set(),
-    "0.6": {"strict_workflows", "must_commit", "wait_for_steps", "refuse_late_writes"},
-    "0.7": {"strict_workflows", "must_commit", "wait_for_steps", "refuse_late_writes"}
-    | {"declared_limits", "strict_json"},
-}
-
-with_and_without_table = pytest.mark.parametrize("defaults", [None, "0.6"])
 
 
 @pytest.fixture(scope="module")
@@ -45,58 +33,37 @@ def address():
         yield member.address
 
 
-def turned_on(**options):
-    return {option for option, value in asdict(App(**options)._behaviour).items() if value}
+def test_defaults_of_release_0_7_are_accepted_and_change_nothing():
+    plain, named = (app.task(name="idle", retries=1)(lambda: None) for app in (App(), App(defaults="0.7")))
+    assert plain.using(id="same").task() == named.using(id="same").task()
 
 
-def reported(defaults, text):
-    return pytest.raises(LateWrite, match=text) if defaults else pytest.warns(KvstoreWarning, match=text)
-
-
-def test_tables_never_change():
-    assert {name: turned_on(defaults=name) for name in (None, *TABLES)} == PINNED
-
-
-@pytest.mark.parametrize("option", sorted(PINNED["0.7"]))
-def test_option_exists_by_itself_and_wins_over_the_table(option):
-    assert turned_on(**{option: True}) == {option}
-    assert turned_on(defaults="0.7", **{option: False}) == PINNED["0.7"] - {option}
-    with pytest.raises(InvalidOption, match=f"{option} must be True or False"):
-        App(defaults="0.6", **{option: "no"})
-
-
-@pytest.mark.parametrize("name", [0.6, "0.6.0", "99.0", "", True, {"queue": "mail"}])
-def test_unknown_table_is_refused(name):
-    with pytest.raises(InvalidOption, match=r"defaults must be the text '0\.6'"):
+@pytest.mark.parametrize("name", ["0.6", 0.7, "0.8", "", True, {"queue": "mail"}])
+def test_other_defaults_are_refused(name):
+    with pytest.raises(InvalidOption, match="remove defaults="):
         App(defaults=name)
 
 
-@pytest.mark.parametrize(("strict", "exception"), [(None, "CancelledError"), (False, "Cancelled")])
-def test_workflow_is_strict_unless_it_opts_out(strict, exception):
-    @App(defaults="0.6").workflow(strict=strict)
-    async def order():
-        try:
-            await wf.wait_for("paid")
-        except (asyncio.CancelledError, wf.Cancelled) as error:
-            return type(error).__name__
-
-    test = InlineRun()
-    test.cancel()
-    assert test.run(order) == exception
+@pytest.mark.parametrize("option", ["strict_workflows", "must_commit"])
+def test_option_of_an_earlier_release_is_refused_and_not_ignored(option):
+    with pytest.raises(InvalidOption, match=f"App has no option {option}"):
+        App(**{option: False})
 
 
-@pytest.mark.parametrize(
-    ("defaults", "must_commit", "raises"),
-    [(None, None, False), (None, True, True), ("0.6", None, True), ("0.6", False, False)],
-)
-async def test_transaction_that_does_not_commit_raises(address, defaults, must_commit, raises):
+def test_workflow_cannot_opt_out():
+    with pytest.raises(InvalidOption, match="strict"):
+        App().workflow(strict=False)(lambda: None)
+
+
+@pytest.mark.parametrize(("must_commit", "raises"), [(None, True), (True, True), (False, False)])
+async def test_transaction_that_does_not_commit_raises(address, must_commit, raises):
     options = {} if must_commit is None else {"must_commit": must_commit}
 
     def blocking():
         with SyncApp(app) as jobs, jobs.transaction(**options) as change:
             change.when(txn.value("absent").equals("1"))
 
-    async with App(address, defaults=defaults) as app:
+    async with App(address) as app:
         with pytest.raises(NotCommitted) if raises else nullcontext():
             async with app.transaction(**options) as change:
                 change.when(txn.value("absent").equals("1"))
@@ -104,12 +71,11 @@ async def test_transaction_that_does_not_commit_raises(address, defaults, must_c
             await asyncio.to_thread(blocking)
 
 
-@with_and_without_table
 @pytest.mark.parametrize("divisor", [1, 0], ids=["committed", "raised"])
-async def test_each_write_after_the_block_is_reported_and_a_read_is_not(address, defaults, divisor):
-    async with App(address, defaults=defaults) as app:
+async def test_each_write_after_the_block_is_refused_and_a_read_is_not(address, divisor):
+    async with App(address) as app:
         mail = app.task(name="mail", queue="nobody")(lambda: None)
-        unique = mail.using(unique_key=f"{defaults} {divisor}")
+        unique = mail.using(unique_key=str(divisor))
         with suppress(ZeroDivisionError):
             async with app.transaction() as change:
                 change.submit(unique)
@@ -130,25 +96,23 @@ async def test_each_write_after_the_block_is_reported_and_a_read_is_not(address,
             (change.submit, unique),
         ]
         for write, *arguments in writes:
-            with reported(defaults, "its transaction is over"):
+            with pytest.raises(LateWrite, match="its transaction is over"):
                 write(*arguments)
         assert await change.aget("absent") is None
         assert (await app.client.get("late")).value is None
 
 
-@with_and_without_table
 @pytest.mark.parametrize("divisor", [1, 0], ids=["committed", "raised"])
-def test_write_after_a_blocking_transaction_is_reported(address, defaults, divisor):
-    with SyncApp(App(address, defaults=defaults)) as jobs:
+def test_write_after_a_blocking_transaction_is_refused(address, divisor):
+    with SyncApp(App(address)) as jobs:
         with suppress(ZeroDivisionError), jobs.transaction() as change:
             change.put("share", str(1 / divisor))
-        with reported(defaults, "its transaction is over"):
+        with pytest.raises(LateWrite, match="its transaction is over"):
             change.put("late", "1")
 
 
-@with_and_without_table
 @pytest.mark.parametrize("divisor", [1, 0], ids=["returned", "raised"])
-async def test_write_after_a_task_a_step_or_a_run_is_reported(address, defaults, divisor):
+async def test_write_after_a_task_a_step_or_a_run_is_refused(address, divisor):
     attempts = []
 
     def thread():
@@ -164,7 +128,7 @@ async def test_write_after_a_task_a_step_or_a_run_is_reported(address, defaults,
                 await wf.step.using(retries=0)(function)
         return thread()
 
-    async with App(address, defaults=defaults, task_defaults={"retries": 0}) as app:
+    async with App(address, task_defaults={"retries": 0}) as app:
         functions = [app.task(thread), app.task(coroutine), app.workflow(run)]
         async with working(app):
             for function in functions:
@@ -172,12 +136,12 @@ async def test_write_after_a_task_a_step_or_a_run_is_reported(address, defaults,
                     await (await app.submit(function)).result(WAIT_SECONDS)
     assert len(attempts) == 5
     for attempt in attempts:
-        with reported(defaults, "its task or step has ended"):
+        with pytest.raises(LateWrite, match="its task or step has ended"):
             attempt.put("late", "1")
 
 
 def test_task_hook_may_write_after_the_function():
-    app = App(defaults="0.6")
+    app = App()
 
     @app.around_task
     def audit(_function, attempt):
@@ -204,7 +168,7 @@ async def test_abandoned_thread_is_not_broken_off_at_a_write(address, is_step):
     async def run():
         await wf.step.using(grace=0)(slow)
 
-    async with App(address, defaults="0.6") as app:
+    async with App(address) as app:
         function = app.workflow(run) if is_step else app.task(slow)
         async with working(app):
             handle = await app.submit(function)
@@ -222,7 +186,7 @@ async def test_abandoned_thread_is_not_broken_off_at_a_write(address, is_step):
 async def test_suspended_run_in_memory_may_still_write(address, is_dropped, monkeypatch):
     monkeypatch.setattr("kvstore.tasks.workflows.cache.ENTRIES_MIN", 0)
     written = []
-    async with App(address, defaults="0.6") as app:
+    async with App(address) as app:
 
         @app.workflow
         async def order():
@@ -243,14 +207,13 @@ async def test_suspended_run_in_memory_may_still_write(address, is_dropped, monk
         assert written == [handle.id]
 
 
-@pytest.mark.parametrize("defaults", ["0.6", "0.7"])
 @pytest.mark.parametrize("number", ["nan", "inf", "-inf"])
-def test_numbers_that_json_lacks_are_refused_where_they_are_given(defaults, number):
+def test_numbers_that_json_lacks_are_refused_where_they_are_given(number):
     @dataclass
     class Reading:
         value: float
 
-    app = App(defaults=defaults)
+    app = App()
 
     @app.task
     def plain(_values: list[float]) -> float:
@@ -267,6 +230,6 @@ def test_numbers_that_json_lacks_are_refused_where_they_are_given(defaults, numb
         lambda: InlineAttempt().run(typed, Reading(0)),
     ]
     for use in uses:
-        with pytest.raises(InvalidOption, match="Out of range float") if defaults == "0.7" else nullcontext():
+        with pytest.raises(InvalidOption, match="Out of range float"):
             use()
     assert plain.decode_arguments(b"[[[Infinity]],{}]") == ([[float("inf")]], {})

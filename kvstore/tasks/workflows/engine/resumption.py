@@ -1,4 +1,4 @@
-"""Decides how much of its past a run with `strict=True` must repeat after it has failed and was resumed.
+"""Decides how much of its past a run must repeat after it has failed and was resumed.
 
     try:
         await step(reserve)    # entry 1
@@ -18,9 +18,9 @@ The *failure* begins with the error, at entry 2, and the run *ends* at entry 6. 
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.workflows.engine.stamps import Stamp, has_stamp
 from kvstore.tasks.workflows.journal.entries import BEGINNINGS, EFFECTS, Kind
 from kvstore.tasks.workflows.journal.journal import Journal
-from kvstore.tasks.workflows.strict.stamps import Stamp, has_stamp
 
 _ROOT_BRANCH: Final = 0  # a branch is an asyncio task of the run, and this is the id of the function's own
 

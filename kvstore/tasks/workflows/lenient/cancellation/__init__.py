@@ -1,1 +1,0 @@
-"""How a run without `strict=True` is cancelled. Start at phases.py."""

@@ -1,1 +1,0 @@
-"""Dry runs: replays without any effect, which show whether changed code still fits a journal."""
