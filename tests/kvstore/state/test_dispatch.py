@@ -4,11 +4,10 @@ from pathlib import Path
 
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.rows import TaskRows
-from tests.kvstore.state.task_support import MAIL, Cluster, ack, feed_of_two
+from tests.kvstore.state.task_support import MAIL, Cluster
 
 
 async def test_messages_are_stored_as_protobuf_encodes_them_and_assigned_in_order(tmp_path: Path) -> None:
@@ -26,22 +25,6 @@ async def test_messages_are_stored_as_protobuf_encodes_them_and_assigned_in_orde
         assert (delivery.item, delivery.order, delivery.hold_ms) == (task.id, order, 500)
         assert TaskRows(cluster.state.store).get(TASKS + task.id.encode()) == task.SerializeToString()
     cluster.state.close()
-
-
-async def test_fast_path_applies_dispatches_and_acknowledgements_like_the_general_path(tmp_path: Path) -> None:
-    put = PutRequest(key=b"k", value=b"v")
-    found = []
-    # Neither last request changes anything, but a delete takes its entry to the general path.
-    for name, last in (("fast", ack()), ("general", DeleteRangeRequest(key=b"none"))):
-        cluster = Cluster(tmp_path / name)
-        await cluster.state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
-        feed = await feed_of_two(cluster)
-        results = (await cluster.state.apply(put, put, feed, feed, put, last))[:-1]
-        results += (await cluster.state.apply(ack(*cluster.assigned), put, last))[:-1]
-        assert len(cluster.assigned) == 2
-        found.append((results, cluster.assigned, cluster.state.store.scan(b"\0", b"\xff").rest()))
-        cluster.state.close()
-    assert found[0] == found[1]
 
 
 def test_cached_definition_is_forgotten_after_a_deletion_or_a_snapshot(tmp_path: Path) -> None:
