@@ -697,7 +697,7 @@ def test_a_hung_member_is_not_shown_as_healthy(browser: Browser, member: Member)
 
 
 def test_metrics_view_shows_cpu_and_memory(browser: Browser) -> None:
-    go(browser, "#/rates")  # an alias of the view's URL
+    go(browser, "#/metrics")
     browser.wait_text("% of a core")
     browser.wait_text("MiB")
 
