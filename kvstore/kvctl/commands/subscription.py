@@ -41,6 +41,7 @@ TITLES: Final = (
     "GAP",
 )
 DEAD_LETTER_TITLES: Final = ("ID", "REVISION", "TIME", "KEY", "VALUE", "HEADERS", "ERROR")
+_NAMES_FOR_SCRIPTS: Final = {"dead_letters": "parked", "consumers": "readers"}
 
 Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
 
@@ -59,7 +60,8 @@ async def subscription_list(session: Session) -> None:
         show_table(session, TITLES, map(_row, subscriptions))
         return
     for subscription in subscriptions:
-        session.show(record_json(subscription), _line(subscription))
+        document = {_NAMES_FOR_SCRIPTS.get(name, name): value for name, value in record_json(subscription).items()}
+        session.show(document, _line(subscription))
 
 
 def _line(subscription: "SubscriptionInfo") -> str:
