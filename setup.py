@@ -66,7 +66,7 @@ MODULES: Final = {
     "proposal reads",
     "kvstore/services": "calls keep_alive kv lease lease_queries put_many write_limits writes",
     "kvstore/services/reads": "long_reads read_requests small_reads",
-    "kvstore/services/tasks": "changes checks completions new_tasks old_levels service waiters workers write_requests",
+    "kvstore/services/tasks": "changes checks completions new_tasks service waiters workers write_requests",
     "kvstore/services/tasks/worker": "attempt_encoder connection outbox reports stream subscription_notices",
     "kvstore/state": "applier checks command counters expiry operations origins receipts task_admission task_routing",
     "kvstore/state/apply": "batch_applier request_applier shortcuts task_shortcuts",

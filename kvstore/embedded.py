@@ -22,7 +22,7 @@ from typing import Final, NoReturn, Self, final
 import structlog
 
 from kvstore.common.event_loop import loop_factory
-from kvstore.member import app, logs
+from kvstore.member import app, exits, logs
 from kvstore.settings.config import ServerConfig, resolve
 
 HOST: Final = "127.0.0.1"
@@ -146,7 +146,7 @@ class Member:
             # warnings about its pending tasks.
             self._loop.set_exception_handler(lambda *_: None)
             if self._ready_or_exited.is_set():  # otherwise `start` raises the error
-                structlog.get_logger("kvstore").critical("embedded member has failed", reason=app.explain(error))
+                structlog.get_logger("kvstore").critical("embedded member has failed", reason=exits.explain(error))
         finally:
             if temporary:
                 shutil.rmtree(temporary, ignore_errors=True)
@@ -171,7 +171,7 @@ def _stop_all() -> None:
 
 
 def _fail(error: BaseException) -> NoReturn:
-    raise MemberFailed(app.explain(error)) from error
+    raise MemberFailed(exits.explain(error)) from error
 
 
 def _is_port_taken(error: BaseException) -> bool:

@@ -139,6 +139,8 @@ class Health:
         server = self._server
         if server.node.fitness.condition is Condition.STALLED:
             return await self._fitness()  # report the cause at once, without waiting for the read to time out
+        if not server.floor.is_reached:
+            return server.floor.refusal().message
         if server.auth.is_missing:
             return LOGINS_OFF.message
         try:

@@ -19,8 +19,7 @@ from kvstore.common.event_loop import allow_open_connections, loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
 from kvstore.member import exits, logs, memory, mounts, preflight, umask
 from kvstore.member.diagnostics import open_admin
-from kvstore.member.exits import FAILED, OnFatal
-from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
+from kvstore.member.exits import FAILED, OnFatal, explain
 from kvstore.member.opening import open_server
 from kvstore.member.self_signed import make_certificates
 from kvstore.member.serving import ServingMember

@@ -50,8 +50,10 @@ from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.clocks import Clocks, time_since_boot
 from kvstore.server.members.failure_detector import FailureDetector
-from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import GrpcLeaderCalls, LeaderCalls
+from kvstore.server.members.levels.first_level import FirstLevel
+from kvstore.server.members.levels.floor import Floor
+from kvstore.server.members.levels.gate import FeatureGate
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.overview import Overview
 from kvstore.server.members.peers import Peers
@@ -160,7 +162,7 @@ class KvServer:
         self.waiting_room = make_waiting_room(self, self.auth, runtime)
         self._make_storage(member)
         self.overview = Overview(
-            self, self.leader_calls, self.peers, self.autopilot, self.shipper.status, self.waiting_room
+            self, self.leader_calls, self.peers, self.autopilot, self.floor, self.shipper.status, self.waiting_room
         )
         self._make_sinks()
         self._make_node(member, runtime, tracer)
@@ -175,20 +177,21 @@ class KvServer:
         self.autopilot: AutopilotLoop = AutopilotLoop(self, calls, self.peers, self.membership, self.failure_detector)
         self._leadership = Leadership(self, self.peers, self.transport)
         self.versions = ClusterVersions(self, calls, self.peers)
-        self.published = asyncio.Event()  # set once this member's name and URLs are committed and applied
-        self.features = FeatureGate(self, calls, self.peers, self.published)
+        # Set once this member's name and URLs are committed and applied, and the cluster's feature level lets it serve.
+        self.published = asyncio.Event()
+        self._first_level = FirstLevel(self, calls, self.peers)
+        self.floor: Floor = Floor(self, calls, self.peers, self.failure_detector)
+        self.features = FeatureGate(self, calls, self.peers, self.floor, self.published)
         monotonic = time_since_boot if self.config.counts_sleep else self._clock
-        self.clocks = Clocks(
-            self, calls, self.peers, self.features, monotonic, has_single_clock=self.config.single_clock
-        )
+        self.clocks = Clocks(self, calls, self.peers, monotonic, has_single_clock=self.config.single_clock)
 
     def _make_maintenance(self, member: OpenMember) -> None:
         calls = self.leader_calls
-        self.alarms = Alarms(self, self.versions)
+        self.alarms = Alarms(self)
         self.limits: LimitAgreement = LimitAgreement(self, calls, self.peers, self.published)
         self.quota = Quota(self, self.alarms)
         self.reserve = Reserve(self, self.quota)
-        self.history = HistoryPruner(self, self.features)
+        self.history = HistoryPruner(self)
         self.space = SpaceJobs(self, self.quota, self.history)
 
         self.corruption = CorruptionMonitor(self, calls, self.peers, self.alarms)
@@ -196,7 +199,7 @@ class KvServer:
         self.defragmenter = Defragmenter(self, self.compactor)
         self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
         local_erasure = LocalErasure(self, member.storage, member.folders, self.snapshot_files)
-        self.eraser = Eraser(self, calls, self.peers, self.features, local_erasure)
+        self.eraser = Eraser(self, calls, self.peers, local_erasure)
 
     def _make_request_path(self, member: OpenMember) -> None:
         config = self.config
@@ -226,7 +229,7 @@ class KvServer:
         has_applied_requests = bool(self.store.seen)
         if member.bootstraps_with_features and not has_applied_requests:
             # A new cluster's first entry must set its feature level. `_publish` removes this hook afterwards.
-            self._batcher.poll_level_request = self.features.first_level.poll_request
+            self._batcher.poll_level_request = self._first_level.poll_request
         if self.identity.boot > 1:  # a restart, possibly on an older copy of the data directory
             self._batcher.pending_start_check = self._rollback.check_before_first_proposal
 
@@ -235,12 +238,10 @@ class KvServer:
 
     def _make_storage(self, member: OpenMember) -> None:
         self.housekeeper = Housekeeper(member.store, self.compactor, self.config.snapshot_count)
-        self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
+        self.snapshots = Snapshots(member.store, member.folders, self.cluster_id, self.member_id)
         self.state_source = StateSource(self, self.leader_calls, self.snapshots, self.peers.traffic)
         self.backups = Backups(self, self.snapshots)
-        self.shipper: LogShipper = LogShipper(
-            self, member.storage, self.backups, self.peers, self.features, self.published
-        )
+        self.shipper: LogShipper = LogShipper(self, member.storage, self.backups, self.peers, self.published)
 
     def _make_sinks(self) -> None:
         self._sinks: Sinks = Sinks(
@@ -252,7 +253,6 @@ class KvServer:
             quota=self.quota,
             space=self.space,
             changes=self._changes,
-            # The alarms come after the versions, which they read.
             cluster_caches=[self.peers, self.clocks, self.versions, self.alarms, self.eraser.local],
             on_results=lambda: None,
         )
@@ -362,8 +362,8 @@ class KvServer:
 
         Each proposal's `done` is called exactly once, on the loop, and possibly before this method returns.
         """
-        if not self.features.has_level:  # the cluster is below the newest feature level
-            proposals = self.features.hold_back(proposals)
+        if not self.floor.is_reached:
+            proposals = self.floor.admit(proposals)
         if self.reserve.may_refuse:
             proposals = self.reserve.admit(proposals)
         if self._batcher.add(proposals, self.now()):
@@ -482,7 +482,7 @@ class KvServer:
         await self.node.stop()
         await self._background.stop()
         await self.membership.stop()
-        await self.features.stop()
+        await self._first_level.stop()
         self.catching_up.stop()
         await self.leader_calls.close()
         self.state_source.stop()
@@ -522,7 +522,7 @@ class KvServer:
         self._timer = asyncio.get_running_loop().call_later(seconds_to_beat(DEADLINE_CHECK_SECONDS), self._on_timer)
 
     async def _publish(self) -> None:
-        """Tell the cluster our name, client URLs and instance. Repeated until it has been applied."""
+        """Tell the cluster our name, client URLs and instance, and then raise an older cluster's feature level."""
         publish = MemberPublish(
             member=self.member_id,
             name=self.config.name,
@@ -543,6 +543,7 @@ class KvServer:
                 await asyncio.sleep(PUBLISH_RETRY_SECONDS)
         self.clocks.saw_fresh_entry()
         self._batcher.poll_level_request = None  # the cluster's first entry, which sets its feature level, exists now
+        await self.floor.reach()
         self.published.set()
 
     # Called by the node

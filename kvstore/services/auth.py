@@ -13,7 +13,6 @@ from urllib.parse import unquote
 from kvstore import errors
 from kvstore.auth.table import ROOT, Identity
 from kvstore.common.reserved import CURRENT_PASSWORD
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.rpc_pb2_grpc import AuthServicer
@@ -25,8 +24,6 @@ from kvstore.state.command import Op
 
 # What RoleGet shows for the role root: permission for everything.
 ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, key=b"", range_end=b"\0")
-
-LEVEL_OWN_PASSWORD: Final = LEVEL_TASK_INDEX  # below this feature level, apply lets only root change a password
 
 
 def _take_password(request: PasswordRequest) -> str:
@@ -148,7 +145,6 @@ class AuthService(AuthServicer):
         # An ordinary user is changing their own password.
         if not new_password:
             raise errors.KvError(errors.Code.INVALID_ARGUMENT, "kvstore: the new password is empty")
-        await self._server.features.require_level("changing one's own password", LEVEL_OWN_PASSWORD, who.user)
 
     async def UserGrantRole(self, request: pb.AuthUserGrantRoleRequest, context: Any) -> pb.AuthUserGrantRoleResponse:
         header = await self._changes.propose(Op.AUTH_USER_GRANT_ROLE, request, context)

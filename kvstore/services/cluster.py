@@ -60,8 +60,7 @@ class ClusterService(ClusterServicer):
     def _peer_urls(self, urls: Iterable[str]) -> list[str]:
         """Validate peer URLs. Unix sockets are accepted only if the cluster already uses them.
 
-        Any other cluster may span several machines. It may also have members of an earlier release, which exit when
-        they apply a Unix socket URL.
+        Any other cluster may span several machines.
         """
         existing_urls = [url for member in self._server.cluster.members() for url in member.peer_urls]
         return good_peer_urls(urls, allow_unix=any(map(unix_path, existing_urls)))

@@ -17,6 +17,9 @@ client gets the error "there is no connection available", and repeats a write by
 refuses gRPC calls but cannot close their connections. A leaderless member sends "no leader" also on the open streams of
 clients that have sent `hasleader`.
 
+A member whose store is below the lowest feature level that it serves (server/members/levels/floor.py) diverts every
+caller, except for an operator's calls and serializable reads of keys.
+
 A member that is throttled to more than a tenth of a core is busy, not unfit. One that is still catching up after its
 start lets etcd's clients wait, and fails /readyz.
 """
@@ -77,13 +80,16 @@ class FitnessDiversion:
 
     @property
     def is_on(self) -> bool:
-        """Whether any call may have to be refused, because this member is unfit or knows no leader."""
-        return not (self._is_fit and self._server.has_leader)
+        """Whether any call may be refused, because this member is unfit, knows no leader or is below the floor."""
+        return not (self._is_fit and self._server.has_leader and self._server.floor.is_reached)
 
     def refusal(self, method: str, caller: Sender, request: bytes) -> KvError | None:
         """Return the error that sends this caller to another member, or None if the call is served here."""
         if not self.is_on:
             return None
+        if not self._server.floor.is_reached and not _is_served_below_floor(method, request):
+            caller.hang_up()
+            return GO_DIVERTED if caller.text(GO_CLIENT) else self._server.floor.refusal()
         condition = self._server.node.fitness.condition
         if self._is_diverted(condition, caller) and not self._is_always_served(method, caller, request):
             if condition is Condition.STALLED:
@@ -163,6 +169,10 @@ class FitnessDiversion:
             if error is not None:
                 self._streams.pop(key, None)
                 stream.close(error)
+
+
+def _is_served_below_floor(method: str, request: bytes) -> bool:
+    return method in OPERATOR_METHODS or (method == RANGE and _accepts_stale_data(method, request))
 
 
 def _accepts_stale_data(method: str, request: bytes) -> bool:

@@ -16,7 +16,6 @@ from typing import Any, Final, final
 
 from kvstore.common.reserved import WORKER_LEASE
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
-from kvstore.mvcc.schema import LEVEL_DELIVERY
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -71,7 +70,7 @@ class LeaseService:
         server = self._server
         is_near_quota = server.quota.tight
         may_be_full = is_near_quota or bool(server.alarms.active)
-        if may_be_full and server.store.feature_level >= LEVEL_DELIVERY:
+        if may_be_full:
             # Grant workers their leases even when the store is full. Workers free space by completing tasks, and cannot
             # start without a lease. They mark their calls with the request id WORKER_LEASE.
             worker_calls = [call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE]

@@ -1,7 +1,6 @@
 """kvstore.v1.Peers: the status of members, invitations, consistency checks, repair, backups and the cluster time.
 
-The cluster's *feature level* says which features its members may use. After an upgrade, it rises to the newest level
-when a request first needs that. A response that does not depend on the keys has the revision 0 in its header.
+A response that does not depend on the keys has the revision 0 in its header.
 """
 
 from collections.abc import AsyncIterator
@@ -12,25 +11,21 @@ from typing import Any, Final
 from kvstore.auth.table import Identity
 from kvstore.backup.complete.archive import KIND, Header
 from kvstore.backup.complete.codec import Decoder
+from kvstore.common import levels
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import MEMBER_NOT_FOUND
-from kvstore.mvcc import schema
 from kvstore.pb import peer_pb2 as pb
 from kvstore.pb.command_pb2 import AccessSettings
 from kvstore.pb.peer_pb2_grpc import PeersServicer
 from kvstore.pb.rpc_pb2 import ResponseHeader, SnapshotResponse
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.maintenance.comparison import NOBODY
-from kvstore.server.members.features import VOTER_TARGET
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import user_of
 from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check, check_root, check_user, identify, queue_readers, while_allowed
 from kvstore.state.command import Op
-
-# The highest feature level that an old client asks for; see `_level_to_report`.
-OLD_CLIENT_LEVEL_MAX: Final = schema.LEVEL_WORKFLOWS
 
 # In etcd's ranges, a zero byte is the lowest key. As a range's end, it means that there is no end.
 _FIRST_KEY: Final = b"\0"
@@ -65,7 +60,6 @@ class PeersService(PeersServicer):
 
     async def SetVoters(self, request: pb.SetVotersRequest, context: Any) -> pb.SetVotersResponse:
         await check_root(self._server, context)
-        await self._server.features.require(VOTER_TARGET)
         await self._server.membership.want_voters(request.voters)
         return pb.SetVotersResponse(header=self._server.header_message(revision=0))
 
@@ -96,13 +90,12 @@ class PeersService(PeersServicer):
             await server.linearizable()
 
         usable_level = await self._usable_level(request.needed_level, context)
-        level = server.store.feature_level
         return pb.FeaturesResponse(
             header=server.header_message(revision=0),
-            level=self._level_to_report(level, request),
+            level=server.store.feature_level,
             usable_level=usable_level,
             log_time_ms=server.log_time() // 1_000_000,
-            retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
+            retention_ms=RETENTION_MS,
             max_txn_ops=server.config.max_txn_ops,
             max_request_bytes=server.config.max_request_bytes,
         )
@@ -113,30 +106,18 @@ class PeersService(PeersServicer):
         Fails with KvError if the level would have to rise, but cannot.
         """
         store = self._server.store
-        must_rise = store.feature_level < needed_level <= schema.LEVEL_NEWEST
+        must_rise = store.feature_level < needed_level <= levels.NEWEST
         if not must_rise:
             return store.feature_level
 
         who = identify(self._server, context)
         check(store.auth.refuse_user(who))
         await self._server.features.check_raising(f"feature level {needed_level}")
-        return max(store.feature_level, schema.LEVEL_NEWEST)  # the level always rises to the newest
-
-    @staticmethod
-    def _level_to_report(level: int, request: pb.FeaturesRequest) -> int:
-        """Return the cluster's level, but to an old client at least the level that it needs.
-
-        A new client sends `only_check`, and reads from `usable_level` whether it can go on. An old client knows neither
-        field, and gives up unless `level` itself is high enough.
-        """
-        is_old_client = not request.only_check and request.needed_level <= OLD_CLIENT_LEVEL_MAX
-        return max(level, request.needed_level) if is_old_client else level
+        return max(store.feature_level, levels.NEWEST)  # the level always rises to the newest
 
     async def RaiseFeatureLevel(self, request: pb.RaiseFeatureLevelRequest, context: Any) -> pb.FeaturesResponse:
-        """Raise the feature level to the newest one, and then the etcd version that the cluster reports."""
         who = await check_root(self._server, context)
-        await self._server.features.require_level(f"feature level {schema.LEVEL_NEWEST}", user=who.user)
-        await self._server.versions.advance()
+        await self._server.features.require_level(f"feature level {levels.NEWEST}", levels.NEWEST, who.user)
         return await self.Features(pb.FeaturesRequest(), context)
 
     async def CorrectTime(self, request: pb.CorrectTimeRequest, context: Any) -> pb.CorrectTimeResponse:
@@ -152,7 +133,6 @@ class PeersService(PeersServicer):
         server = self._server
         who = await check_root(server, context)
         raw = request.SerializeToString()
-        await server.features.require_level("access settings", schema.LEVEL_TASK_INDEX, who.user)
         tag = idempotency_tag_of(ContextCaller(context), bytes([Op.ACCESS]), raw)
         await server.propose_one(Op.ACCESS, raw, who.user, who.revision, tag=tag)
         return await self._access(who)

@@ -5,20 +5,19 @@ through the log under the write's idempotency tag, and whichever copy is applied
 """
 
 from kvstore.auth.table import Identity
-from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import Refusal
 from kvstore.server.server import KvServer
 from kvstore.state.command import Op
 
 
-def encode_refusal(server: KvServer, error: KvError, tag: bytes) -> bytes:
-    """Return the request of an Op.REFUSAL. Raises the error itself if the cluster cannot remember it."""
-    if not tag or server.store.feature_level < levels.AGREED_LIMITS:
+def encode_refusal(error: KvError, tag: bytes) -> bytes:
+    """Return the request of an Op.REFUSAL. Raises the error itself if the write has no tag."""
+    if not tag:
         raise error.fresh()
     return Refusal(code=error.code, message=error.message).SerializeToString()
 
 
 async def refuse_unless_applied(server: KvServer, error: KvError, who: Identity, tag: bytes) -> None:
     """Raise KvError, unless another copy of the write has been applied. Proposing the write then gets its result."""
-    await server.propose_one(Op.REFUSAL, encode_refusal(server, error, tag), who.user, who.revision, tag=tag)
+    await server.propose_one(Op.REFUSAL, encode_refusal(error, tag), who.user, who.revision, tag=tag)

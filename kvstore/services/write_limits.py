@@ -103,7 +103,7 @@ class WriteLimits:
 def _check_kept_ttls(txn: AnyTxn) -> None:
     """Refuse a put that has both keep_ttl and ttl_ms.
 
-    This check cannot be in apply: older members accept such a put, and all members must get the same result.
+    This check cannot be in apply: old logs hold such puts, and a replay must give the same result.
     """
     puts = [op.request_put for op in all_ops(txn) if isinstance(op, KeysOp)]
     if any(put.keep_ttl and put.ttl_ms for put in puts):

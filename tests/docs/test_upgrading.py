@@ -12,9 +12,10 @@ from kvstore.common import levels
 from tests.docs.machines import THREE_HEALTHY, Machines, machines, page_blocks
 from tests.support.builds import build_of, commit_of
 from tests.support.quiet.plugin import Quiet
+from tests.support.releases import previous_commit
 
-PREVIOUS = "da65bb20"
-PREVIOUS_LEVEL = 10
+PREVIOUS = previous_commit()
+PREVIOUS_LEVEL = 11
 ALL = "m1 m2 m3"
 # Leaves the previous release installed, and the next one in ~/kvstore. That has no scripts, so the PATH leads to the
 # programs of the working tree.
@@ -67,9 +68,8 @@ def test_documented_steps_upgrade_a_cluster_and_roll_it_back(tmp_path: Path, qui
         site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
         site.run("m1", "kvctl put before 1")
 
-        site.paste("m1", "upgrade#rolling-upgrade", "Backup saved")
+        site.paste("m1", "upgrade#rolling-upgrade", f"(?s)level: {PREVIOUS_LEVEL}.*Backup saved")
         roll(site, "upgrade#rolling-upgrade:2", "next")
-        site.run("m1", "kvctl feature-level --raise || echo refused", "(?s)hold.*refused")
         site.run("m1", "kvctl put held 2")
         roll(site, "upgrade#roll-back", "previous")
         site.run("m1", "kvctl feature-level", f"level: {PREVIOUS_LEVEL}")

@@ -12,5 +12,6 @@ def forget_logged_warnings():
 
 @pytest.fixture
 def level_0(monkeypatch):
-    """Start each RunningMember at feature level 0, like a cluster that was upgraded from 0.1."""
+    """Start each RunningMember at feature level 0, and let clients use it, to fill it as an old release would."""
+    monkeypatch.setattr("kvstore.common.levels.FLOOR", 0)
     monkeypatch.setattr("tests.kvstore.services.member.RunningMember.level", 0)

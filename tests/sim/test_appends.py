@@ -1,9 +1,8 @@
-"""Appends in a simulated cluster: their calls, their feature level, and their conflicts in tasks and consumers."""
+"""Appends in a simulated cluster: their calls, and their conflicts in tasks and consumers."""
 
 import pytest
 
-from kvstore.client import Client, VersionConflict, txn
-from kvstore.common import levels
+from kvstore.client import VersionConflict, txn
 from kvstore.tasks import App, TaskFailed, current, workflows
 from tests.kvstore.tasks.workers import working
 from tests.sim.scripted_cluster import simulate, start
@@ -11,18 +10,6 @@ from tests.sim.scripted_cluster import simulate, start
 
 async def values(client, stream):
     return [event.value async for event in client.read_stream(stream)]
-
-
-def test_only_an_append_in_a_transaction_raises_the_feature_level():
-    async def script(world):
-        [member] = await start(world.members)
-        async with Client(member.address) as client:
-            assert await client.append("s", "a") == 1
-            assert member.server.store.feature_level < levels.EVENTS
-            await client.txn(then=[txn.append("s", "b", expected=1)])
-            assert member.server.store.feature_level >= levels.EVENTS
-
-    simulate(script, members=1, starts_at_level_0=True)
 
 
 def test_task_or_step_that_loses_a_race_runs_again_without_a_retry():

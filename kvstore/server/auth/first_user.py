@@ -11,7 +11,6 @@ import structlog
 
 from kvstore import errors
 from kvstore.auth.table import ROOT
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb.command_pb2 import AccessSettings
 from kvstore.pb.rpc_pb2 import AuthUserAddRequest, AuthUserGrantRoleRequest
 from kvstore.state.command import Op
@@ -37,7 +36,6 @@ async def require_logins(server: "KvServer") -> None:
 
 
 async def _enable(server: "KvServer") -> None:
-    await server.features.require_level("access settings", LEVEL_TASK_INDEX)
     await server.propose_one(Op.ACCESS, AccessSettings(workers_need_write=True).SerializeToString())
     if ROOT not in server.auth.table.users:
         # No password fits the empty hash. Unlike with the option no_password, root can be given one later.

@@ -2,8 +2,8 @@
 
     leader --CatchUp(followers, index)--> the member --OpenState, ReadState--> a follower, or the leader  (fetching.py)
 
-The leader keeps its log after `index` meanwhile, and the snapshot includes that entry. If either of the two runs 0.5 or
-earlier, and no follower provides a snapshot, the leader pushes its own as the raft library does (raft/sending.py).
+The leader keeps its log after `index` meanwhile, and the snapshot includes that entry. If the call fails with an error,
+the leader pushes its own snapshot as the raft library does (raft/sending.py).
 """
 
 import asyncio
@@ -133,8 +133,6 @@ class CatchUp:
 
         self._fetching = None
         failure = fetching.result()
-        if failure and not request.index:  # a leader up to 0.5 expects an error status
-            raise KvError(Code.ABORTED, f"etcdserver: {failure}")
         return CatchUpResponse(installed=not failure, failure=failure).SerializeToString()
 
     async def _fetch(self, request: CatchUpRequest) -> str:
@@ -147,9 +145,7 @@ class CatchUp:
             self._last_source = header.sender
             return TimedArrival(arrival)
 
-        sources = list(request.sources)
-        if request.index:
-            sources.append(request.leader)
+        sources = [*request.sources, request.leader]
         # Only the source of an interrupted fetch has the files that have already arrived, so it goes first.
         sources.sort(key=lambda source: source != self._last_source)
         try:

@@ -27,12 +27,12 @@ from kvstore.server.replica import Replica
 from kvstore.state.cluster.alarms import corrupt_members
 from raft.snapshot import SnapshotFailed, SnapshotHeader
 from raft.transport.base import Pace
-from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, encode_header, encode_piece
+from raft.transport.snapshot_codec import encode_header
 
 KEEP_SECONDS: Final = 60.0  # a frozen copy is removed when nobody has read it for this long
 # The maximum number of frozen copies that are open at the same time.
 OPEN_MAX: Final = 4
-LARGE_PIECE_BYTES: Final = 2 << 20  # a receiver with the lowest rate limit must store one within KEEP_SECONDS
+PIECE_BYTES: Final = 2 << 20  # a receiver with the lowest rate limit must store one within KEEP_SECONDS
 
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
 BEHIND: Final = KvError(Code.UNAVAILABLE, "etcdserver: this member is too far behind to provide a snapshot")
@@ -45,7 +45,6 @@ class _OpenCopy:
 
     reader: FolderReader
     receiver: int
-    piece_bytes: int
     record_end: Callable[[bool], None]  # records in the metrics whether the transfer has succeeded
     idle_timer: asyncio.TimerHandle
 
@@ -67,27 +66,21 @@ class StateSource:
 
     async def _serve_open_state(self, raw: bytes) -> bytes:
         request = OpenStateRequest.FromString(raw)
-        if request.header:  # a member up to 0.5 looks for further sources, and does without them
-            return OpenStateResponse().SerializeToString()
-
         await self._wait_for_entry(request.index)
         if self._replica.member_id in corrupt_members(self._replica.store):
             raise FOUND_CORRUPT.fresh()
         for number, copy in list(self._open_copies.items()):
-            if request.member and copy.receiver == request.member:  # it has given up its earlier attempt
+            if copy.receiver == request.member:  # it has given up its earlier attempt
                 self._close(number)
         if len(self._open_copies) >= OPEN_MAX:
             raise TOO_MANY_REQUESTS.fresh()
 
         replica = self._replica
-        reader = await self._snapshots.take(replica.member_id if request.accepts_tags else None)
-        # Under a low rate limit, a receiver up to 0.6 would time out on large pieces.
-        has_large_pieces = request.accepts_tags and not replica.config.snapshot_bytes_per_second
+        reader = await self._snapshots.take()
         self._last_number += 1
         self._open_copies[self._last_number] = _OpenCopy(
             reader=reader,
             receiver=request.member,
-            piece_bytes=LARGE_PIECE_BYTES if has_large_pieces else PIECE_BYTES_MAX,
             record_end=self._traffic.begin("send", request.member),
             idle_timer=self._close_later(self._last_number),
         )
@@ -115,17 +108,14 @@ class StateSource:
         if copy is None or request.file >= len(copy.reader.files):
             raise GONE.fresh()
         file = copy.reader.files[request.file]
-        size = min(copy.piece_bytes, file.size - request.offset)
-        if size <= 0 or request.file_id not in ("", file.sha256):
+        size = min(PIECE_BYTES, file.size - request.offset)
+        if size <= 0 or request.file_id != file.sha256:
             raise GONE.fresh()
         copy.idle_timer.cancel()
         copy.idle_timer = self._close_later(request.number)
 
         def read() -> bytes:
-            data = copy.reader.read(file.name, request.offset, size)
-            if request.file_id:
-                return encode_response(raw, data)
-            return ReadStateResponse(piece=encode_piece(Piece(request.file, request.offset, data))).SerializeToString()
+            return encode_response(raw, copy.reader.read(file.name, request.offset, size))
 
         async def read_in_turn() -> bytes:
             await failpoints.fail_async("stateBeforeRead")

@@ -2,7 +2,7 @@
 
 The header identifies each file, so that a receiver can keep the complete files of an interrupted transfer. A small,
 mutable file is identified by its SHA-256. An immutable one gets a *tag*, which is made from its metadata like an ETag,
-so nothing large is read in advance. Only receivers up to 0.5 need the SHA-256 of every file.
+so nothing large is read in advance.
 """
 
 import errno
@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Final, final
 
 from raft.snapshot import SnapshotFile, SnapshotReader
-from raft.transport.snapshot_codec import FILES_MAX
 from raft.types import SnapshotMeta
 
 TAG_PREFIX: Final = "0" * 32  # a tag takes the place of a SHA-256 in hex, which never begins like this
@@ -44,22 +43,10 @@ class FolderReader(SnapshotReader):
         self.term = meta.term
         self.files = []
 
-    def list_files(self, tagged_by: int | None = None, hashes: dict[str, str] | None = None) -> None:
-        """Fill `files`. Without this member's id in `tagged_by`, all files are hashed. Blocks.
-
-        `hashes` remembers the hashes of immutable files between calls, since a receiver may retry for a long time.
-        """
-        hashes = {} if hashes is None else hashes
-        if len(hashes) > FILES_MAX:
-            hashes.clear()
+    def list_files(self, member_id: int) -> None:
+        """Fill `files`. Blocks."""
         for path in sorted(self._folder.iterdir()):
-            if not _IMMUTABLE_NAME.fullmatch(path.name):
-                file_id = _checksum(path)
-            elif tagged_by is not None:
-                file_id = _tag(path, tagged_by)
-            else:
-                tag = _tag(path, member_id=0)
-                file_id = hashes[tag] = hashes.get(tag) or _checksum(path)
+            file_id = _tag(path, member_id) if _IMMUTABLE_NAME.fullmatch(path.name) else _checksum(path)
             self.files.append(SnapshotFile(path.name, path.stat().st_size, file_id))
 
     def read(self, name: str, offset: int, size: int) -> bytes:

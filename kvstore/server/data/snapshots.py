@@ -41,14 +41,14 @@ UNFLUSHED_BYTES_MAX: Final = 512 * 1024
 class Snapshots:
     """The snapshots of one member. Call it on the event loop only."""
 
-    def __init__(self, store: MvccStore, folders: StateFolders, cluster_id: int) -> None:
+    def __init__(self, store: MvccStore, folders: StateFolders, cluster_id: int, member_id: int) -> None:
         self._store = store
         self._folders = folders
         self._cluster_id = cluster_id
+        self._member_id = member_id
         self._loop = asyncio.get_running_loop()
         self.installing = False
         self._copies_taken = 0  # frozen copies taken by this process; used to number their folders
-        self._hashes: dict[str, str] = {}  # for receivers up to 0.5
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
 
@@ -69,15 +69,15 @@ class Snapshots:
         self._store.engine.freeze(folder)
         return folder
 
-    async def take(self, tagged_by: int | None = None) -> FolderReader:
-        """Take a snapshot of the current state; see `FolderReader.list_files`. Raises StoreError, OSError."""
+    async def take(self) -> FolderReader:
+        """Take a snapshot of the current state. Raises StoreError, OSError."""
         folder = await self.freeze()
         state = self._store.state
         configuration, context = configuration_of(self._store)
         reader = FolderReader(folder, SnapshotMeta(state.applied_index, state.applied_term, configuration, context))
         try:
             await failpoints.fail_async("snapshotAfterCheckpoint")
-            await in_thread(lambda: reader.list_files(tagged_by, self._hashes))
+            await in_thread(lambda: reader.list_files(self._member_id))
         except BaseException:
             self._start_removal(partial(_remove_folder, folder))
             raise

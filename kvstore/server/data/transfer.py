@@ -14,21 +14,19 @@ from itertools import islice
 from typing import Final, cast
 
 import structlog
-from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_intdigest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.mvcc.encoding import field
-from kvstore.pb.peer_pb2 import ReadStateRequest, ReadStateResponse
+from kvstore.pb.peer_pb2 import ReadStateRequest
 from kvstore.server.members.leader_calls import READ_STATE, Ask
 from raft.errors import MalformedMessage
 from raft.snapshot import SnapshotArrival, SnapshotFile
-from raft.transport.snapshot_codec import decode_piece
 from raft.varint import varint
 
 log = structlog.get_logger(__name__)
 
-READ_SECONDS: Final = 3 * 3600.0  # a last resort, because a source up to 0.6 does not report that its disk hangs
+READ_SECONDS: Final = 3 * 3600.0  # only a last resort, since no deadline fits every link
 RENEW_SECONDS: Final = 15.0  # how often a receiver that waits for a piece keeps the frozen copy from expiring
 PIECES_AHEAD: Final = 4  # requested at a time, so that the source, the network and this member's disk all have work
 TRIES: Final = 5  # attempts to read a piece
@@ -69,7 +67,7 @@ class Transfer:
     files: list[SnapshotFile]
 
     async def run(self, arrival: SnapshotArrival) -> None:
-        """Write the files that `arrival` lacks. Raises KvError, DecodeError, MalformedMessage and its errors."""
+        """Write the files that `arrival` lacks. Raises KvError, MalformedMessage and its errors."""
         missing = [position for position, file in enumerate(self.files) if arrival.offsets[position] < file.size]
         if not missing:
             return
@@ -113,7 +111,7 @@ class Transfer:
         for _ in range(TRIES - 1):
             try:
                 return await self._read(position, offset)
-            except (DecodeError, MalformedMessage) as error:
+            except MalformedMessage as error:
                 log.warning("requesting a piece of a snapshot again", member=f"{self.source:x}", reason=str(error))
             except KvError as error:
                 if error != TIMEOUT_CONNECTION_LOST:
@@ -129,10 +127,4 @@ class Transfer:
     async def _read(self, position: int, offset: int) -> bytes:
         raw = self._request(position, offset)
         response = await self.ask(self.source, READ_STATE, raw, READ_SECONDS)
-        if response.startswith(_CHECKSUM_TAG):
-            return cast(bytes, _decode_response(raw, response))  # FolderWriter accepts any buffer
-
-        piece = decode_piece(ReadStateResponse.FromString(response).piece)  # from a member up to 0.5
-        if (piece.file, piece.offset) != (position, offset):
-            raise MalformedMessage("received a snapshot piece other than the requested one")
-        return piece.data
+        return cast(bytes, _decode_response(raw, response))  # FolderWriter accepts any buffer

@@ -8,9 +8,9 @@ from typing import Final, final
 
 import structlog
 
+from kvstore.common import levels
 from kvstore.errors import Code, KvError
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmType
-from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
@@ -25,16 +25,15 @@ ALARMS_MAX: Final = 1000
 
 @final
 class Alarms:
-    def __init__(self, replica: Replica, versions: ClusterVersions) -> None:
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._versions = versions
         # The callbacks waiting for each pending alarm, keyed by (member, type).
         self._raising: dict[tuple[int, int], list[Callable[[], None]]] = {}
-        self._postponed: set[tuple[int, AlarmType.ValueType]] = set()  # alarms to raise once the cluster has a version
+        self._postponed: set[tuple[int, AlarmType.ValueType]] = set()  # alarms to raise at the floor
         self.active: list[AlarmMember] = read_alarms(replica.store)  # sorted by type, then by member
 
     def refresh(self) -> None:
-        """Reread the alarms. Call it when they or the cluster version may have changed."""
+        """Reread the alarms. Call it when they or the feature level may have changed."""
         before = self.active
         self.active = read_alarms(self._replica.store)
         for alarm in self.active:
@@ -44,7 +43,7 @@ class Alarms:
             if alarm not in self.active:
                 log.info("alarm disarmed", type=name_of(alarm), member=f"{alarm.memberID:x}")
 
-        if self._postponed and self._versions.state.cluster is not None:
+        if self._postponed and self._replica.store.feature_level >= levels.FLOOR:
             postponed = self._postponed
             self._postponed = set()
             for member, kind in sorted(postponed):
@@ -60,7 +59,6 @@ class Alarms:
         is_new = AlarmMember(memberID=request.memberID, alarm=request.alarm) not in self.active
         if request.action == AlarmRequest.ACTIVATE and is_new and len(self.active) >= ALARMS_MAX:
             raise KvError(Code.RESOURCE_EXHAUSTED, f"kvstore: {ALARMS_MAX} alarms are active; disarm some first")
-        await self._versions.wait_decided()
         result = await self._replica.propose_one(Op.ALARM, request.SerializeToString())
         return AlarmResponse.FromString(result.body)
 
@@ -68,10 +66,10 @@ class Alarms:
         """Raise an alarm unless it is active already.
 
         `done` is called when the alarm is active or raising it has failed. A failure is not retried until the problem
-        is detected again. Until the cluster has a version, some members may not support alarms, so the alarm is
+        is detected again. A member proposes nothing below the floor (members/levels/floor.py), so there the alarm is
         postponed and `done` is called at once.
         """
-        if self._versions.state.cluster is None:
+        if self._replica.store.feature_level < levels.FLOOR:
             self._postponed.add((member, kind))
             done()
             return

@@ -1,6 +1,6 @@
 """Serves `kvctl history erase`: proposes an erasure, and collects the progress of all members.
 
-    await eraser.check_possible(user)
+    await eraser.check_room()
     erasure = await eraser.propose(request, who)   # say that its number is 3
     await eraser.progress_of_all()                 # it is complete once every member reports `finished` >= 3
 
@@ -12,11 +12,9 @@ from typing import Final, final
 
 from kvstore.auth.table import Identity
 from kvstore.errors import MALFORMED, Code, KvError
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import Erasure, ErasureProgress
 from kvstore.server.maintenance.local_erasure import LocalErasure
-from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import ERASED, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -28,13 +26,10 @@ _UNREACHABLE: Final = "unreachable; it erases the values when it is back"
 
 @final
 class Eraser:
-    def __init__(
-        self, replica: Replica, calls: LeaderCalls, peers: Peers, features: FeatureGate, local: LocalErasure
-    ) -> None:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, local: LocalErasure) -> None:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._features = features
         self.local = local
         calls.methods[ERASED] = self._serve_progress
 
@@ -43,9 +38,8 @@ class Eraser:
         """The number of erasures whose values have been removed from all files of this member."""
         return self.local.finished
 
-    async def check_possible(self, user: str) -> None:
-        """Raises KvError if a member runs an older version, or lacks the disk space to rewrite its files."""
-        await self._features.require_level("erasing history", schema.LEVEL_DELIVERY, user)
+    async def check_room(self) -> None:
+        """Raises KvError if a member lacks the disk space to rewrite its files."""
         for progress in await self._query_all():
             if progress.no_room:
                 raise KvError(Code.RESOURCE_EXHAUSTED, f"{progress.no_room} (on member {progress.name})")

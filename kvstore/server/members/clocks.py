@@ -25,11 +25,9 @@ from typing import Final, final
 import structlog
 
 from kvstore.errors import Code, KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.server.members.clock_warnings import ClockWarnings
-from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import ADVANCE_TIME, LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.members.wall_clocks import WallClocks
@@ -53,10 +51,6 @@ NO_AGREEMENT: Final = KvError(
     Code.FAILED_PRECONDITION,
     "kvstore: no majority of the voters agrees on the time; set their clocks and start the voters that are down",
 )
-LEADER_TOO_OLD: Final = KvError(
-    Code.FAILED_PRECONDITION,
-    "kvstore: the leader's release cannot set the time forward; `kvctl move-leader` has the same effect",
-)
 
 
 def time_since_boot() -> int:
@@ -76,7 +70,6 @@ class Clocks:
         replica: Replica,
         calls: LeaderCalls,
         peers: Peers,
-        features: FeatureGate,
         monotonic: Nanoseconds,
         *,
         has_single_clock: bool = False,
@@ -84,7 +77,6 @@ class Clocks:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._features = features
         self._entry_clock = EntryClock(monotonic)  # runs on from the time of the last entry, and gives the log time
         self._has_single_clock = has_single_clock
         # Peers on this machine sleep when it does, so the readings of their clocks age by its wall clock.
@@ -272,12 +264,7 @@ class Clocks:
 
     async def _set_forward(self) -> None:
         """Have the leader advance the log time. A smaller offset would not do, since timers hold log times."""
-        try:
-            await self._calls.call(ADVANCE_TIME, b"", self._replica.config.request_timeout)
-        except KvError as error:
-            if error.code == Code.UNIMPLEMENTED:
-                raise LEADER_TOO_OLD.fresh() from None
-            raise
+        await self._calls.call(ADVANCE_TIME, b"", self._replica.config.request_timeout)
 
     async def _serve_advance_time(self, _request: bytes) -> bytes:
         if await self._measure_ahead() < 0:
@@ -285,7 +272,6 @@ class Clocks:
         return b""
 
     async def _set_back(self, user: str, auth_revision: int) -> int:
-        await self._features.require_level("time correction", schema.LEVEL_ISOLATION, user)
         correction_before = self._correction
         command = TimeCommand(correct_to=self.agreed_time())
         await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)

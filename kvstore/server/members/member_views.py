@@ -7,7 +7,6 @@ from typing import Final
 import structlog
 
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls, query
 from kvstore.server.members.peers import Peers
@@ -35,5 +34,12 @@ def supported_level(view: MemberView) -> int:
     return max(view.feature_level, view.held_level)
 
 
-def supports_newest_level(view: MemberView) -> bool:
-    return supported_level(view) >= schema.LEVEL_NEWEST
+def objection(view: MemberView | None, level: int) -> str:
+    """Return why a member keeps the cluster from rising to `level`, to follow its name, or "" if it does not."""
+    if view is None:
+        return "does not respond and may run an older release"
+    if supported_level(view) < level:
+        return "runs an older release; upgrade it"
+    if view.feature_level < level:
+        return "holds the feature level so that the upgrade can be undone; restart it without --hold-feature-level"
+    return ""

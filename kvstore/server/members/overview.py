@@ -18,6 +18,7 @@ from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, Overload, PeerStatu
 from kvstore.rpc.server.waiting.room import WaitingRoom
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.leader_calls import LOOK, LeaderCalls, query
+from kvstore.server.members.levels.floor import Floor
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.state.cluster.members import Member
@@ -36,6 +37,7 @@ class Overview:
         calls: LeaderCalls,
         peers: Peers,
         autopilot: AutopilotLoop,
+        floor: Floor,
         shipping: Callable[[], ShippingStatus | None],
         waiting_room: WaitingRoom,
     ) -> None:
@@ -45,6 +47,7 @@ class Overview:
         self._calls = calls
         self._peers = peers
         self._autopilot = autopilot
+        self._floor = floor
         calls.methods[LOOK] = self.answer
 
     async def look(self) -> list[PeerStatus]:
@@ -133,7 +136,7 @@ class Overview:
             ],
             next=[NextStep(member=plan.member, text=plan.text) for plan in self._autopilot.plans],
             shipping=self._shipping(),
-            unfit=replica.node.fitness.problem,
+            unfit=replica.node.fitness.problem or self._floor.problem,
             overload=None if source is None else Overload(**source._asdict()),
             last_term=raft.last_term,
             last_index=raft.last_index,

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, final
 
 import structlog
 
+from kvstore.common import levels
 from kvstore.errors import NO_LEADER
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import MemberPublish
@@ -181,16 +182,16 @@ class Peers:
             removed=replica.cluster.removed(),
             timeline=replica.cluster.timeline(),
             has_history_state=replica.store.get(schema.HISTORY) is not None,
-            # What this release supports
+            # What this release supports. A member of 0.7 reads the `has_` fields while the cluster is below the floor.
             version=ETCD_VERSION,
             has_tasks=True,
             has_history=True,
             has_subscriptions=True,
             has_prefix_ages=True,
             has_acks=True,
-            # With --hold-feature-level, the level is reported as 0, so that even older members do not raise it.
-            feature_level=0 if config.hold_feature_level else schema.LEVEL_NEWEST,
-            held_level=schema.LEVEL_NEWEST if config.hold_feature_level else 0,
+            # A hold never keeps the cluster below the floor, where this member would not serve.
+            feature_level=levels.FLOOR if config.hold_feature_level else levels.NEWEST,
+            held_level=levels.NEWEST if config.hold_feature_level else 0,
             # The settings that count towards the cluster's limits
             limits=limits_of(config),
             # What the autopilot needs to choose the voters and the leader

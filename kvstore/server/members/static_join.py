@@ -98,7 +98,7 @@ async def reachable_urls(members: Iterable[Member], channel_factory: ChannelFact
     views = await asyncio.gather(*[_query_view(url, channel_factory) for _, url in routes])
     urls: dict[int, str] = {}
     for (member_id, url), view in zip(routes, views, strict=True):
-        if view is not None and view.member in (member_id, 0):  # older members do not report their id
+        if view is not None and view.member == member_id:
             urls.setdefault(member_id, url)
     return urls
 

@@ -4,11 +4,9 @@ Every 5 s, and after any relevant change, the leader queries all started members
 
 Nothing is decided while a member is unreachable, because its version is unknown. During a downgrade the cluster version
 changes to the target at once, so that older members can read what is written from then on. The downgrade is complete
-when all members run the target version (as in etcd 3.6). Features that etcd lacks are gated in features.py.
+when all members run the target version (as in etcd 3.6). Features that etcd lacks are gated in levels/.
 
-A member does not start if the cluster version is above its own. So a cluster that is upgraded from builds that report
-3.6 stays at 3.6, and can be rolled back, until an operator asks for more. Only a new cluster, whose feature level rules
-those builds out anyway, begins at this build's version.
+A member does not start if the cluster version is above its own.
 """
 
 import asyncio
@@ -16,8 +14,8 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.errors import CLUSTER_VERSION_UNAVAILABLE, NO_INFLIGHT_DOWNGRADE, NOT_CAPABLE, KvError
-from kvstore.mvcc import schema
+from kvstore.common import levels
+from kvstore.errors import CLUSTER_VERSION_UNAVAILABLE, NO_INFLIGHT_DOWNGRADE, KvError
 from kvstore.pb.command_pb2 import ClusterVersion
 from kvstore.pb.rpc_pb2 import DowngradeInfo, DowngradeRequest, DowngradeResponse
 from kvstore.server.background import is_set_within
@@ -43,9 +41,6 @@ log = structlog.get_logger(__name__)
 POLL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2  # the poll interval until the cluster has a version
 OWN_VERSION: Final = parse_minor(ETCD_VERSION) or (0, 0)  # this build's (major, minor); the constant always parses
-ROLLBACK_VERSION: Final = (3, 6)  # the etcd version that earlier builds of kvstore report
-# The builds that report ROLLBACK_VERSION lack this feature level, so a cluster that has it cannot return to them.
-NO_ROLLBACK_LEVEL: Final = schema.LEVEL_TASK_INDEX
 
 
 @final
@@ -57,20 +52,12 @@ class ClusterVersions:
         self._calls = calls
         self._peers = peers
         self._changed = asyncio.Event()
-        self._decided = asyncio.Event()
-        self._before_downgrade: MajorMinor = (0, 0)  # the highest version from which this process has seen a downgrade
         self.state: Versions  # `cluster` is None until it is decided, and `target` is None except in a downgrade
         self.refresh()
 
     def refresh(self) -> None:
         """Reread the version. Call it when the version or the members may have changed."""
         self.state = read_versions(self._replica.store.get)
-        if self.state.target is not None:
-            major, minor = self.state.target
-            downgraded_from = (major, minor + 1)  # a downgrade always goes back by exactly one minor version
-            self._before_downgrade = max(self._before_downgrade, downgraded_from)
-        if self.state.cluster is not None:
-            self._decided.set()
         self._changed.set()
 
     def leader_changed(self) -> None:
@@ -86,14 +73,6 @@ class ClusterVersions:
         if self.state.target is None:
             return DowngradeInfo(enabled=False)
         return DowngradeInfo(enabled=True, targetVersion=format_version(self.state.target))
-
-    async def wait_decided(self) -> None:
-        """Wait until the cluster has a version. Raises KvError.
-
-        Call it before proposing a request that older releases do not know.
-        """
-        if not await is_set_within(self._decided, self._replica.config.request_timeout):
-            raise NOT_CAPABLE.fresh()
 
     # Downgrades
 
@@ -129,30 +108,19 @@ class ClusterVersions:
             await is_set_within(self._changed, RETRY_SECONDS if undecided else POLL_SECONDS)
 
     async def advance_if_leading(self) -> None:
-        # A new cluster's version depends on its feature level, which is set together with its first request.
-        has_applied_requests = bool(self._replica.store.seen)
-        if self._replica.leads and has_applied_requests:
-            await self.advance(self._automatic_limit())
+        # Below the floor, a member proposes no version, so the cluster can still return to a release that reports 3.6.
+        if self._replica.leads and self._replica.store.feature_level >= levels.FLOOR:
+            await self._advance()
 
-    def _automatic_limit(self) -> MajorMinor:
-        """Return the highest version that the cluster may get without an operator's request."""
-        is_new_cluster = self.state.cluster is None
-        if is_new_cluster and self._replica.store.feature_level >= NO_ROLLBACK_LEVEL:
-            return OWN_VERSION
-        return max(ROLLBACK_VERSION, self._before_downgrade)  # so cancelling a downgrade restores the version
-
-    async def advance(self, limit: MajorMinor = OWN_VERSION) -> None:
-        """Raise the cluster version as far as `limit` and the members allow, or carry on with a downgrade.
-
-        An operator's request uses the default limit. Failures are only logged.
-        """
+    async def _advance(self) -> None:
+        """Raise the cluster version as far as the members allow, or carry on with a downgrade. Only logs failures."""
         try:
             versions = await self._query_versions()
             if versions is None:
                 return
             downgrade_target = self.state.target
             if downgrade_target is None:
-                await self._propose_version(min(*versions, limit))
+                await self._propose_version(min(versions))
             else:
                 await self._continue_downgrade(downgrade_target, versions)
         except KvError as error:

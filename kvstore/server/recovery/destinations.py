@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.identity import Identity, has_notes
-from kvstore.mvcc import schema
+from kvstore.common import levels
 from kvstore.server.replica import Replica
 
 
@@ -90,5 +90,6 @@ def _may_have_shipped_before_upgrade(replica: Replica) -> bool:
     config = replica.config
     if not config.backup_log_retention:  # shipping is off
         return False
-    is_from_old_release = replica.store.feature_level < schema.LEVEL_TASK_INDEX
+    # This runs before the log is replayed, and so before this member raises the level.
+    is_from_old_release = replica.store.feature_level < levels.TASK_INDEX
     return is_from_old_release and not has_notes(config.data_dir)

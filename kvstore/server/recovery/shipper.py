@@ -21,15 +21,13 @@ import structlog
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.timeline import new_name
-from kvstore.common import timeouts
+from kvstore.common import levels, timeouts
 from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import TimelineChange
 from kvstore.pb.peer_pb2 import ShippingStatus
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
-from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.peers import Peers
 from kvstore.server.recovery.destination_checks import DestinationChecks
 from kvstore.server.recovery.destinations import open_destinations
@@ -61,14 +59,12 @@ class LogShipper:
         storage: LogStorage,
         backups: Backups,
         peers: Peers,
-        features: FeatureGate,
         caught_up: asyncio.Event,
     ) -> None:
         """caught_up: set once this member has applied an entry that was proposed after it started."""
         self._replica = replica
         self._storage = storage
         self._peers = peers
-        self._features = features
         self._caught_up = caught_up
 
         self._destinations = open_destinations(replica)
@@ -139,12 +135,12 @@ class LogShipper:
         """Before a backup, try to give the cluster a timeline name, which identifies the cluster in its backups.
 
         This is done even if no log is shipped. It is skipped without a quorum, so that a backup still works then. It is
-        also skipped at an older feature level, to keep a rollback to an older release possible.
+        also skipped below the floor, where a member of an older release may not know timelines.
         """
         replica = self._replica
         if replica.cluster.timeline():
             return
-        if not replica.leader_id or replica.store.feature_level < schema.LEVEL_DELIVERY:
+        if not replica.leader_id or replica.store.feature_level < levels.FLOOR:
             return
         with suppress(KvError, TimeoutError):
             async with timeouts.timeout(NAME_SECONDS):
@@ -152,7 +148,6 @@ class LogShipper:
 
     async def _begin_timeline(self, replaces: str = _NO_TIMELINE) -> None:
         """Propose a new timeline name. If several members do, the first proposal wins, and `_supervise` notices it."""
-        await self._features.require_level("log shipping", schema.LEVEL_DELIVERY)
         # A timeline's name travels in a MemberPublish request, so this member publishes its URLs again.
         publish = self._peers.publication()
         name = new_name(self._replica.cluster_id, self._replica.agreed_time())

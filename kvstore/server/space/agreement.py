@@ -1,8 +1,7 @@
 """Agrees on the cluster's limits. A member's own settings may refuse a request, but only these limits delete data.
 
 They are recorded in the replicated state (state/cluster/limits.py), and a voter with a more generous setting raises
-them. The first record is the leader's settings, unless those could delete what a restored backup has brought. Below
-feature level 9 there is no record, and the leader deletes by its own settings.
+them. The first record is the leader's settings, unless those could delete what a restored backup has brought.
 """
 
 import asyncio
@@ -49,7 +48,7 @@ class LimitAgreement:
         if recorded is not None:
             may_raise = own != recorded and self._is_voter
             return most_generous([recorded, own]) if may_raise else recorded
-        if not self._can_record or self._deletes_nothing(own):
+        if self._deletes_nothing(own):
             self._may_use_own_limits = True
         return own if self._may_use_own_limits else None
 
@@ -58,9 +57,9 @@ class LimitAgreement:
         settings = [limits_of(self._replica.config)] if self._is_voter else []
         views = await query_members(self._calls, self._peers, self._other_voters())
         for member, view in views.items():
-            if view is None or not view.HasField("limits"):  # releases up to 0.4 report none
+            if view is None:
                 name = self._peers.name_of(member)
-                reason = f"kvstore: the settings of {name} are unknown; start, upgrade or remove that member"
+                reason = f"kvstore: the settings of {name} are unknown; start or remove that member"
                 raise KvError(Code.FAILED_PRECONDITION, reason)
             settings.append(view.limits)
         return QuotaCommand(limits=most_generous(settings), may_lower_limits=True)
@@ -73,7 +72,7 @@ class LimitAgreement:
             return
 
         recorded = self._recorded()
-        if limits == recorded or not self._can_record:
+        if limits == recorded:
             return
         if recorded is not None or self._replica.leads:
             command = QuotaCommand(limits=limits)
@@ -91,10 +90,6 @@ class LimitAgreement:
     def _is_voter(self) -> bool:
         own = self._peers.own
         return own is not None and not own.is_learner
-
-    @property
-    def _can_record(self) -> bool:
-        return self._replica.store.feature_level >= schema.LEVEL_AGREED_LIMITS
 
     def _deletes_nothing(self, limits: ClusterLimits) -> bool:
         store = self._replica.store

@@ -60,7 +60,7 @@ async def _prunable_topics(replica: Replica) -> dict[bytes, int]:
     if not starts:
         return {}
 
-    # Older clients store only a *bare* offset, without a subscription, and may read any topic.
+    # Release 0.1 has left *bare* offsets without a subscription, whose subscribers may read any topic.
     bare_offsets = await unregistered(store, replica.tasks.ledger)
     prune_to = await _cap_at_subscription_needs(replica, starts)
     return _still_to_prune(store, prune_to, revision_max=_limit_for_all_topics(store, bare_offsets))

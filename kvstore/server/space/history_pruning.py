@@ -15,15 +15,12 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.common import levels
 from kvstore.errors import Code, KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.records import first_known
 from kvstore.mvcc.history.retention import daily_bytes, floor_of, history_bytes
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, KeptPrefix
-from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
 from kvstore.server.members.own_limits import limits_of
 from kvstore.server.replica import Replica
 from kvstore.server.space.dropped_messages import prune_dropped_messages
@@ -53,9 +50,8 @@ class HistoryPruner:
     beyond the policy, and `held_bytes` is what they do keep.
     """
 
-    def __init__(self, replica: Replica, features: FeatureGate) -> None:
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._features = features
         self._finder = HorizonFinder(replica.store)
         self.subscriptions = SubscriptionCatchUp(replica)  # for services that find a subscription's offset pruned
         self.holds = SubscriptionHolds(replica)
@@ -109,28 +105,22 @@ class HistoryPruner:
 
     async def set_unread_bytes(self, size: int, user: str, auth_revision: int, tag: builtins.bytes = b"") -> None:
         """Set the limit that `unread_bytes` returns. Raises KvError."""
-        await self._features.require_level("a limit for unread history", schema.LEVEL_DELIVERY, user)
         command = HistoryCommand(unread_bytes=size)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
     async def set(self, budget: HistoryBudget, user: str, auth_revision: int, tag: builtins.bytes = b"") -> None:
         """Set the retention policy. Raises KvError."""
         _check_prefixes([rule.prefix for rule in budget.prefixes])
-        await self._features.require(RETENTION)
-        if budget.prefixes:
-            await self._features.require(PREFIX_RETENTION)
         command = HistoryCommand(budget=budget)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
     async def keep(self, prefix: builtins.bytes, user: str, auth_revision: int, tag: builtins.bytes) -> None:
         """Exempt the history of a prefix from pruning. Raises KvError."""
-        await self._features.require_level("keeping the history of a prefix", levels.EVENTS, user)
         command = HistoryCommand(keep=KeptPrefix(prefix=prefix, from_revision=first_known(self._replica.store)))
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
     async def stop_keeping(self, prefix: builtins.bytes, user: str, auth_revision: int, tag: builtins.bytes) -> None:
         """Return a kept prefix to the policy. Raises KvError."""
-        await self._features.require_level("keeping the history of a prefix", levels.EVENTS, user)
         command = HistoryCommand(stop_keeping=prefix)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
@@ -167,7 +157,6 @@ class HistoryPruner:
             self._logged_subscription = None
             return
 
-        await self._features.require(RETENTION)
         floor = floor_of(store, policy_horizon, unread_bytes)  # subscriptions cannot hold history before this
         allowed = await self.holds.limit_pruning(policy_horizon, floor, unread_bytes)
         if _prunes_more(allowed, store.horizon):
@@ -244,11 +233,6 @@ def _prunes_more(horizon: Horizon, current: Horizon) -> bool:
 
 
 def _prune_command(horizon: Horizon) -> HistoryCommand:
-    """Return the command that prunes to `horizon`.
-
-    Older members do not know the field `forget_by_key`, so that field is used only if prefixes are pruned to different
-    revisions.
-    """
     if len(horizon.keys) == 1:  # one range covers all keys
         return HistoryCommand(forget=horizon.revisions[0])
     return HistoryCommand(forget_by_key=horizon.encode())

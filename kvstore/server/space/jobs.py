@@ -11,9 +11,8 @@ from functools import partial
 from typing import Final, final
 
 from kvstore.common.reserved import QUEUE_KEYS
-from kvstore.mvcc import schema
 from kvstore.server.replica import Replica
-from kvstore.server.space import compaction, old_levels
+from kvstore.server.space import compaction
 from kvstore.server.space.history_pruning import HistoryPruner
 from kvstore.server.space.kept_sizes import report_kept_sizes
 from kvstore.server.space.meter import Meter
@@ -111,8 +110,6 @@ class SpaceJobs:
     def _finished_limits(self) -> dict[bytes, int]:
         """Return how many bytes of finished tasks each quota of queues may keep, by the quota's prefix."""
         quotas = [quota for prefix, quota in self._store.quotas.prefixes.items() if prefix.startswith(QUEUE_KEYS)]
-        if self._store.feature_level == schema.LEVEL_TASK_INDEX:
-            return old_levels.level7_limits(self._replica.tasks.ledger, quotas)
         return {quota.prefix: quota.max_finished_bytes for quota in quotas if quota.max_finished_bytes}
 
     def _plan(self, quota_bytes: int = 0, queues: Sequence[QueueUsage] = ()) -> Deletions:
@@ -137,7 +134,7 @@ class SpaceJobs:
 
     async def reclaim(self) -> bool:
         """Prune finished tasks, and then topic keys. Returns whether that has freed space."""
-        if not self._replica.leads or self._store.feature_level < schema.LEVEL_DELIVERY:
+        if not self._replica.leads:
             return False
         # The cluster's quota is never below this member's own.
         if not self._quota.needs_reclaiming and not self._finished_limits():

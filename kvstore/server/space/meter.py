@@ -14,16 +14,15 @@ from typing import Final, NamedTuple, final
 
 from kvstore.auth.table import MEMBER
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
-from kvstore.mvcc import schema
 from kvstore.pb.quota_pb2 import PrefixQuota, QuotaCommand
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksIndex
 from kvstore.server.replica import Replica
-from kvstore.server.space.old_levels import UnindexedBacklogs
 from kvstore.server.space.quota import Quota
 from kvstore.server.space.retention import Usage
 from kvstore.server.space.task_cuts import QueueUsage
 from kvstore.server.space.tenants import is_large, queue_quotas, tenant_of
 from kvstore.server.space.topic_backlogs import TopicBacklogs, id_bytes
+from kvstore.server.space.unindexed_backlogs import UnindexedBacklogs
 from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import is_backlog_full
 from kvstore.state.tasks.admission.quotas import backlog_bytes, finished_bytes
@@ -65,8 +64,6 @@ class Meter:
         """Return the sizes from which retention.py plans its deletions."""
         store = self._store
         ledger = self._replica.tasks.ledger
-        # At exactly this level, finished tasks share the limit of the backlog (old_levels.py).
-        finished_sizes = ledger.usage if store.feature_level == schema.LEVEL_TASK_INDEX else ledger.finished
         prefixes = {prefix for queue in queues for prefix in queue.prefixes}
         current_key_bytes = store.live.keys
         uncompacted_bytes = store.live.total  # the current keys and their old revisions
@@ -76,15 +73,12 @@ class Meter:
             receipt_bytes=self._store_quota.receipt_bytes,
             has_alarm=self._store_quota.has_full_store_alarm,
             queues=queues,
-            finished_bytes={prefix: finished_sizes.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes},
+            finished_bytes={prefix: ledger.finished.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes},
         )
 
     async def queues(self, quota_bytes: int) -> list[QueueUsage]:
         """Return the queues that have tasks to prune. `quota_bytes` is the cluster's quota."""
         store = self._store
-        if store.feature_level < schema.LEVEL_TASK_INDEX:
-            # Without the index of tasks, all of them count as one nameless queue.
-            return [QueueUsage(name="", prunable_bytes=store.task_bytes, tenant=b"")]
         queues = []
         budget = store.budget()
         for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
@@ -116,7 +110,7 @@ class Meter:
 
     def _measured_prefixes(self, under: bytes) -> frozenset[bytes]:
         """Return the prefixes of the quotas that begin with `under`. Only the leader measures, so others get none."""
-        if not self._replica.leads or self._store.feature_level < schema.LEVEL_TRANSACTIONS:
+        if not self._replica.leads:
             return frozenset()
         return frozenset([prefix for prefix in self._store.quotas.prefixes if prefix.startswith(under)])
 
@@ -126,9 +120,8 @@ class Meter:
         sizes = {}
         for prefix in sorted(self._measured_prefixes(TOPIC_KEYS)):
             sizes[prefix] = await id_bytes(self._store, prefix, budget)
-        if self._store.feature_level >= schema.LEVEL_TASK_INDEX:
-            prefixes = self._measured_prefixes(SUBSCRIPTION_KEYS)
-            sizes |= await subscription_backlogs(self._replica.tasks.ledger, prefixes, budget)
+        prefixes = self._measured_prefixes(SUBSCRIPTION_KEYS)
+        sizes |= await subscription_backlogs(self._replica.tasks.ledger, prefixes, budget)
         self._scanned_bytes = sizes
         self.report_due.set()
 

@@ -9,7 +9,6 @@ A *due* revision or horizon is the one before which a policy wants the history p
 
 from typing import final
 
-from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.hot_counters import SPARED_PARTS, counter_horizon
 from kvstore.mvcc.history.retention import due_horizon, due_revision
@@ -58,15 +57,14 @@ class HorizonFinder:
     async def measure(self, horizon: Horizon) -> None:
         """Set `measured_size` to the size of the history that would remain after pruning to `horizon`.
 
-        It becomes None if the number of written bytes is accurate. That is so if all keys are pruned equally far. It is
-        also so below LEVEL_TRANSACTIONS, where pruning only some keys leaves the records of their changes on disk.
+        It becomes None if the number of written bytes is accurate. That is so if all keys are pruned equally far.
         """
         store = self._store
         # Earlier revisions have only kept changes, which the policy neither counts nor reads.
         horizon = horizon.raised(Horizon(revisions=(store.first_prunable_revision,)))
         size = None
         differs_by_key = len(horizon.keys) > 1
-        if differs_by_key and store.feature_level >= schema.LEVEL_TRANSACTIONS:
+        if differs_by_key:
             size = self.measured_size or HistorySize(store)
             await size.measure(horizon)
         self.measured_size = size

@@ -83,7 +83,7 @@ class PrefixHolds:
         """Decide anew which prefixes are exempt: those that hold the fewest bytes, up to `bytes_max` in all."""
         candidates: dict[bytes, list[Hold]] = {}
         allows_exemptions = bytes_max != 0
-        if allows_exemptions and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
+        if allows_exemptions:
             candidates = await self._holds_below_floor(holds, floor)
 
         first_revisions = {}

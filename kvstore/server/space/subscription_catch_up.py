@@ -11,7 +11,7 @@ from typing import Final, final
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.replica import Replica
-from kvstore.server.space.subscription_checks import can_record_checks, move_groups, record_checks
+from kvstore.server.space.subscription_checks import record_checks
 from kvstore.server.space.subscription_progress import deferred_revisions, first_kept_revision, read_progress
 from kvstore.state.topics.gaps import resume_revision
 from kvstore.state.topics.offsets import offset_of
@@ -61,7 +61,4 @@ class SubscriptionCatchUp:
         self._queues_to_catch_up = set()
         horizon = self._replica.store.horizon
         progresses = await read_progress(self._replica, queues, horizon, lookahead=_INCLUDE_FIRST_KEPT)
-        if can_record_checks(self._replica):
-            await record_checks(self._replica, progresses, horizon, target=horizon)
-        else:  # an older feature level can only move the offsets
-            await move_groups(self._replica, progresses, horizon)
+        await record_checks(self._replica, progresses, horizon, target=horizon)

@@ -21,12 +21,8 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from kvstore.common import levels
-from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import (
     CheckedSpan,
     Delivery,
@@ -34,7 +30,6 @@ from kvstore.pb.tasks_pb2 import (
     SubscriptionCheck,
     TaskCommand,
     TasksChecked,
-    TasksFeed,
 )
 from kvstore.server.replica import Replica
 from kvstore.server.space.change_search import Search, last_wanted
@@ -51,10 +46,6 @@ ITEMS_MAX: Final = 1000  # maximum number of checks and pruned messages per requ
 class _Removal(NamedTuple):
     task_id: str
     cost: int  # the number of messages that are changed when this removal is applied
-
-
-def can_record_checks(replica: Replica) -> bool:
-    return replica.store.feature_level >= schema.LEVEL_DELIVERY
 
 
 async def record_checks(
@@ -95,27 +86,6 @@ def _should_skip_ahead(progress: Progress, target: Horizon) -> bool:
     return is_behind_target and progress.resume_revision < progress.first_unread
 
 
-async def move_groups(replica: Replica, progresses: Sequence[Progress], horizon: Horizon) -> None:
-    """Move lagging consumer groups to the start of the history, at a feature level that has no checks.
-
-    The command that dispatches messages (TasksFeed) also moves a group's offset, so it is sent without messages. A gap
-    is then visible only in the list of groups.
-    """
-    for progress in progresses:
-        group = progress.subscription  # a consumer group is a subscription that several consumers share
-        first_kept = first_kept_revision(horizon, group)
-        if progress.resume_revision >= first_kept:
-            continue
-
-        old_offset = group.place
-        new_offset = Place(revision=first_kept - 1, sub=END_OF_REVISION)
-        move = TasksFeed(queue=SUBSCRIPTION_QUEUE + group.name, id=group.id, after=old_offset, place=new_offset)
-        if progress.first_unread < first_kept:
-            move.missed_revision = first_kept
-            _log_gap(progress, first_kept)
-        await replica.propose_one(Op.TASK, TaskCommand(feed=move).SerializeToString())
-
-
 def _new_check(progress: Progress, skip_to: int) -> SubscriptionCheck:
     """Return a check. Apply ignores it if the subscription's id or its number of gaps has changed meanwhile."""
     subscription = progress.subscription
@@ -138,7 +108,7 @@ async def _record_gap(replica: Replica, progress: Progress, first_kept: int) -> 
     check = _new_check(progress, skip_to=max(progress.first_unread, first_kept))
     check.gap.CopyFrom(Gap(first_revision=progress.first_pending, last_revision=first_kept - 1))
     # An ordered subscriber may hold these changes already. Its queue has retried dead letters, which no offset covers.
-    if progress.subscription.is_ordered and not lost and replica.store.feature_level >= levels.EVENTS:
+    if progress.subscription.is_ordered and not lost:
         search = Search.of(progress.subscription, progress.offset, progress.first_unread)
         last_change = await last_wanted(replica.store, search, first_kept)
         if last_change is not None:

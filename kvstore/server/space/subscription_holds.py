@@ -23,7 +23,7 @@ from kvstore.mvcc.history.retention import held_bytes
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.replica import Replica
 from kvstore.server.space.prefix_holds import Hold, PrefixHolds
-from kvstore.server.space.subscription_checks import can_record_checks, record_checks
+from kvstore.server.space.subscription_checks import record_checks
 from kvstore.server.space.subscription_progress import (
     Progress,
     read_progress,
@@ -94,7 +94,7 @@ class SubscriptionHolds:
         return horizon.raised(self._replica.store.horizon)
 
     def _holds_of_bare_offsets(self, offsets: Sequence[Subscription]) -> list[Hold]:
-        """Older clients store only an offset, without a subscription. Their keys are unknown, so they hold all keys."""
+        """Release 0.1 has left offsets without a subscription. Their keys are unknown, so they hold all keys."""
         holds = []
         for offset in offsets:
             revision = next_revision(offset.place)
@@ -121,10 +121,9 @@ class SubscriptionHolds:
 
     async def _record_gaps(self, progresses: list[Progress], allowed: Horizon, policy_horizon: Horizon) -> None:
         """Record the gaps, and let idle subscriptions skip the revisions that the policy wants to prune."""
-        if can_record_checks(self._replica):  # older feature levels have no such records
-            new_horizon = self._after_pruning_to(allowed)
-            horizon_without_holds = policy_horizon.raised(new_horizon)
-            await record_checks(self._replica, progresses, new_horizon, target=horizon_without_holds)
+        new_horizon = self._after_pruning_to(allowed)
+        horizon_without_holds = policy_horizon.raised(new_horizon)
+        await record_checks(self._replica, progresses, new_horizon, target=horizon_without_holds)
 
 
 def _hold_from(revision: int, subscription: Subscription) -> Hold:

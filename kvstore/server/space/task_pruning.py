@@ -14,7 +14,6 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.walk import walk
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, TaskCommand
 from kvstore.server.replica import Replica
-from kvstore.server.space.old_levels import delete_oldest_tasks
 from kvstore.server.space.retention import TASK_AGE_MS_MIN
 from kvstore.state.command import Op
 from kvstore.state.tasks.commands.deletion import PRUNED_BYTES_MAX, may_prune
@@ -56,9 +55,6 @@ class TaskPruner:
             log.info("pruned finished tasks, for their limit or for a nearly full store", queue=queue, bytes=freed)
 
     async def _prune_queue(self, queue: str, needed: int) -> int:
-        if self._replica.store.feature_level < schema.LEVEL_TASK_INDEX:
-            # Without the index, tasks cannot be found by queue, so all of them count as one queue.
-            return await delete_oldest_tasks(self._replica, needed)
         # A cancelled task may still be retried, so cancelled tasks are pruned only after the successful ones.
         freed = await self._prune_oldest(queue, DONE, needed)
         freed += await self._prune_oldest(queue, CANCELLED, needed - freed)

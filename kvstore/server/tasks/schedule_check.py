@@ -11,7 +11,6 @@ from typing import Final
 import structlog
 
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import ScheduleTime, TimeCommand
 from kvstore.pb.tasks_pb2 import TaskSchedule
@@ -33,7 +32,7 @@ async def run(replica: Replica) -> None:
     last_checked = (0, 0)  # the term and the time correction at the last complete check
     while True:
         await asyncio.sleep(seconds_to_beat(CHECK_SECONDS))
-        if not replica.leads or replica.store.feature_level < schema.LEVEL_ISOLATION:
+        if not replica.leads:
             continue
         current = (replica.node.term, read_offset(replica.store))
         if current != last_checked:

@@ -10,7 +10,6 @@ from typing import Final, final
 import structlog
 
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.pb.tasks_pb2 import TaskSchedule, TasksDue
@@ -65,8 +64,6 @@ class ScheduleRuns:
         schedule = read_schedule(TaskRows(store), name)
         if schedule is None:
             return True  # a deleted schedule creates no task
-        if store.feature_level < schema.LEVEL_DELIVERY:
-            return True  # older levels cannot skip a run for lack of room
         size = task_bytes(schedule.task)
         if AlarmType.NOSPACE in raised(store) or not self._has_room(schedule.task.queue, size, self._reserved_bytes):
             return False

@@ -149,7 +149,7 @@ class HistoryService(HistoryServicer):
         erasure = pb.Erasure(
             key=request.key, range_end=request.range_end, revision=request.revision or store.current_revision
         )
-        await server.eraser.check_possible(who.user)
+        await server.eraser.check_room()
         response = await preview(store, erasure)
         if not request.dry_run:
             erasure = await server.eraser.propose(erasure, who, tag)

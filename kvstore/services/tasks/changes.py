@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, final
 
 from kvstore.auth.table import NOBODY, Identity
-from kvstore.common import levels
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import is_erased
@@ -21,7 +20,6 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import TaskState
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
-from kvstore.server.members.features import BATCHED_ACKS, TASKS
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of, part_tag
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
@@ -38,7 +36,6 @@ from kvstore.services.tasks.checks import (
 )
 from kvstore.services.tasks.completions import Completions
 from kvstore.services.tasks.new_tasks import prepare_schedule
-from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.space import admit_to_quota, may_be_under_way
 from kvstore.services.tasks.write_requests import prepare_complete, prepare_complete_many, prepare_submit, txns_of
 from kvstore.services.writes import Writes, request_id_of
@@ -92,15 +89,6 @@ class ChangeMethod:
         self._parse = parse
         self._prepare = prepare  # validates a request and fills in its defaults, or raises KvError
 
-    def handle(self, calls: list[Call]) -> None:
-        """Propose the calls, once all members are known to support tasks."""
-        features = self._server.features
-        is_at_newest_level = features.has_level
-        if is_at_newest_level:
-            self._check_and_propose(calls)
-        else:
-            features.when_enabled(TASKS, partial(self._check_and_propose, calls), partial(_fail_all, calls))
-
     def handle_after_barrier(self, calls: list[Call]) -> None:
         """Handle calls that a stale state could refuse, or let through, wrongly."""
 
@@ -108,11 +96,12 @@ class ChangeMethod:
             if error is None:
                 self.handle(calls)
             else:
-                _fail_all(calls, error)
+                for call in calls:
+                    call.fail(error)
 
         self._server.when_linearizable(done)
 
-    def _check_and_propose(self, calls: list[Call]) -> None:
+    def handle(self, calls: list[Call]) -> None:
         valid = parsed(calls, self._parse, self._prepare)
         fitting = admit_to_quota(self._server, valid, self._commands_of)
 
@@ -166,28 +155,22 @@ class ChangeMethod:
             elif self._command_field == "set_queue":
                 check_queue_takes_limits(self._server.tasks.ledger, request)
         except KvError as error:
-            return Proposal(Op.REFUSAL, encode_refusal(self._server, error, tag), done, who.user, who.revision, tag=tag)
+            return Proposal(Op.REFUSAL, encode_refusal(error, tag), done, who.user, who.revision, tag=tag)
 
         if self._command_field == "submit" and request.is_under_way:
             request.is_under_way = may_be_under_way(self._server, request, who)
         [command] = self._commands_of(request)
-        if store.feature_level < levels.UNDER_WAY:
-            check_for_old_levels(store, self._server.tasks.ledger, command, who)
         return Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision, request_id, tag)
 
     def _completion_proposals(self, call: Call, request: pb.TaskCompleteManyRequest, who: Identity) -> list[Proposal]:
-        server = self._server
         request_id = request_id_of(call)
         done = partial(self._writes.respond, call)
-        # Plain acknowledgements stay one request, if all members are known to support that. They need no tag: the
-        # first copy ends all their attempts, and their response has no outcomes.
-        if request.is_ack and server.features.poll(BATCHED_ACKS):
+        # Plain acknowledgements stay one request. They need no tag: the first copy ends all their attempts, and their
+        # response has no outcomes.
+        if request.is_ack:
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
 
         commands = self._commands_of(request)
-        if server.store.feature_level < levels.UNDER_WAY:
-            for command in commands:
-                check_for_old_levels(server.store, server.tasks.ledger, command, who)
 
         # Fencing tokens cannot replace the tags, because a failed compare or a checkpoint leaves its attempt open.
         call_tag = idempotency_tag_of(call, b"many_completions", call.request)
@@ -199,11 +182,6 @@ class ChangeMethod:
             tag = part_tag(call_tag, position)
             proposals.append(Proposal(Op.TASK, raw, answer, who.user, who.revision, request_id, tag))
         return proposals
-
-
-def _fail_all(calls: list[Call], error: KvError) -> None:
-    for call in calls:
-        call.fail(error)
 
 
 def _prepare_set_schedule(server: KvServer, request: pb.TaskSetScheduleRequest) -> None:

@@ -19,7 +19,6 @@ from kvstore.backup.complete.codec import BackupError
 from kvstore.common import timeouts
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, WORKER_LEASE
 from kvstore.errors import KvError
-from kvstore.mvcc.schema import LEVEL_DELIVERY
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
@@ -126,10 +125,8 @@ class MemberJobs:
         await self._propose(Op.LEASE_REVOKE, LeaseRevoke(ids=[lease]).SerializeToString())
 
     async def _grant_lease(self, lease: int) -> None:
-        # From LEVEL_DELIVERY on, a worker's lease is granted even if the store is full.
-        request_id = WORKER_LEASE if self._server.store.feature_level >= LEVEL_DELIVERY else ""
         grant = LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS)
-        await self._propose(Op.LEASE_GRANT, grant.SerializeToString(), request_id)
+        await self._propose(Op.LEASE_GRANT, grant.SerializeToString(), WORKER_LEASE)  # also if the store is full
 
     async def _keep(self, lease: int) -> None:
         """Renew the lease until it has expired or was revoked."""

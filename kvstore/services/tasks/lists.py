@@ -19,7 +19,6 @@ from typing import Final, final
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import qualifier_of
 from kvstore.errors import CANNOT_USE, Code, KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import (
     DONE,
@@ -128,9 +127,6 @@ class Lists:
 
     async def _wait_for_index(self) -> None:
         """Wait briefly until the index is built. Raises KvError."""
-        if self._store.feature_level < schema.LEVEL_TASK_INDEX:
-            remedy = "once all members are upgraded, run `kvctl feature-level --raise`"
-            raise _no_index_error(f"they need feature level {schema.LEVEL_TASK_INDEX}; {remedy}")
         for _ in range(INDEX_POLLS):
             if has_index(self._server.tasks.ledger.totals, self._store.feature_level):
                 return

@@ -10,7 +10,6 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.mvcc import schema
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.server.server import KvServer
 from kvstore.state.topics.quotas import first_exceeded_quota, limits_of
@@ -45,7 +44,7 @@ class Backpressure:
 
         store = self._server.store
         queue = self._ledger.queues.get(self._queue_name)
-        if not store.quotas.prefixes or queue is None or store.feature_level < schema.LEVEL_TASK_INDEX:
+        if not store.quotas.prefixes or queue is None:
             return False
         limits = limits_of(QuotaChanges(store.quotas), self._queue_name)
         has_consumers = bool(queue.worker_count)

@@ -2,7 +2,7 @@
 
 There are two kinds. A *consumer group* gets its messages through a task queue. An *ordered* subscriber reads the
 history itself, and stores its offset in a key. An ordered subscription is *unregistered* if it has that key but no
-stored definition. That is the case with older clients, and in a cluster below the feature level LEVEL_DELIVERY.
+stored definition. Release 0.1 has left such offsets behind.
 """
 
 import asyncio
@@ -10,17 +10,12 @@ from typing import Any, Final, final
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import Subscription, TaskCancelRequest, TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.permissions import check
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
-from kvstore.state.tasks.admission.permissions import (
-    refuse_writing_queue,
-)
 from kvstore.state.tasks.reads import NO_TASK
 from kvstore.state.topics.offsets import stored_offset
 
@@ -38,12 +33,6 @@ class Catalog:
 
     def is_unregistered(self, name: str) -> bool:
         return self.get(name) is None and stored_offset(self._server.store, name) is not None
-
-    async def require_permission_and_ordered_support(self, call: Call, name: str) -> None:
-        """Raise KvError unless the caller may change the subscription, and the cluster supports ordered ones."""
-        who = self._server.auth.identify(call)
-        check(refuse_writing_queue(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
-        await self._server.features.require_level("ordered subscriptions", schema.LEVEL_DELIVERY, who.user)
 
     async def propose(self, call: Call, command: TaskCommand, tag: bytes) -> AppliedResult:
         """Propose the call's command with its idempotency tag. Raises KvError."""

@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, final
 
-from kvstore.mvcc import schema
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import DeferredKey
 from kvstore.server.server import KvServer
@@ -74,9 +73,6 @@ class KeyDeferral:
         """Defer the keys with the most queued messages. Return their digests, for each of which `follow` must run."""
         store = self._server.store
         subscription = self._subscription
-        if store.feature_level < schema.LEVEL_DELIVERY:
-            return []
-
         async with self._feed.offsets_lock:
             messages = queued(store, subscription.name, store.budget())
             counts_by_digest = Counter([message.order async for message in messages if message.order != UNORDERED])

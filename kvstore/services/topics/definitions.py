@@ -26,7 +26,7 @@ _CLIENT_FIELDS: Final = frozenset(("name", "key", "range_end", "pattern", "kind"
 def normalize(subscription: Subscription) -> None:
     """Validate a client's subscription, and bring it into the form in which it is stored. Raises KvError."""
     _check_fields(subscription)
-    clear_cluster_fields(subscription)
+    _clear_cluster_fields(subscription)
     if subscription.pattern:
         _derive_keys_from_pattern(subscription)
     elif subscription.range_end and not subscription.key:
@@ -61,7 +61,7 @@ def _derive_keys_from_pattern(subscription: Subscription) -> None:
     subscription.kind = Change.PUT
 
 
-def clear_cluster_fields(subscription: Subscription) -> None:
+def _clear_cluster_fields(subscription: Subscription) -> None:
     """Clear the fields that only the cluster may set."""
     for field, _ in subscription.ListFields():
         if field.name not in _CLIENT_FIELDS:

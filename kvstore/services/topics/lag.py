@@ -76,7 +76,7 @@ class LagMeter:
         """
         store = self._server.store
         ledger = self._server.tasks.ledger
-        # Older clients store only the offset of an ordered subscription, without registering its definition.
+        # Release 0.1 has stored only the offset of an ordered subscription, without its definition.
         stored_by_name = {stored.name: stored for stored in await unregistered(store, ledger)}
         stored_by_name.update({stored.name: stored for stored in ledger.subscriptions.values()})
         self._counts = {name: count for name, count in self._counts.items() if name in stored_by_name}

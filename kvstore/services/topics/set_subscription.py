@@ -1,11 +1,8 @@
 """Handles SetSubscription and SetOrderedSubscription, which create, change or seek a subscription.
 
-    check and complete --> adapt to an old feature level --> propose --> reply, perhaps with a warning
+    check and complete --> propose --> reply, perhaps with a warning
 
 A request with `keep` comes from a consumer that connects: it creates a missing subscription, and keeps an existing one.
-
-An *ordered* subscriber reads the history itself, so it also works *unregistered*, without a stored definition. Below
-the feature level LEVEL_DELIVERY, only consumer groups have a definition.
 """
 
 from typing import final
@@ -13,20 +10,17 @@ from typing import final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.topics import foreign_syntax
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.rpc.server.base import Call
-from kvstore.server.members.features import CONSUMER_GROUPS
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
 from kvstore.services.refusals import refuse_unless_applied
 from kvstore.services.tasks.checks import bad_request
-from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.service import TaskService
 from kvstore.services.topics.catalog import Catalog
-from kvstore.services.topics.definitions import clear_cluster_fields, normalize
+from kvstore.services.topics.definitions import normalize
 from kvstore.services.topics.start_position import resolve_start
 from kvstore.services.topics.warning import missed_changes_warning, starts_in_history, warning_for
 from kvstore.state.applier import AppliedResult
@@ -35,7 +29,6 @@ from kvstore.state.tasks.admission.permissions import (
 )
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import updated
-from kvstore.state.topics.subscriptions import NO_KEYS
 
 
 @final
@@ -53,29 +46,18 @@ class SubscriptionSetter:
         # Unlike the call's bytes, the request also tells the two RPCs apart.
         tag = idempotency_tag_of(call, b"set_subscription", request.SerializeToString())
         await self._check_and_complete(call, request, tag)
-        if self._is_old_level:
-            if _is_ordered_subscriber_connecting(request):
-                self._tasks.reply(call, pb.TaskSetSubscriptionResponse())  # it stays unregistered
-                return
-            await self._adapt_to_old_level(call, request)
         await self._propose_and_reply(call, request, tag)
-
-    @property
-    def _is_old_level(self) -> bool:
-        return self._server.store.feature_level < schema.LEVEL_DELIVERY
 
     async def _check_and_complete(self, call: Call, request: pb.TaskSetSubscriptionRequest, tag: bytes) -> None:
         """Check the request, and fill in its keys and its start revision. Raises KvError."""
         subscription = request.subscription
         request.DiscardUnknownFields()
         normalize(subscription)
-        if not _is_ordered_subscriber_connecting(request):
-            await self._server.features.require(CONSUMER_GROUPS)
 
         has_start = bool(request.from_time or request.from_revision)
         has_foreign_wildcards = bool(foreign_syntax(subscription.pattern))  # those of another message broker
         # Any other request has no start to resolve and no doubtful pattern, and apply checks its permissions.
-        needs_current_state = has_start or has_foreign_wildcards or self._is_old_level
+        needs_current_state = has_start or has_foreign_wildcards
         if needs_current_state:
             await self._server.linearizable()
             # Check the permissions first, because the other errors reveal something about the keys.
@@ -114,34 +96,10 @@ class SubscriptionSetter:
         # A scan stops early if it meets many keys of a revoked lease. Those keys also show that the topic exists.
         return bool(scan.rows(1)) or not scan.done
 
-    async def _adapt_to_old_level(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
-        """Make the request and a cluster below LEVEL_DELIVERY fit each other.
-
-        For an ordered subscription, the cluster moves to the newest level, or the call fails if it cannot. For a
-        consumer group, the request is rewritten for the old level.
-        """
-        name = request.subscription.name
-        changes_unregistered = not request.keep and self._catalog.is_unregistered(name)
-        if request.subscription.is_ordered or changes_unregistered:
-            await self._catalog.require_permission_and_ordered_support(call, name)
-        else:
-            self._fill_in_omitted(request)
-
-    def _fill_in_omitted(self, request: pb.TaskSetSubscriptionRequest) -> None:
-        """Fill in the settings that the request omits. Below LEVEL_DELIVERY, apply overwrites all settings."""
-        subscription = updated(self._catalog.get(request.subscription.name), request.subscription)
-        if not subscription.key:
-            raise NO_KEYS.fresh()
-        clear_cluster_fields(subscription)
-        request.subscription.CopyFrom(subscription)
-        request.request_id = 0  # it makes a seek idempotent, which the old levels do not support
-
     async def _propose_and_reply(self, call: Call, request: pb.TaskSetSubscriptionRequest, tag: bytes) -> None:
         server = self._server
         name = request.subscription.name
         command = TaskCommand(set_subscription=request)
-        # At old feature levels, apply skips some checks, so they are made here.
-        check_for_old_levels(server.store, server.tasks.ledger, command, server.auth.identify(call))
         existing = self._catalog.get(name)
         warning = warning_for(server.store, request, existing)
         checks_start = not warning and starts_in_history(server.store, request, existing)
@@ -169,7 +127,3 @@ class SubscriptionSetter:
             return b""
         paused = Subscription(queue=pb.TaskQueue(paused=True))
         return pb.TaskSetSubscriptionResponse(subscription=paused).SerializeToString()
-
-
-def _is_ordered_subscriber_connecting(request: pb.TaskSetSubscriptionRequest) -> bool:
-    return request.subscription.is_ordered and request.keep

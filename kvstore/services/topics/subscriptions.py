@@ -1,8 +1,7 @@
 """Creates, changes, deletes and lists subscriptions, of which there are two kinds.
 
 A *consumer group* gets its messages through a task queue. An *ordered* subscriber reads the history itself, and stores
-its offset in a key. An ordered subscription is *unregistered* if it has that key but no stored definition. That is the
-case with older clients, and in a cluster below the feature level LEVEL_DELIVERY.
+its offset in a key. An ordered subscription is *unregistered* if it has that key but no stored definition.
 """
 
 from functools import partial
@@ -21,7 +20,6 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
-from kvstore.server.members.features import CONSUMER_GROUPS
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.server.space.subscription_checks import confirm_gap
@@ -69,30 +67,24 @@ class SubscriptionService:
 
     async def _delete(self, call: Call, request: pb.TaskDeleteSubscriptionRequest) -> None:
         check_size("the name of a subscription", request.name, NAME_BYTES_MAX)
-        await self._server.features.require(CONSUMER_GROUPS)
-        if self._catalog.is_unregistered(request.name):
-            # Only from LEVEL_DELIVERY on can apply delete an ordered subscription, so the level may have to rise.
-            await self._catalog.require_permission_and_ordered_support(call, request.name)
-
-        # From LEVEL_DELIVERY on, the command itself removes all messages but the dead letters (the failed ones). Any
-        # other message that exists afterwards may belong to a new subscription with the same name, and must stay.
-        leaves_only_dead_letters = self._server.store.feature_level >= schema.LEVEL_DELIVERY
         tag = idempotency_tag_of(call, b"delete_subscription", call.request)
         result = await self._catalog.propose(call, TaskCommand(delete_subscription=request), tag)
         last_id = int(result.body) if result.body else None
-        await self._cancel_messages(call, request.name, last_id, only_dead_letters=leaves_only_dead_letters)
+        await self._cancel_dead_letters(call, request.name, last_id)
         await self._catalog.wait_for_old_messages_removed(request.name)
         call.reply(self._server.header(result.revision))
 
-    async def _cancel_messages(self, call: Call, name: str, last_id: int | None, *, only_dead_letters: bool) -> None:
-        """Cancel the messages of a deleted subscription. One with an id above `last_id` was created afterwards."""
+    async def _cancel_dead_letters(self, call: Call, name: str, last_id: int | None) -> None:
+        """Cancel the dead letters of a deleted subscription, whose other messages the command itself has removed.
+
+        One with an id above `last_id` belongs to a new subscription with the same name, and must stay.
+        """
         store = self._server.store
         queue = SUBSCRIPTION_QUEUE + name
-        state = pb.FAILED if only_dead_letters else pb.UNKNOWN  # UNKNOWN lists the tasks in any state
         budget = store.budget()
         for prefix in message_prefixes(name):
             after = ""
-            while page := list_tasks(store, after, PAGE, prefix, state):
+            while page := list_tasks(store, after, PAGE, prefix, pb.FAILED):
                 ids = [status.task.id for status in page if status.task.queue == queue]
                 if last_id is not None:
                     ids = [id_ for id_ in ids if _subscription_id(id_, prefix) <= last_id]

@@ -15,7 +15,6 @@ from kvstore.common.task_rules import (
     BACKOFF_MS,
     RETRIES,
 )
-from kvstore.mvcc import schema
 from kvstore.mvcc.history.records import snapshot_warning
 from kvstore.mvcc.history.start import start_warning
 from kvstore.mvcc.store import MvccStore
@@ -37,11 +36,7 @@ def warning_for(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existi
 
     if existing is None:
         return _start_time_warning(store, request)
-    return (
-        _changed_keys_warning(request, existing, subscription)
-        or _start_time_warning(store, request)
-        or _old_level_seek_warning(store, request, subscription.name)
-    )
+    return _changed_keys_warning(request, existing, subscription) or _start_time_warning(store, request)
 
 
 def starts_in_history(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existing: Subscription | None) -> bool:
@@ -70,12 +65,6 @@ def _changed_keys_warning(request: pb.TaskSetSubscriptionRequest, existing: Subs
     keeps_offset = not has_start(request) and not existing.is_ordered
     if keeps_offset and keys_of(changed) != keys_of(existing):
         return f"{changed.name} reads its new topic or keys only from where it has read to; seek to choose the point"
-    return ""
-
-
-def _old_level_seek_warning(store: MvccStore, request: pb.TaskSetSubscriptionRequest, name: str) -> str:
-    if has_start(request) and store.feature_level < schema.LEVEL_DELIVERY:
-        return f"below feature level 2, the messages that {name} has queued stay, and may arrive twice"
     return ""
 
 

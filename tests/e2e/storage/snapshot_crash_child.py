@@ -112,7 +112,7 @@ async def close(member: OpenMember, snapshots: Snapshots | None = None) -> None:
 
 
 def snapshots_of(member: OpenMember) -> Snapshots:
-    return Snapshots(member.store, member.folders, member.identity.cluster_id)
+    return Snapshots(member.store, member.folders, member.identity.cluster_id, member.identity.member_id)
 
 
 async def take(folder: Path) -> None:
@@ -130,7 +130,7 @@ async def receive(folder: Path) -> None:
     snapshots = snapshots_of(member)
     index, term = json.loads((folder / META).read_text())
     reader = FolderReader(folder / SNAPSHOT, SnapshotMeta(index, term, Configuration(()), b""))
-    reader.list_files()
+    reader.list_files(member_id=1)
     configuration, context = configuration_of(member.store)
     meta = SnapshotMeta(index, term, configuration, context)
     writer = snapshots.incoming()

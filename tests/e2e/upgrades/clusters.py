@@ -9,7 +9,6 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.client.errors import UpgradeRequired
-from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.maintenance.task_hashes import hash_tasks
@@ -29,6 +28,7 @@ FORMATS = {
     14: "786f80fd",
     15: "446ef5fa",
     16: "da65bb20",
+    17: "74362065",
 }
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
@@ -65,8 +65,7 @@ def newest_tasks(client: SyncClient) -> object:
 def check_all_alike(cluster: Cluster) -> int:
     """Write through each member, stop them and compare their states. Return their store format."""
     with SyncClient(cluster.endpoints, timeout=60) as client:
-        if client.feature_level() >= schema.LEVEL_TASK_INDEX:  # stopped_state checks the complete index
-            wait_for(partial(newest_tasks, client), "the index of tasks")
+        wait_for(partial(newest_tasks, client), "the index of tasks")  # stopped_state checks the complete index
     for member in cluster.members:
         with SyncClient(member.client_url, timeout=60) as client:
             client.put("through", member.name)
@@ -99,6 +98,13 @@ def stop_at_one_index(cluster: Cluster) -> tuple[int, int, int] | None:
         return states.pop()
     cluster.start()
     return None
+
+
+def kill_all_and_upgrade(cluster: Cluster) -> None:
+    for member in cluster.members:
+        member.kill()
+        member.wrapper = MEMORY
+    cluster.start()
 
 
 def upgrade(member: Member) -> None:

@@ -1,27 +1,31 @@
-"""Tests that this build starts on data directories whose log has an entry that crashes an earlier build."""
+"""Tests that this build opens the directories of killed clusters of earlier builds, and of those that have crashed."""
 
 import asyncio
-from contextlib import aclosing, suppress
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import aclosing, contextmanager, suppress
 from datetime import timedelta
+from unittest.mock import patch
 
 import grpc
 import pytest
 
 from kvstore.client import Client, SyncClient, txn
-from kvstore.client.errors import QuotaExceeded, RateLimited, UpgradeRequired
+from kvstore.client.errors import RateLimited
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.tasks import App, Worker
+from kvstore.tasks import App
 from kvstore.tasks import workflows as wf
 from tests.e2e.upgrades.clusters import (
     FORMATS,
-    MEMORY,
     check_all_alike,
+    kill_all_and_upgrade,
     old_cluster,
-    upgrade,
 )
 from tests.kvstore.tasks.workers import working
 from tests.support.cluster import Cluster, Member
@@ -72,10 +76,7 @@ def test_log_entry_that_stopped_an_earlier_build_is_applied(make_cluster, size, 
                 leader.wait_exit(5)
                 break
         assert leader.wait_exit() != 0
-        for member in cluster.members:
-            member.kill()
-            member.wrapper = MEMORY
-        cluster.start()
+        kill_all_and_upgrade(cluster)
         for member in cluster.members:
             with SyncClient(member.client_url, timeout=60) as client:
                 assert [one.id for one in client.tasks.find()[0]] == tasks
@@ -84,35 +85,24 @@ def test_log_entry_that_stopped_an_earlier_build_is_applied(make_cluster, size, 
         check_all_alike(cluster)
 
 
-async def use_tasks(member: Member, name: str) -> None:
-    """Submit one task ID to two queues, which the feature levels treat differently, and complete one task."""
-    async with Client(member.client_url, timeout=60, user="root", password="root") as client:
-        for queue in "ab":
-            await client.tasks.submit([Task(id=name, queue=queue)])
-        async with client.session(60) as session:
-            responses = aiter(client.tasks.work(session.lease, ["a"], 1))
-            attempt = await anext(one async for response in responses for one in response.attempts)
-            await client.tasks.complete(attempt.task.id, attempt.token)
-            await responses.aclose()
+@contextmanager
+def old_client(cluster: Cluster) -> Iterator[SyncClient]:
+    """A client that fills an old cluster, although it should refuse that cluster's feature level."""
+    with patch.object(levels, "FLOOR", 0), SyncClient(cluster.endpoints, timeout=60, retry_writes=False) as client:
+        yield client
 
 
-def test_tasks_keep_working_during_a_rolling_upgrade_from_the_last_release(make_cluster) -> None:
+def test_users_and_tasks_of_the_last_build_of_0_1_are_kept(make_cluster) -> None:
     with old_cluster(make_cluster, RELEASED) as cluster:
-        with SyncClient(cluster.endpoints, timeout=60) as client:
+        with old_client(cluster) as client:
             client.set_history_retention(prefixes={"locks/": timedelta(hours=1)})
+            client.tasks.submit([Task(id="old", queue="a")])
             client.auth.user_add("root", "root")
             client.auth.user_grant_role("root", "root")
             client.auth.enable()
-        for member in cluster.members:
-            for asked in cluster.members:
-                asyncio.run(use_tasks(asked, f"{member.name} {asked.name}"))
-            assert "raised the feature level" not in "".join([one.log() for one in cluster.members])
-            upgrade(member)
+        kill_all_and_upgrade(cluster)
         with SyncClient(cluster.endpoints, timeout=60, user="root", password="root") as client:
-            client.raise_feature_level()
-            asyncio.run(use_tasks(cluster.members[0], "new"))
-            assert len(client.tasks.find("a", "done")[0]) == 10
-            assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
+            assert client.tasks.get("old").state == "waiting"
             client.auth.disable()
         assert check_all_alike(cluster) == schema.FORMATS[-1]
 
@@ -132,39 +122,29 @@ async def run_a_workflow(endpoints: list[str]) -> None:
 
 @pytest.mark.parametrize(
     "store_format",
-    [7, pytest.param(8, marks=pytest.mark.long), 9, 10, 12, pytest.param(13, marks=pytest.mark.long), 14],
+    [number if number in (7, 10, 12) else pytest.param(number, marks=pytest.mark.long) for number in FORMATS],
 )
 def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster, store_format):
-    with (
-        old_cluster(make_cluster, FORMATS[store_format]) as cluster,
-        SyncClient(cluster.endpoints, timeout=60) as client,
-    ):
+    with old_cluster(make_cluster, FORMATS[store_format]) as cluster:
+        with old_client(cluster) as client:
+            client.tasks.submit([Task(id="old", queue="q")])
+            client.tasks.set_schedule("daily", Task(queue="q"), every=timedelta(days=1))
+            schedules = [(one.name, one.next_ms) for one in client.tasks.schedules()]
+            client.set_subscription("group", topic="t")
+            client.publish("t", "unread", key="k")
+        kill_all_and_upgrade(cluster)
 
-        def read_next(value: bytes) -> None:
-            with client.subscribe("ordered", topic="t") as changes, client.consume("group", topic="t") as messages:
-                change = next(iter(changes))
+        with SyncClient(cluster.endpoints, timeout=60) as client:
+            assert client.feature_level() == levels.FLOOR
+            with client.consume("group", topic="t") as messages:
                 message = next(iter(messages))
-                assert (change.event.kv.value, message.value) == (value, value)
-                assert changes.done(change)
+                assert message.value == b"unread"
                 assert messages.done(message)
-
-        client.tasks.submit([Task(id="old", queue="q")])
-        client.tasks.set_schedule("daily", Task(queue="q"), every=timedelta(days=1))
-        schedules = [(one.name, one.next_ms) for one in client.tasks.schedules()]
-        for number in range(5):
-            client.publish("t", str(number), key="k")
-        for number, member in enumerate(cluster.members):
-            read_next(b"%d" % number)
-            assert "raised the feature level" not in "".join([one.log() for one in cluster.members])
-            upgrade(member)
-        read_next(b"3")
-        assert client.feature_level() < client.raise_feature_level()
-        read_next(b"4")
-        assert client.tasks.get("old").state == "waiting"
-        assert [(one.name, one.next_ms) for one in client.tasks.schedules()] == schedules
-        asyncio.run(run_a_workflow(cluster.endpoints))
-        wait_for(lambda: client.tasks.queues("q")[0].stored_bytes or None, "the old task to be indexed")
-        assert [one.id for one in client.tasks.find("q", newest_first=True)[0]] == ["old"]
+            assert client.tasks.get("old").state == "waiting"
+            assert [(one.name, one.next_ms) for one in client.tasks.schedules()] == schedules
+            asyncio.run(run_a_workflow(cluster.endpoints))
+            wait_for(lambda: client.tasks.queues("q")[0].stored_bytes or None, "the old task to be indexed")
+            assert [one.id for one in client.tasks.find("q", newest_first=True)[0]] == ["old"]
         assert check_all_alike(cluster) == schema.FORMATS[-1]
 
 
@@ -183,80 +163,38 @@ async def overfill(endpoints) -> None:
         await client.lease_revoke(lease.id)
 
 
-def test_a_quota_of_format_13_keeps_its_rules_until_the_level_is_raised(make_cluster, monkeypatch):
+def test_an_overfull_quota_of_format_13_counts_its_finished_tasks_separately(make_cluster, monkeypatch):
     monkeypatch.setattr(RateLimited, "retry_after", 3600)  # the client raises it instead of waiting
-
-    with old_cluster(make_cluster, FORMATS[13]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
-        client.put("before", "the upgrade")
-        upgrade(cluster.members[0])
-        asyncio.run(overfill(cluster.endpoints))
-        for member in cluster.members[1:]:
-            upgrade(member)
-        with pytest.raises(QuotaExceeded):
-            client.tasks.submit([Task(queue="q")])
-        client.raise_feature_level()
-        wait_for(lambda: client.quotas().prefixes[0].finished_bytes or None, "the finished task to be counted")
-        assert client.quotas().prefixes[0].backlog_bytes < 2000
-        assert len(client.tasks.get("a").result) == 40_000
+    with old_cluster(make_cluster, FORMATS[13]) as cluster:
+        with patch.object(levels, "FLOOR", 0):
+            asyncio.run(overfill(cluster.endpoints))
+        kill_all_and_upgrade(cluster)
+        with SyncClient(cluster.endpoints, timeout=60) as client:
+            wait_for(lambda: client.quotas().prefixes[0].finished_bytes or None, "the finished task to be counted")
+            assert client.quotas().prefixes[0].backlog_bytes < 2000
+            assert len(client.tasks.get("a").result) == 40_000
         assert check_all_alike(cluster) == schema.FORMATS[-1]
 
 
-def test_a_cluster_of_format_14_agrees_on_its_limits_once_all_members_are_upgraded(make_cluster):
-    with old_cluster(make_cluster, FORMATS[14]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
-        for number in range(20):
-            client.publish("orders", bytes(50_000), key=str(number))
+def test_a_cluster_of_format_14_agrees_on_its_limits(make_cluster):
+    with old_cluster(make_cluster, FORMATS[14]) as cluster:
+        with old_client(cluster) as client:
+            for number in range(20):
+                client.publish("orders", bytes(50_000), key=str(number))
         cluster.members[0].arguments.append(f"--quota-backend-bytes={3 << 30}")
-        for member in cluster.members:
-            upgrade(member)
-        assert client.feature_level() == 8
-        client.set_topic_limits("ledger", keep_keys=True)
-        with SyncClient(cluster.members[1].client_url, timeout=60) as other:
-            wait_for(lambda: other.cluster_limits().quota_bytes == 3 << 30)
-        assert client.get("kvstore/topics/orders/", prefix=True, count_only=True).count == 20
+        kill_all_and_upgrade(cluster)
+        with SyncClient(cluster.members[1].client_url, timeout=60) as client:
+            wait_for(lambda: (limits := client.cluster_limits()) and limits.quota_bytes == 3 << 30)
+            assert client.get("kvstore/topics/orders/", prefix=True, count_only=True).count == 20
         assert check_all_alike(cluster) == schema.FORMATS[-1]
 
 
 def test_a_stream_of_format_15_is_continued_by_a_transaction(make_cluster):
-    with old_cluster(make_cluster, FORMATS[15]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
-        client.append("accounts/7", "old")
-        upgrade(cluster.members[0])
-        client.append("accounts/7", "mixed")
-        with pytest.raises(UpgradeRequired):
-            client.txn(then=[txn.append("accounts/7", "refused")])
-        for member in cluster.members[1:]:
-            upgrade(member)
-        assert client.feature_level() == 9
-        client.keep_history("accounts/")
-        client.txn(then=[txn.append("accounts/7", "new", expected=2)])
-        assert [event.value for event in client.read_stream("accounts/7")] == [b"old", b"mixed", b"new"]
-        assert check_all_alike(cluster) == schema.FORMATS[-1]
-
-
-async def run_with_worker_code(endpoints, id_: str, defaults: str | None) -> int:
-    """Return how often a function with `retries=0` runs for a task that was submitted without that option."""
-    runs = []
-    async with App(endpoints, timeout=60, defaults=defaults) as app:
-
-        @app.task(name="charge", queue=id_, retries=0)
-        def charge() -> None:
-            runs.append(id_)
-            raise TimeoutError
-
-        await Worker(app, until_empty=True).run()
-    return len(runs)
-
-
-def test_worker_with_declared_limits_raises_the_level_of_format_16_or_is_refused(make_cluster):
-    with old_cluster(make_cluster, FORMATS[16]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
-        client.tasks.submit([Task(id=id_, queue=id_, name="charge", backoff_ms=1) for id_ in ("none", "0.6", "0.7")])
-        upgrade(cluster.members[0])
-        for member in cluster.members[:2]:
-            with pytest.raises(UpgradeRequired, match=r"declared_limits: .* feature level 11"):
-                asyncio.run(run_with_worker_code(member.client_url, "0.7", defaults="0.7"))
-        for member in cluster.members[1:]:
-            upgrade(member)
-        assert asyncio.run(run_with_worker_code(cluster.endpoints, "none", defaults=None)) == 4
-        assert asyncio.run(run_with_worker_code(cluster.endpoints, "0.6", defaults="0.6")) == 4
-        assert client.feature_level() == 10
-        assert asyncio.run(run_with_worker_code(cluster.endpoints, "0.7", defaults="0.7")) == 1
-        assert check_all_alike(cluster) == schema.FORMATS[-1]
+    with old_cluster(make_cluster, FORMATS[15], size=1) as cluster:
+        append = f"import kvstore.client as c; c.SyncClient({cluster.endpoints}).append('accounts/7', 'old')"
+        subprocess.run([*cluster.members[0].wrapper, sys.executable, "-c", append], check=True)
+        kill_all_and_upgrade(cluster)
+        with SyncClient(cluster.endpoints, timeout=60) as client:
+            client.keep_history("accounts/")
+            client.txn(then=[txn.append("accounts/7", "new", expected=1)])
+            assert [event.value for event in client.read_stream("accounts/7")] == [b"old", b"new"]

@@ -1,4 +1,4 @@
-"""Tests that a rolling upgrade from version 0.2 loses nothing while 0.2 workers and consumers run and keys expire."""
+"""Tests that a rolling upgrade loses nothing while the previous release's workers and consumers run and keys expire."""
 
 import asyncio
 import subprocess
@@ -7,19 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client, errors, txn
+from kvstore.client import Client, txn
 from kvstore.mvcc import schema
-from kvstore.pb.tasks_pb2 import Task
 from tests.e2e.tasks.counting_app import count
 from tests.e2e.tasks.queues import is_drained
 from tests.e2e.upgrades.clusters import check_all_alike, old_cluster, upgrade
-from tests.kvstore.kvctl.processes import run
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import clean_environment
+from tests.support.releases import previous_commit
 from tests.support.seed import tries_all
 from tests.support.waiting import until
 
-RELEASED = "099fef2"  # version 0.2, which writes store format 9
 ROUNDS = 20 if tries_all() else 8  # rounds of the load before each member's upgrade, and after the last
 PAUSE_SECONDS = 0.01 if tries_all() else 0.05  # between two rounds
 PROGRAMS = (["kvstore", "worker", "counting_app:app", "--endpoints"], ["counting_reader"])
@@ -52,22 +50,12 @@ class Load:
         return (await self.client.get(prefix, prefix=True, count_only=True)).count
 
 
-async def check_mixed(member):
-    """Check that, in a mixed cluster, this member serves the features of 0.2 and rejects newer ones."""
-    async with Client(member.client_url, timeout=60, dial_timeout=60) as client:
-        await client.set_prefix_quota("long/", max_keys=10**6)
-        for new in (txn.put("long/0", "lost", keep_ttl=True), txn.submit(count.task(-1))):
-            with pytest.raises(errors.UpgradeRequired):
-                await client.txn(then=[new])
-
-
 async def upgrade_at_work(cluster, client):
     load = Load(client)
     async with asyncio.TaskGroup() as group:
         group.create_task(load.run())
         for member in cluster.members:
             await load.more()
-            await asyncio.gather(*map(check_mixed, cluster.members))
             await asyncio.to_thread(upgrade, member)
         await client.put("long/0", "edited", keep_ttl=True)
         await load.more()
@@ -87,8 +75,8 @@ async def upgrade_at_work(cluster, client):
 
 
 @pytest.mark.timeout(400)
-async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
-    with old_cluster(make_cluster, RELEASED) as cluster:
+async def test_an_upgrade_loses_no_task_message_or_ttl(make_cluster):
+    with old_cluster(make_cluster, previous_commit()) as cluster:
         async with Client(cluster.endpoints, timeout=60, dial_timeout=60) as client:
             await client.set_subscription("count", topic="t", retries=1000, backoff=0.1)
             programs = start_old_programs(",".join(cluster.endpoints))
@@ -106,22 +94,7 @@ async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
         assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMATS[-1]
 
 
-@pytest.mark.timeout(400)
-async def test_dismissing_all_dead_letters_fails_before_the_upgrade(make_cluster):
-    with old_cluster(make_cluster, RELEASED, size=1) as cluster:
-        async with Client(cluster.endpoints, timeout=60, dial_timeout=60) as client:
-            await client.tasks.submit([Task(id="late", queue="q", name="f", start_timeout_ms=1)])
-
-            async def has_failed():
-                return (await client.tasks.get("late")).state == "failed"
-
-            await until(has_failed)
-        outcome = run("kvctl", f"--endpoints={cluster.endpoints[0]}", "task", "dismiss", "--queue=q", "--all")
-        assert outcome.code, outcome.out
-        assert "feature level 4" in outcome.error
-
-
 def start_old_programs(endpoints):
-    build = build_of(commit_of(RELEASED))
+    build = build_of(commit_of(previous_commit()))
     environment = clean_environment() | {"PYTHONPATH": str(Path(__file__).parents[1] / "tasks")}
     return [subprocess.Popen([sys.executable, "-m", *one, endpoints], cwd=build, env=environment) for one in PROGRAMS]

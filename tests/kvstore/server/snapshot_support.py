@@ -31,7 +31,7 @@ class Side:
         self.store = self.state.store
         self.cluster = ClusterTable(self.store)
         self.cluster.bootstrap(MEMBERS)
-        self.snapshots = Snapshots(self.store, self.folders, self.cluster.cluster_id)
+        self.snapshots = Snapshots(self.store, self.folders, self.cluster.cluster_id, member_id=hash(path))
 
     async def fill(self, keys: Iterable[int], size: int = 10) -> None:
         for key in keys:

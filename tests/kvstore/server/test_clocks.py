@@ -18,7 +18,7 @@ from kvstore.mvcc.history.time_corrections import date_of, read_offset
 from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
 from kvstore.server.members import wall_clocks
-from kvstore.server.members.leader_calls import ADVANCE_TIME, CLOCK
+from kvstore.server.members.leader_calls import CLOCK
 from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
 from kvstore.state.tasks.rows import TaskRows
@@ -204,16 +204,6 @@ async def test_idle_followers_learn_that_the_time_was_set_forward(tmp_path: Path
         async with Client(follower.url, timeout=30) as client:
             await client.correct_time()
         await until(lambda: all(member.server.log_time() > time.time_ns() + 7 * HOUR for member in live.running))
-
-
-async def test_correction_says_what_to_do_if_the_leader_cannot_set_the_time_forward(tmp_path: Path) -> None:
-    async with Live(tmp_path, 3) as live:
-        follower = await wake_after_a_night(live)
-        for member in live.running:
-            del member.server.leader_calls.methods[ADVANCE_TIME]  # as in release 0.4
-        async with Client(follower.url, timeout=30) as client:
-            with pytest.raises(ClientError, match="move-leader"):
-                await client.correct_time()
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -118,7 +118,7 @@ async def test_erasure_waits_for_disk_space_open_reads_and_frozen_copies(
             with pytest.raises(errors.ClientError, match=r"not enough disk space to erase history.*on member m1"):
                 await client.erase_history("s/", prefix=True)
             # Simulates a disk that fills up after the check
-            patch.setattr(erasure.Eraser, "check_possible", lambda *_: asyncio.sleep(0))
+            patch.setattr(erasure.Eraser, "check_room", lambda *_: asyncio.sleep(0))
             await client.erase_history("s/", prefix=True)
             await until(lambda: reports("not enough disk space"))
             assert rows_with(server.store.engine, SECRET) == []

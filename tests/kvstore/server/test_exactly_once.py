@@ -9,8 +9,7 @@ import grpc.aio
 import pytest
 
 from kvstore import errors
-from kvstore.common.idempotency import BAD_KEY, KEY_REUSED, RETENTION_MS
-from kvstore.errors import Code
+from kvstore.common.idempotency import BAD_KEY, KEY_REUSED
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.mvcc import schema
@@ -23,7 +22,7 @@ from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_fr
 from tests.kvstore.gateway.json_client import post
 from tests.kvstore.server.caller import Caller
 from tests.kvstore.server.erasing_support import files_with
-from tests.kvstore.server.feature_support import connected, levels, report_without, start
+from tests.kvstore.server.feature_support import start
 from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
@@ -50,7 +49,6 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
 @pytest.fixture(params=["native", "grpcio"])
 async def member(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[RunningMember]:
     async with RunningMember(tmp_path / "state", request.param) as running:
-        await running.server.features.require_level("this test")
         yield running
 
 
@@ -172,28 +170,6 @@ async def test_idempotency_key_survives_leader_changes_restarts_snapshots_and_re
         await check(added)
     finally:
         await restored.__aexit__()
-
-
-async def test_idempotency_keys_need_the_feature_level_and_the_features_call_does_not_raise_it(tmp_path: Path) -> None:
-    live = Live(tmp_path, 2)
-    first, second = live.create()
-    try:
-        for member in (first, second):
-            report_without(member, "feature_level")
-        await start(first, second)
-        error = await refused(caller(first)("KV/Put", PUT, "k"))
-        assert (error.code, "idempotency keys" in error.message) == (Code.FAILED_PRECONDITION, True)
-        await second.stop()
-        second.prepare = lambda _: None
-        await start(second)
-        await connected(first, second)
-        assert ((await features(first)).retention_ms, levels(live)) == (0, {0})
-        assert [(await caller(first)("KV/Put", PUT, "k")).header.revision for _ in range(2)] == [2, 2]
-        told = await features(first)
-        assert (told.level, told.retention_ms) == (schema.LEVEL_NEWEST, RETENTION_MS)
-        assert abs(told.log_time_ms - first.server.store.last_entry_time // 1_000_000) < RETENTION_MS
-    finally:
-        await live.__aexit__()
 
 
 async def test_stored_responses_cannot_exhaust_the_quota_and_a_full_store_still_serves_repeats(tmp_path: Path) -> None:

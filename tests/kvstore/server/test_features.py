@@ -1,4 +1,4 @@
-"""A new cluster sets its feature level in its first entry. An older cluster raises the level only when needed."""
+"""A new cluster sets its feature level in its first entry. An upgraded one keeps its level until asked to raise it."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -12,25 +12,25 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import Unavailable, UpgradeRequired
-from kvstore.errors import KvError
+from kvstore.errors import TIMEOUT, KvError
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.peer_pb2 import MemberView, SetVotersRequest
-from kvstore.pb.peer_pb2_grpc import PeersStub
+from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
 from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.server.data.restore import restore
 from kvstore.server.members import auto_join
-from kvstore.server.members.features import FeatureGate
+from kvstore.server.members.levels.gate import FeatureGate
 from kvstore.server.server import KvServer
 from tests.kvstore.server import startup_support
 from tests.kvstore.server.feature_support import create_as_older_release, levels, report_without, start
-from tests.kvstore.server.live import Live, LiveMember, refused
+from tests.kvstore.server.live import Live, LiveMember
 from tests.kvstore.server.startup_support import configs, joining, peer_url, why_not
 from tests.support.waiting import growing_timeouts, until
 
 file = startup_support.file  # a fixture
 
+PREVIOUS_LEVEL = schema.LEVEL_NEWEST - 1
 OLDER_SCHEMA = SimpleNamespace(LEVEL_NEWEST=0)
 
 
@@ -41,6 +41,12 @@ async def live(tmp_path: Path) -> AsyncIterator[Live]:
     cluster.create()
     yield cluster
     await cluster.__aexit__()
+
+
+@pytest.fixture
+def lower_floor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let members serve below the newest level, as they do after an upgrade from the previous release."""
+    monkeypatch.setattr("kvstore.common.levels.FLOOR", PREVIOUS_LEVEL)
 
 
 async def submit(member: LiveMember) -> None:
@@ -65,15 +71,6 @@ async def test_each_feature_can_be_first_used_while_a_member_is_down(live: Live)
     async with Client(member.url) as client:
         await client.set_subscription("mail", topic="orders")
         await client.set_history_budget(prefixes={"locks/": timedelta(hours=1)})
-
-
-async def test_task_submitted_before_the_first_entry_waits_for_the_feature_level(live: Live) -> None:
-    first, second, _ = live.members.values()
-    await first.start()
-    submitted = asyncio.create_task(submit(first))
-    await until(lambda: first.server.features._background._running, "the request at the gate")
-    await second.start()
-    await submitted
 
 
 async def test_single_member_has_the_newest_feature_level_at_revision_1(tmp_path: Path) -> None:
@@ -108,46 +105,29 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
             await member.stop()
             member.prepare = lambda _: None
         else:
-            member.server._batcher.poll_level_request = member.server.features.first_level.poll_request
+            member.server._batcher.poll_level_request = member.server._first_level.poll_request
     if all_restart:
         await start(*others)
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
 
 
-@pytest.mark.parametrize("level", [0, 6])
-async def test_cluster_bootstrapped_with_an_older_member_stays_at_its_feature_level(live: Live, level: int) -> None:
+@pytest.mark.usefixtures("lower_floor")
+async def test_cluster_bootstrapped_with_an_older_member_stays_at_its_feature_level(live: Live) -> None:
     first, second, _ = live.members.values()
     for member in (first, second):  # so that the leader sees an older peer, whichever member leads
-        report_without(member, "feature_level", feature_level=level)
+        report_without(member, "feature_level", feature_level=PREVIOUS_LEVEL)
     await start(first, second)
-    assert levels(live) == {level}
+    assert levels(live) == {PREVIOUS_LEVEL}
     for member in (first, second):  # upgrading the members does not raise the level
         await member.stop()
         member.prepare = lambda _: None
     await start(*live.members.values())
     await first.kv.Put(pb.PutRequest(key=b"key"))
-    assert levels(live) == {level}
-
-
-async def test_only_a_task_that_needs_it_raises_the_feature_level_of_an_upgraded_cluster(live: Live) -> None:
-    await create_as_older_release(live)
-    await start(*live.members.values())
-    leader = await live.leader()
-    down = await live.follower()
-    await leader.kv.Put(pb.PutRequest(key=b"key"))
-    assert levels(live) == {0}
-    await down.stop()
-    error = await refused(submit(leader))
-    assert f"cannot use tasks yet: member {down.config.name} is unreachable" in error.message
-    await start(down)
-    async with Client(leader.url, timeout=30) as client:
-        await client.tasks.submit([Task()])
-        assert await client.feature_level() == 0
-        await client.tasks.submit([Task(is_workflow=True)])
-    await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
+    assert levels(live) == {PREVIOUS_LEVEL}
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("lower_floor")
 async def test_raising_the_level_waits_for_a_member_that_is_starting(live: Live) -> None:
     await create_as_older_release(live)
     await start(*live.members.values())
@@ -158,12 +138,13 @@ async def test_raising_the_level_waits_for_a_member_that_is_starting(live: Live)
         for timeout in growing_timeouts(0.5):
             with pytest.raises(Unavailable) as raised:
                 await client.raise_feature_level(timeout=timeout)
-            if f"member {down.config.name} is unreachable" in str(raised.value):  # the response has come in time
+            if f"member {down.config.name} does not respond" in str(raised.value):  # the response has come in time
                 break
         level, _ = await asyncio.gather(client.raise_feature_level(), start(down))
     assert level == schema.LEVEL_NEWEST
 
 
+@pytest.mark.usefixtures("lower_floor")
 async def test_one_member_with_the_setting_holds_the_feature_level(live: Live) -> None:
     await create_as_older_release(live)
     first, second, holder = live.members.values()
@@ -172,15 +153,10 @@ async def test_one_member_with_the_setting_holds_the_feature_level(live: Live) -
     for member in (first, holder):
         async with Client(member.url, timeout=30) as client:
             await client.tasks.submit([Task()])
-            for call in (
-                client.raise_feature_level,
-                partial(client.increment, "n"),
-                partial(client.check_feature_level, 7),
-            ):
+            for call in (client.raise_feature_level, partial(client.check_feature_level, schema.LEVEL_NEWEST)):
                 with pytest.raises(UpgradeRequired, match=f"member {holder.config.name} holds the feature level"):
                     await call()
-    assert levels(live) == {0}
-    assert holder.server.peers.view().feature_level == 0, "an older member must not raise the level either"
+    assert levels(live) == {PREVIOUS_LEVEL}
 
 
 async def test_a_new_cluster_has_the_newest_feature_level_despite_the_hold(live: Live) -> None:
@@ -188,24 +164,6 @@ async def test_a_new_cluster_has_the_newest_feature_level_despite_the_hold(live:
         member.config = replace(member.config, hold_feature_level=True)
     await start(*live.members.values())
     assert levels(live) == {schema.LEVEL_NEWEST}
-
-
-async def test_tasks_work_at_feature_level_0_if_the_older_members_support_them(live: Live) -> None:
-    for member in live.members.values():
-        report_without(member, "feature_level")
-    await start(*live.members.values())
-    await submit(await live.follower())
-    assert levels(live) == {0}
-
-
-async def test_set_voters_is_refused_if_a_reachable_member_runs_an_older_release(live: Live) -> None:
-    await create_as_older_release(live)
-    for member in live.members.values():
-        report_without(member, "feature_level", "learner_forwards")
-    await start(*live.members.values())
-    error = await refused(PeersStub((await live.leader())._channel).SetVoters(SetVotersRequest(voters=1)))
-    assert "a target number of voters yet: member m" in error.message
-    assert "runs an older release" in error.message
 
 
 async def test_restored_cluster_starts_at_the_newest_feature_level(live: Live, file: Path) -> None:
@@ -242,7 +200,9 @@ async def test_feature_level_is_not_raised_if_a_member_starts_during_the_version
         table[3] = SimpleNamespace(id=3, name="")
     proposed = []
 
-    async def ask(*_):
+    async def ask(member, *_):
+        if member == 3:
+            raise TIMEOUT.fresh()
         table[3] = SimpleNamespace(id=3, name="m3")
         return MemberView(feature_level=schema.LEVEL_NEWEST).SerializeToString()
 
@@ -252,12 +212,13 @@ async def test_feature_level_is_not_raised_if_a_member_starts_during_the_version
     replica = SimpleNamespace(
         member_id=1,
         store=SimpleNamespace(feature_level=0),
-        config=SimpleNamespace(request_timeout=5, hold_feature_level=False),
+        config=SimpleNamespace(request_timeout=5),
         propose_one=propose_one,
     )
     published = asyncio.Event()
     published.set()
-    gate = FeatureGate(replica, SimpleNamespace(ask=ask), SimpleNamespace(table=table.values, name_of=str), published)
-    with pytest.raises(KvError, match="member 3 has not started yet"):
-        await gate.require_level("a feature")
+    peers = SimpleNamespace(table=table.values, name_of=str, view=lambda: MemberView(feature_level=schema.LEVEL_NEWEST))
+    gate = FeatureGate(replica, SimpleNamespace(ask=ask), peers, SimpleNamespace(problem=""), published)
+    with pytest.raises(KvError, match="member 3 does not respond"):
+        await gate.require_level("a feature", schema.LEVEL_NEWEST, user="")
     assert not proposed

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client import SyncClient
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster, Member
 
@@ -48,19 +47,3 @@ def test_older_member_that_starts_late_exits_and_requests_an_upgrade(cluster: Cl
     assert "upgrade this member" in late.log()
     late.wrapper = []
     start(late)
-
-
-def test_a_cluster_that_is_bootstrapped_with_an_older_release_can_be_rolled_back(
-    cluster: Cluster, older: list[str]
-) -> None:
-    old, *new = cluster.members
-    old.wrapper = older
-    old.start()
-    start(new[0])
-    start(new[1])
-    for member in new:
-        assert member.stop() == 0
-        member.wrapper = older
-        start(member)
-    with SyncClient(cluster.endpoints, timeout=60) as client:
-        client.put("key", "value")

@@ -4,7 +4,6 @@ import errno
 import os
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, final
@@ -13,14 +12,13 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
+from kvstore.pb.peer_pb2 import OpenStateRequest, ReadStateRequest
 from kvstore.server.data import sharing, snapshot_reader, snapshot_writer
 from kvstore.server.data.fetching import begin_in_folder, fetch
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE
 from kvstore.server.members.traffic import PeerTraffic
 from raft.snapshot import ReceivedSnapshot, SnapshotFailed
-from raft.transport.snapshot_codec import decode_header, decode_piece
 from tests.kvstore.server.snapshot_support import Side, put
 from tests.kvstore.state.support import state_hash
 
@@ -76,7 +74,7 @@ class Members:
 @pytest.fixture
 async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Members]:
     monkeypatch.setattr("kvstore.server.data.transfer.RETRY_SECONDS", 0)
-    monkeypatch.setattr(sharing, "LARGE_PIECE_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(sharing, "PIECE_BYTES", PIECE_BYTES)
     members = Members(tmp_path)
     for member in (FIRST, SECOND):  # their files have the same names and sizes
         for number in range(3):
@@ -134,7 +132,7 @@ async def test_killed_receiver_keeps_its_complete_files_for_a_newer_snapshot(mem
 
     await members.sides[FIRST].fill(range(3))
     new.folders.remove_orphans()
-    new.snapshots = Snapshots(new.store, new.folders, new.cluster.cluster_id)
+    new.snapshots = Snapshots(new.store, new.folders, new.cluster.cluster_id, member_id=2)
     members.fault = bytes
     members.requests.clear()
     await members.copy(FIRST)
@@ -180,26 +178,9 @@ async def test_next_source_replaces_one_with_a_corrupt_file(members: Members, mo
     assert members.has_state_of(SECOND)
 
 
-async def test_large_files_are_hashed_once_for_a_receiver_that_retries(members: Members, monkeypatch) -> None:
-    await members.ask(FIRST, OPEN_STATE, b"")
-    checksum = Mock(wraps=snapshot_reader._checksum)
-    monkeypatch.setattr(snapshot_reader, "_checksum", checksum)
-    await members.ask(FIRST, OPEN_STATE, b"")
-    assert {call.args[0].suffix for call in checksum.call_args_list}.isdisjoint({".sst", ".blob"})
-
-
 async def test_piece_of_another_frozen_copy_with_the_same_number_is_refused(members: Members) -> None:
     """A restarted source numbers its frozen copies from 1 again."""
     await members.copy(FIRST)
     await members.ask(SECOND, OPEN_STATE, OpenStateRequest(accepts_tags=True).SerializeToString())
     with pytest.raises(KvError, match="snapshot file does not exist"):
         await members.ask(SECOND, READ_STATE, members.requests[0].SerializeToString())
-
-
-async def test_receiver_of_an_earlier_release_gets_the_hash_of_every_file(members: Members) -> None:
-    frozen_copy = OpenStateResponse.FromString(await members.ask(FIRST, OPEN_STATE, b""))
-    for position, file in enumerate(decode_header(frozen_copy.header, FIRST).files):
-        if file.size:
-            request = ReadStateRequest(number=frozen_copy.number, file=position).SerializeToString()
-            response = ReadStateResponse.FromString(await members.ask(FIRST, READ_STATE, request))
-            assert sha256(decode_piece(response.piece).data).hexdigest() == file.sha256

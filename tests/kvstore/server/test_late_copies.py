@@ -74,7 +74,6 @@ class Member:
 @pytest.fixture
 async def member(tmp_path: Path) -> AsyncIterator[Member]:
     async with Live(tmp_path, 1, auto_compaction_at_quota=False) as live:
-        await live.running[0].server.features.require_level("this test")
         yield Member(live)
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvstore import errors
+from kvstore.common import levels
 from kvstore.member.opening import open_server
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
@@ -34,6 +35,7 @@ async def test_snapshot_times_out_the_requests_it_covers_and_reloads_the_members
     config = ServerConfig(name="a", data_dir=tmp_path / "data", initial_cluster=CLUSTER, initial_cluster_given=True)
     server, member = await open_server(config, "native", asyncio.Event(), lambda error: pytest.fail(repr(error)))
     identity = member.identity
+    member.store.feature_level = levels.FLOOR  # so that the proposals are queued
     answers: dict[int, Result] = {}
     for number in (1, 2, 3):
         raw = PutRequest(key=b"k").SerializeToString()

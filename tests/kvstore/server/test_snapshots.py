@@ -110,7 +110,7 @@ async def test_snapshot_taken_during_a_big_delete_shows_the_state_before_the_del
         SnapshotMeta(leader.store.applied_index, leader.store.applied_term, Configuration(()), b""),
     )
     leader.store.engine.freeze(leader.path / "snapshot-1")
-    reader.list_files()
+    reader.list_files(member_id=1)
     assert (reader.index, deleting.done()) == (index, False)
     meta = meta_of(reader, leader)
     writer = follower.snapshots.incoming()
@@ -152,7 +152,7 @@ async def test_immutable_files_are_tagged_without_being_read(leader: Side, monke
     monkeypatch.setattr(snapshot_reader, "_checksum", lambda path: read.append(path.suffix) or checksum(path))
     tags = []
     for member in (5, 5, 6):
-        reader = await leader.snapshots.take(tagged_by=member)
+        reader = await Snapshots(leader.store, leader.folders, leader.cluster.cluster_id, member).take()
         tags.append([file.sha256 for file in reader.files if file.name.endswith(".sst")])
         reader.close()
     assert ".sst" not in read
@@ -205,7 +205,7 @@ async def test_newer_snapshot_reuses_received_files_even_after_a_restart(leader:
     await leader.fill(range(20, 30))
     second = await leader.snapshots.take()
     follower.folders.remove_orphans()
-    again = Snapshots(follower.store, follower.folders, follower.cluster.cluster_id)
+    again = Snapshots(follower.store, follower.folders, follower.cluster.cluster_id, member_id=2)
     here = again.incoming().begin(meta_of(second, leader), second.files)
     assert {name: size for name, size in here.items() if size} == {large.name: large.size}
     assert follower.names() == ["CURRENT", "state-0", "state-30.part"]
@@ -225,7 +225,7 @@ async def test_file_with_a_corrupt_byte_is_transferred_again(leader: Side, follo
     writer.begin(meta, reader.files)
     for file in reader.files:
         data = bytearray(reader.read(file.name, 0, file.size))
-        if file.name.endswith(".sst"):
+        if file.name.startswith("MANIFEST"):
             data[at] ^= 1
             with pytest.raises(SnapshotFailed, match="failed its checksum"):
                 writer.write(file.name, 0, bytes(data))
@@ -233,7 +233,7 @@ async def test_file_with_a_corrupt_byte_is_transferred_again(leader: Side, follo
             writer.write(file.name, 0, bytes(data))
     here = writer.begin(meta, reader.files)
     assert {file.name for file in reader.files if here[file.name] < file.size} == {
-        file.name for file in reader.files if file.name.endswith(".sst")
+        file.name for file in reader.files if file.name.startswith("MANIFEST")
     }
     await copy(reader, follower.snapshots.incoming(), meta)
     reader.close()

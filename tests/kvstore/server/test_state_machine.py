@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.member.app import explain
+from kvstore.member.exits import explain
 from kvstore.server.state_machine import RECOVERY_PAGE, Housekeeper, Machine
 from kvstore.state.command import CommandError
 from raft.types import Entry

@@ -25,7 +25,6 @@ async def member(tmp_path, monkeypatch):
     monkeypatch.setattr(deletes, "BIG_DELETE", 3)
     monkeypatch.setattr(LeaseSweeper, "pending", False)
     async with RunningMember(tmp_path) as member, Client(member.url) as client:
-        await member.server.features.require_level("this test")
         async with client.session(600) as session:
             revoked = [offset_key("old"), *(PREFIX + b"%d" % number for number in range(300))]
             await asyncio.gather(*(client.put(key, "2 0", lease=session.lease) for key in revoked))

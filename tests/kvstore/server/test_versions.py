@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.data.directory import BootstrapError, open_member
@@ -75,40 +74,30 @@ async def test_downgrade_completes_when_all_members_run_the_target_version(
         await until(lambda: all_at(live, (3, 6)), "the end of the downgrade")
 
 
-async def test_cluster_version_stays_old_after_an_upgrade_until_the_feature_level_is_raised(
+async def test_cluster_version_rises_once_all_members_are_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers, "ETCD_VERSION", "3.6.0")
     async with Live(tmp_path, 3) as live:
         await until(lambda: all_at(live, (3, 6)), "the older members' version")
-        leader = await live.leader()
-        follower = await live.follower()
-        await follower.server.versions.advance()
         monkeypatch.undo()
-        await leader.server.versions.advance_if_leading()
-        assert all_at(live, (3, 6))
-        async with Client([follower.url]) as client:
-            await client.raise_feature_level()
+        await (await live.leader()).server.versions.advance_if_leading()
         await until(lambda: all_at(live, (3, 7)), "the newer version")
 
 
-async def test_alarms_and_downgrades_are_refused_while_the_cluster_version_is_unknown(
+async def test_downgrades_are_refused_while_the_cluster_version_is_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A member of unknown version might not understand an alarm, so no alarm is raised."""
     monkeypatch.setattr(peers, "ETCD_VERSION", "")  # like members that are too old to report a version
     monkeypatch.setattr(versions, "RETRY_SECONDS", 0.02)
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
-        monkeypatch.setattr(type(leader.config), "request_timeout", 0.3)
-        raised = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.NOSPACE)
-        assert (await refused(leader.maintenance.Alarm(raised))).message == "etcdserver: not capable"
         enable = pb.DowngradeRequest(action=ENABLE, version="3.6")
         error = await refused(leader.maintenance.Downgrade(enable))
         assert error.message == "etcdserver: cluster version not found during downgrade"
         monkeypatch.setattr(peers, "ETCD_VERSION", "3.7.0")
         await until(lambda: all_at(live, (3, 7)), "a cluster version")
-        assert (await leader.maintenance.Alarm(raised)).alarms
+        await leader.maintenance.Downgrade(enable)
 
 
 async def test_member_older_than_the_cluster_version_does_not_start(

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from kvstore.mvcc import schema
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.server.space.meter import REPORT_SECONDS
 from tests.kvstore.services.member import RunningMember
@@ -28,7 +27,6 @@ async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
 @pytest.fixture
 async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
     async with RunningMember(tmp_path / "state") as member:
-        await member.server.features.require_level("this test", schema.LEVEL_TRANSACTIONS)
         yield member
 
 

@@ -22,8 +22,8 @@ from kvstore.server.leases.leases import Leases
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.members.clocks import Clocks
-from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import LeaderCalls
+from kvstore.server.members.levels.gate import FeatureGate
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.proposal import Proposal
@@ -114,7 +114,6 @@ class FakeServer:
             heartbeat_interval=election_timeout // 10,
             request_timeout=5.0,
             lease_checkpoint=False,
-            hold_feature_level=False,
             backup_dir=None,
             backup_url="",
             auto_compaction_retention=0.0,
@@ -150,16 +149,17 @@ class FakeServer:
         self.versions = ClusterVersions(self, self.leader_calls, self.peers)  # type: ignore[arg-type]
         self.published = asyncio.Event()
         self.published.set()
-        self.features = FeatureGate(self, self.leader_calls, self.peers, self.published)  # type: ignore[arg-type]
+        self.floor: Any = SimpleNamespace(is_reached=True, problem="")
+        self.features = FeatureGate(self, self.leader_calls, self.peers, self.floor, self.published)  # type: ignore[arg-type]
         self.overview = SimpleNamespace(look=AsyncMock(return_value=[]))
         self.peers.voters = self.cluster.members
-        self.clocks = Clocks(self, self.leader_calls, self.peers, self.features, lambda: int(self.clock * 1e9))  # type: ignore[arg-type]
-        self.alarms = Alarms(self, self.versions)  # type: ignore[arg-type]
+        self.clocks = Clocks(self, self.leader_calls, self.peers, lambda: int(self.clock * 1e9))  # type: ignore[arg-type]
+        self.alarms = Alarms(self)  # type: ignore[arg-type]
         self.limits = LimitAgreement(self, self.leader_calls, self.peers, self.published)  # type: ignore[arg-type]
         self.agreed_limits = self.limits.agreed
         self.quota = Quota(self, self.alarms)  # type: ignore[arg-type]
         self.defragmenter = Defragmenter(self, self.compactor)  # type: ignore[arg-type]
-        self.history = HistoryPruner(self, self.features)  # type: ignore[arg-type]
+        self.history = HistoryPruner(self)  # type: ignore[arg-type]
         self.reserve = Reserve(self, self.quota)  # type: ignore[arg-type]
         self.space = SpaceJobs(self, self.quota, self.history)  # type: ignore[arg-type]
         self.leases.role_changed(True, self.raft_term)
@@ -208,7 +208,6 @@ class FakeServer:
         return pb.PutResponse(header=self.header_message(revision)).SerializeToString()
 
     def propose(self, proposals: list[Proposal]) -> None:
-        proposals = proposals if self.features.has_level else self.features.hold_back(proposals)
         proposals = self.reserve.admit(proposals) if self.reserve.may_refuse else proposals
         self.proposed += proposals
         for proposal in proposals:
@@ -306,7 +305,7 @@ class FakeServer:
 class RunningMember:
     """Runs a FakeServer with all services: `async with RunningMember(path) as member` gives `.server` and `.url`."""
 
-    level = LEVEL_NEWEST  # the fixture `level_0` changes it
+    level = LEVEL_NEWEST  # a test of an upgrade lowers it, and then calls `raise_level`
 
     def __init__(self, path: Path, front: str | None = None, **options: Any) -> None:
         self.server = FakeServer(path, **options)
@@ -329,6 +328,9 @@ class RunningMember:
         [self.url] = await self._rpc.start(["http://127.0.0.1:0"])
         self.server.url = self.url
         return self
+
+    async def raise_level(self) -> None:
+        await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=LEVEL_NEWEST).SerializeToString())
 
     async def __aexit__(self, *_: object) -> None:
         await self._rpc.stop(0)

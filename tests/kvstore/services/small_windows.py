@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from kvstore.mvcc import schema
 from kvstore.server.space import subscription_checks
 from kvstore.services.topics import dispatch, dispatchers
 from tests.kvstore.services.member import RunningMember
@@ -20,7 +19,6 @@ async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         monkeypatch.setattr(dispatchers, name, 0.005)
     monkeypatch.setattr(subscription_checks, "ITEMS_MAX", 3)
     async with RunningMember(tmp_path / "state") as member:
-        await member.server.features.require_level("this test", schema.LEVEL_DELIVERY)
         yield member
 
 

@@ -9,10 +9,9 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client, txn
 from kvstore.client.errors import InvalidRequest, NoSpace, QuotaExceeded, RateLimited
-from kvstore.mvcc import schema
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task, TaskAddDeadLetterRequest
-from kvstore.server.space import old_levels
+from kvstore.server.space import unindexed_backlogs
 from kvstore.services.topics import dispatch
 from kvstore.services.topics.window import queue_length
 from kvstore.state.command import Op
@@ -74,7 +73,6 @@ async def test_group_waits_while_its_dead_letters_exceed_the_quota_and_then_goes
     member: Any, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "WINDOW", 4)
-    await member.server.features.require_level("this test", schema.LEVEL_TASK_INDEX)
     await client.set_prefix_quota("kvstore/subscriptions/mail", max_bytes=1000)
     await publish(client, range(1), key="")
     with capture_logs() as logged:
@@ -106,7 +104,7 @@ async def test_backlog_meter_rereads_only_the_tasks_that_changed_while_there_is_
     member.server.tasks.ledger.totals.is_indexed = False
     await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=9000)
     assert 10_000 < await backlog() < 11_000
-    monkeypatch.setattr(old_levels, "queue_of", reads := Mock(wraps=old_levels.queue_of))
+    monkeypatch.setattr(unindexed_backlogs, "queue_of", reads := Mock(wraps=unindexed_backlogs.queue_of))
     await client.tasks.cancel("a")
     assert await backlog() == 0
     await submit("b")

@@ -9,7 +9,6 @@ import pytest
 
 from kvstore.client import Client, txn
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand, TasksFeed
 from kvstore.services.topics import dispatch, dispatchers
 from kvstore.services.topics.window import queue_length
@@ -28,7 +27,6 @@ async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     for name in ("POLL_SECONDS", "RETRY_SECONDS"):
         monkeypatch.setattr(dispatchers, name, 0.005)
     async with RunningMember(tmp_path / "state") as member:
-        await member.server.features.require_level("this test", schema.LEVEL_DELIVERY)
         yield member
 
 

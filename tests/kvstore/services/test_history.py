@@ -19,10 +19,8 @@ from kvstore.pb.history_pb2 import (
     ReadHistoryRequest,
     StateAtRequest,
 )
-from kvstore.pb.peer_pb2 import MemberView
 from kvstore.services.history import heartbeats
 from kvstore.services.history.follow import follow
-from kvstore.state.cluster.members import Member
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
 from tests.support.channels import make_channel
@@ -162,26 +160,9 @@ async def test_follow_continues_when_a_compaction_overtakes_it(peer: Peer) -> No
     assert found == list(range(2, 21))
 
 
-@pytest.mark.usefixtures("level_0")
-async def test_history_is_not_pruned_until_all_members_support_retention(
-    peer: Peer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A member of an earlier version would exit when it applied a pruning entry."""
-    views = [None, MemberView(has_tasks=True), MemberView(has_tasks=True, has_history=True)]
-
-    async def ask(*_: object) -> bytes:
-        view = views.pop(0)
-        if view is None:
-            raise errors.TIMEOUT.fresh()
-        return view.SerializeToString()
-
-    monkeypatch.setattr(peer.server.leader_calls, "ask", ask)
-    peer.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
-    peer.server.peers.name_of = lambda _: "m2"
+async def test_history_is_pruned_once_a_policy_is_set(peer: Peer) -> None:
     assert peer.server.history.full_seconds() > 0  # the store was bootstrapped without a retention policy
     request = HistoryBudgetRequest(budget=HistoryBudget(bytes=0))
-    for reason in ("m2 is unreachable", "a retention policy yet: member m2 runs an older release; upgrade it"):
-        assert reason in (await refused(peer.history.Budget(request))).message
     answer = await peer.history.Budget(request)
     assert (answer.budget, answer.is_default, answer.first_revision) == (request.budget, False, 1)
     await peer.server.space.prune_history()
@@ -195,27 +176,16 @@ async def test_history_is_not_pruned_until_all_members_support_retention(
     assert [change.event.kv.mod_revision for one in caught_up for change in one.changes] == [7]
 
 
-@pytest.mark.usefixtures("level_0")
-async def test_prefix_is_pruned_according_to_its_own_retention_age(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    view = MemberView(has_history=True)
-
-    async def ask(*_: object) -> bytes:
-        return view.SerializeToString()
-
+async def test_prefix_is_pruned_according_to_its_own_retention_age(peer: Peer) -> None:
     def ages(*prefixes: bytes) -> HistoryBudgetRequest:
         return HistoryBudgetRequest(budget=HistoryBudget(prefixes=[{"prefix": one} for one in prefixes]))
 
-    monkeypatch.setattr(peer.server.leader_calls, "ask", ask)
-    peer.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
-    peer.server.peers.name_of = lambda _: "m2"
     for request, reason in (
-        (ages(b"a"), "retention by prefix yet: member m2 runs an older release"),
         (ages(b"a", b"a"), "given twice"),
         (ages(b""), "1 to 1024 bytes"),
         (ages(*[b"%d" % one for one in range(65)]), "not 65"),
     ):
         assert reason in (await refused(peer.history.Budget(request))).message
-    view.has_prefix_ages = True
     await peer.history.Budget(ages(b"a"))
     peer.server.clock += 1
     await peer.server.space.prune_history()

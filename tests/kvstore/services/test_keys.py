@@ -18,11 +18,9 @@ from kvstore.client.errors import QuotaExceeded, Unimplemented
 from kvstore.embedded import Member
 from kvstore.mvcc import schema
 from kvstore.mvcc.ttls import ttl_rows
-from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysExpiry
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.maintenance.expiry import BUSY_KEYS, IDLE_KEYS, KeyExpiry
-from kvstore.state.command import Op
 from tests.kvstore.kvctl.processes import run
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
@@ -150,7 +148,6 @@ def test_kvctl_supports_ttls_and_increments(address: str, tmp_path: Path) -> Non
 async def test_expiry_batches_shrink_under_writes_but_keep_up_with_new_ttls(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
         server = member.server
-        await server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=schema.LEVEL_WRITES).SerializeToString())
         expiry = KeyExpiry(server, lambda: True)
         await client.txn(then=[txn.put(f"key/{number}", ttl=86_400) for number in range(7)])
         assert expiry._next_limit() == BUSY_KEYS + 7
@@ -166,7 +163,6 @@ async def test_leader_removes_cancelled_ttls_and_a_backlog_of_expired_keys(tmp_p
     async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
         server = member.server
         store = member.server.store
-        await server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=schema.LEVEL_WRITES).SerializeToString())
         await asyncio.gather(*[client.put(f"short/{number}", ttl=10) for number in range(200)])
         await client.txn(then=[txn.put(key, ttl=86_400) for key in ("deleted", "kept", "replaced")])
         await client.txn(then=[txn.delete("deleted"), txn.put("replaced")])

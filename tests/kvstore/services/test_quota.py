@@ -70,12 +70,13 @@ async def test_disarmed_alarm_is_raised_again_only_by_the_next_write(peer: Peer)
     await until(lambda: server.alarms.active == [ALARM], "the alarm again")
 
 
-async def test_alarm_is_deferred_until_the_cluster_version_is_known(peer: Peer) -> None:
+async def test_alarm_is_deferred_until_the_store_is_at_the_floor(peer: Peer) -> None:
     server = peer.server
-    server.versions.state = server.versions.state._replace(cluster=None)
+    level, server.store.feature_level = server.store.feature_level, 0
     assert await refused(peer.put(b"a", b"v" * QUOTA)) == NO_SPACE
     assert server.alarms.active == []
-    server.members()  # reloads the cluster version from the store
+    server.store.feature_level = level
+    server.members()
     await until(lambda: server.alarms.active == [ALARM], "the alarm")
     assert ops(peer) == [Op.ALARM]
 

@@ -285,12 +285,11 @@ async def test_slow_watcher_does_not_delay_others_and_catches_up_later(peer: Pee
 # Maintenance, cluster, history, and what is not served
 
 
-@pytest.mark.usefixtures("level_0")
 async def test_status_reports_versions_raft_state_and_errors(peer: Peer) -> None:
     await peer.put(b"k")
     status = await peer.maintenance.Status(pb.StatusRequest())
     assert (status.header, status.version, status.storageVersion) == (header(2), "3.7.4", "3.7.0")
-    assert (status.leader, status.raftTerm, status.raftIndex, status.raftAppliedIndex) == (0xA1, 5, 1, 1)
+    assert (status.leader, status.raftTerm, status.raftIndex, status.raftAppliedIndex) == (0xA1, 5, 2, 2)
     assert list(status.errors) == []
     peer.server.leader_id = 0
     assert list((await peer.maintenance.Status(pb.StatusRequest())).errors) == ["etcdserver: no leader"]

@@ -16,15 +16,12 @@ from kvstore.client.errors import (
     NotFound,
     PreconditionFailed,
     RevisionError,
-    Unimplemented,
 )
 from kvstore.client.topics.options import subscription_request
 from kvstore.gateway.metrics.tasks import subscription_metrics
 from kvstore.kvctl.commands.subscription import _line
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.pb.peer_pb2 import MemberView
 from kvstore.services.topics.lag import LagMeter
-from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
@@ -229,23 +226,3 @@ async def test_ordered_subscriber_is_notified_of_a_gap_once(client: Client, memb
             await anext(aiter(opened))
     async with client.subscribe("mail") as opened:
         assert await take(opened, aiter(opened), 2) == [4, 5]
-
-
-@pytest.mark.usefixtures("level_0")
-async def test_both_kinds_of_subscription_work_while_a_member_runs_an_older_release(
-    client: Client, member: RunningMember, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def ask(*_: object) -> bytes:
-        return MemberView(has_tasks=True, has_subscriptions=True).SerializeToString()
-
-    monkeypatch.setattr(member.server.leader_calls, "ask", ask)
-    member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
-    async with client.subscribe("view", topic="orders.*", from_revision=3) as opened:
-        assert await take(opened, aiter(opened), 2) == [2, 3]
-    assert not member.server.tasks.ledger.subscriptions
-    with pytest.raises(Unimplemented, match="upgrade all members"):
-        await client.subscribe("view", topic="orders.*", retries=1).__aenter__()
-    await client.set_subscription("mail", topic="orders.eu", retries=7, run_timeout=1)
-    await client.set_subscription("mail", run_timeout=0)
-    [source] = member.server.tasks.ledger.subscriptions.values()
-    assert [field.name for field, _ in source.ListFields()][3:] == ["pattern", "kind", "retries", "place", "id"]

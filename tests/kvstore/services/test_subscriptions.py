@@ -11,22 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import errors
 from kvstore.client import Client, txn
 from kvstore.client.calls import with_header
-from kvstore.client.errors import MessagesPruned, PreconditionFailed, Unavailable
+from kvstore.client.errors import MessagesPruned
 from kvstore.client.types import Message
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.services.topics import dispatch
 from kvstore.services.topics.window import queue_length
-from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
-from tests.support.clock import skip_ahead
-from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -146,78 +141,12 @@ async def test_pruned_messages_are_skipped_and_reported_as_a_gap(member: Running
         assert [one.missed_revision for one in await client.tasks.subscriptions()] == [7]
 
 
-@pytest.mark.usefixtures("level_0")
-async def test_consumer_groups_require_support_on_all_members(
-    member: RunningMember, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An older member would assign the messages in a different order."""
-    view = None
-    unanswered = []
-
-    async def ask(*query: object) -> bytes:
-        if view is None:
-            unanswered.append(query)
-            raise errors.TIMEOUT.fresh()
-        return view.SerializeToString()
-
-    monkeypatch.setattr(member.server.leader_calls, "ask", ask)
-    member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
-    member.server.peers.name_of = lambda _: "m2"
-    async with Client(member.url, timeout=1000) as client:
-        setting = asyncio.create_task(client.set_subscription("mail", topic="orders"))
-        await until(lambda: len(unanswered) >= 2)  # one query is for the feature level, and one is for this call
-        skip_ahead(1000)
-        with pytest.raises(Unavailable):
-            await setting
-    async with Client(member.url) as client:
-        view = MemberView(has_tasks=True)
-        with pytest.raises(PreconditionFailed, match="consumer groups yet: member m2 runs an older release"):
-            await client.set_subscription("mail", topic="orders")
-        view = MemberView(has_tasks=True, has_subscriptions=True)
-        await client.set_subscription("mail", topic="orders")
-
-
-@pytest.mark.parametrize("knows", [False, True])
-@pytest.mark.usefixtures("level_0")
-async def test_ack_fast_path_requires_support_on_all_members(
-    member: RunningMember, monkeypatch: pytest.MonkeyPatch, knows: bool
-) -> None:
-    async def ask(*_: object) -> bytes:
-        return MemberView(has_tasks=True, has_subscriptions=True, has_acks=knows).SerializeToString()
-
-    monkeypatch.setattr(member.server.leader_calls, "ask", ask)
-    member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
-    async with Client(member.url) as client, client.consume("mail", topic="orders") as messages:
-        reader = aiter(messages)
-        for _ in range(3):  # the first acknowledgement makes the member query its peers
-            await client.publish("orders", "x")
-            message = await anext(reader)
-            await client.tasks.complete_many([(message.task, message.token)])
-        kept, _ = await client.tasks.find(state="done")
-        assert len(kept) == (1 if knows else 3)
-
-
 async def test_deleting_a_subscription_leaves_tasks_with_similar_ids_alone(member: RunningMember) -> None:
     async with Client(member.url) as client:
         await client.set_subscription("mail", topic="orders")
         await client.tasks.submit([Task(id="mail/7")])
         await client.tasks.delete_subscription("mail")
         assert (await client.tasks.get("mail/7")).state == "waiting"
-
-
-@pytest.mark.usefixtures("level_0")
-async def test_deleting_a_subscription_is_refused_while_a_member_is_too_old_to_apply_it(
-    member: RunningMember, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def ask(*_: object) -> bytes:
-        return MemberView().SerializeToString()
-
-    monkeypatch.setattr(member.server.leader_calls, "ask", ask)
-    member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
-    member.server.peers.name_of = lambda _: "m2"
-    async with Client(member.url) as client:
-        with pytest.raises(PreconditionFailed, match="upgrade it"):
-            await client.tasks.delete_subscription("mail")
 
 
 async def test_subscriptions_keep_no_copies_of_a_large_value(member: RunningMember) -> None:

@@ -5,14 +5,12 @@ from random import Random
 from unittest.mock import Mock
 
 import pytest
-from structlog.testing import capture_logs
 
 from kvstore.client import Client, errors
-from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.tasks import lists, old_levels, text_filter
+from kvstore.services.tasks import lists, text_filter
 from kvstore.state.command import Op
 from kvstore.state.tasks.commands import indexing
 from kvstore.state.tasks.reads import list_tasks
@@ -179,23 +177,13 @@ async def test_a_user_sees_the_newest_tasks_of_its_own_queues_only(member, clien
 
 @pytest.mark.usefixtures("level_0")
 async def test_tasks_from_before_the_upgrade_are_indexed_in_steps(member, client, monkeypatch):
-    async def raise_to(level):
-        await member.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=level).SerializeToString())
-
-    await raise_to(schema.LEVEL_RUN_STATUS)
+    await member.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=6).SerializeToString())
     monkeypatch.setattr(indexing, "STEP_ROWS", 7)
     monkeypatch.setattr(lists, "INDEX_POLLS", 1)
     monkeypatch.setattr(lists, "POLL_SECONDS", 0)
     ids = await fill(member, client)
     await client.tasks.set_schedule("s", Task(queue="c"), every=10**6)
-    old_levels.warn_of_dropped_traces.cache_clear()
-    with capture_logs() as logged:
-        ids += (await client.tasks.submit([Task(trace_context=[{"name": "traceparent", "value": "1"}])])).ids
-    assert any("trace context" in line["event"] for line in logged)
-    assert not (await client.tasks._definition(ids[-1])).trace_context
-    with pytest.raises(errors.UpgradeRequired, match=r"feature level 7.* run `kvctl feature-level --raise`"):
-        await page(client, newest_first=True)
-    await raise_to(schema.LEVEL_TASK_INDEX)
+    await member.raise_level()
     with pytest.raises(errors.UpgradeRequired, match="still indexing"):
         await page(client, newest_first=True)
     while not member.server.tasks.ledger.totals.is_indexed:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta
-from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
@@ -12,7 +11,6 @@ from structlog.testing import capture_logs
 from kvstore.client import Client, MessagesPruned, SyncClient
 from kvstore.client.errors import RevisionError
 from kvstore.common.offsets import encode_offset, offset_key
-from kvstore.mvcc import schema
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.server.space import subscription_checks
@@ -279,27 +277,6 @@ async def test_idle_subscriptions_are_not_rewritten_at_every_pruning(member: Run
     assert entries == [4, 1, 1], "three batches of checks, and then only the pruning"
 
 
-@pytest.mark.usefixtures("level_0")
-@pytest.mark.filterwarnings("ignore:changes before")
-async def test_unread_messages_are_kept_and_gaps_are_exact_below_feature_level_2(tmp_path: Path) -> None:
-    """No entry records the check for unread messages, because older members would exit on applying it."""
-    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
-        await client.set_history_retention(0)
-        await publish(client, range(3))
-        await client.set_subscription("mail", topic="orders")
-        await prune(member, client)
-        assert await read(client, "consume", 3) == [0, 1, 2]
-        first = await prune(member, client)
-        await client.set_subscription("quiet", topic="other", from_revision=2)
-        await client.set_subscription("late", topic="orders", from_revision=2)
-        sources = member.server.tasks.ledger.subscriptions
-        await until(lambda: all(one.place.revision >= first - 1 for one in sources.values() if one.name != "mail"))
-        missed = {one.name: one.missed_revision for one in sources.values()}
-        assert missed == {"mail": 0, "quiet": 0, "late": first}
-        assert member.server.store.feature_level < schema.LEVEL_DELIVERY
-        assert not any(one.HasField("checked") for one in sources.values())
-
-
 async def test_unread_limit_and_retention_policy_are_set_independently(client: Client) -> None:
     assert (await client.history_retention()).unread_size == 2 << 30
     assert (await client.set_unread_retention(5)).size == 0
@@ -312,7 +289,6 @@ async def test_prefixes_with_quotas_keep_their_unread_messages_and_the_largest_i
 ) -> None:
     store = member.server.store
     history = member.server.history
-    await member.server.features.require_level("this test", schema.LEVEL_TRANSACTIONS)
     await client.set_unread_retention(3 * MARK_BYTES)
     for topic in ("orders", "clicks"):
         await client.set_prefix_quota(f"kvstore/topics/{topic}/")

@@ -207,13 +207,6 @@ async def test_kvctl_prints_a_warning_of_the_client(member: RunningMember, capsy
     assert capsys.readouterr().err.startswith("warning: assigning `timeout` has no effect")
 
 
-async def test_a_seek_below_feature_level_2_warns(level_0: None, tmp_path: Path) -> None:
-    async with RunningMember(tmp_path / "old") as old, Client(old.url) as client:
-        await client.set_subscription("mail", topic="orders")
-        with pytest.warns(UserWarning, match="may arrive twice"):
-            await client.set_subscription("mail", from_revision=1)
-
-
 @pytest.mark.parametrize("front", FRONTS)
 async def test_an_empty_idempotency_key_is_logged(tmp_path: Path, front: str) -> None:
     async with (

@@ -6,7 +6,6 @@ from kvstore.client import Client, txn
 from kvstore.client.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed, QuotaExceeded
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.errors import Code
-from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.state.command import Op
@@ -20,7 +19,6 @@ STEP = {"kind": Kind.STEP, "key": "a"}
 @pytest.fixture
 async def member(tmp_path):
     async with RunningMember(tmp_path / "state") as member:
-        await member.server.features.require_level("this test", schema.LEVEL_WORKFLOWS)
         yield member
 
 

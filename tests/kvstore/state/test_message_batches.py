@@ -1,12 +1,12 @@
 """A completion with `acks` commits its writes with all messages of a batch, or with none."""
 
 import pytest
+from kvstore.server.members.levels.needs import needed_level
 
 from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import FeatureLevel, Request
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteManyRequest, TaskCompleteRequest
-from kvstore.server.members.levels.needs import needed_level
 from kvstore.services.tasks.write_requests import prepare_complete, prepare_complete_many
 from kvstore.state.tasks.commands.attempts import MIXED_BATCH, STALE_ATTEMPT
 from tests.kvstore.state.task_support import Cluster, feed_of_two, put

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.auth.table import NOBODY
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
@@ -15,11 +14,9 @@ from kvstore.pb.tasks_pb2 import (
     GroupPart,
     Task,
     TaskCancelRequest,
-    TaskCommand,
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
-from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.write_requests import prepare_submit
 from kvstore.state.tasks.commands.staging import IDLE_SECONDS, PART_LOST, submit_part
 from kvstore.state.tasks.reads import list_tasks
@@ -75,11 +72,8 @@ async def test_known_task_id_does_not_affect_the_other_tasks_of_its_batch(cluste
     assert (stored(cluster), cluster.state.store.current_revision) == ("a b c", 2 if txn else 1)
 
 
-async def test_batch_with_known_and_new_ids_is_refused_below_the_feature_level(old: Cluster) -> None:
+async def test_batch_that_begins_with_a_known_id_is_a_repeat_below_the_feature_level(old: Cluster) -> None:
     await old.submit(*tasks("a"))
-    command = TaskCommand(submit=TaskSubmitRequest(tasks=tasks("ab")))
-    with pytest.raises(KvError, match="until all members are upgraded"):
-        check_for_old_levels(old.state.store, old.state.applier.tasks.ledger, command, NOBODY)
     assert (await old.submit(*tasks("ab"))).repeated, "apply must agree with members of the earlier version"
 
 

@@ -4,13 +4,13 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from kvstore.server.members.levels.needs import needed_level
 
 from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke, Request
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskFailure
-from kvstore.server.members.levels.needs import needed_level
 from kvstore.services.tasks.new_tasks import prepare_tasks
 from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.commands.deletion import NOT_DISMISSIBLE

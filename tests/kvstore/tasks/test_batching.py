@@ -53,7 +53,6 @@ async def test_every_submission_has_an_idempotency_key(tmp_path: Path, monkeypat
 
     monkeypatch.setattr(KeySource, "new_key", noted)
     async with RunningMember(tmp_path) as member, App(member.url) as app:
-        await member.server.features.require_level("this test")
         ping = app.task(name="ping")(lambda: None)
         for function, count in ((ping, 1), (ping.using(unique_key="u"), 2), (ping.using(keep=1), 3)):
             await app.submit(function)

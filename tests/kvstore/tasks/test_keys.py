@@ -4,11 +4,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from kvstore.server.members.levels.needs import needed_level
 
 from kvstore.client.errors import InvalidRequest
 from kvstore.common import levels
 from kvstore.pb.command_pb2 import Request
-from kvstore.server.members.levels.needs import needed_level
 from kvstore.tasks import App, TaskCancelled, current, workflows
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working

@@ -22,7 +22,6 @@ from tests.support.waiting import until
 async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningMember]:
     monkeypatch.setattr(task_service, "TICK_SECONDS", 0.01)
     async with RunningMember(tmp_path / "state") as member:
-        await member.server.features.require_level("this test")
         yield member
 
 

@@ -20,7 +20,6 @@ from tests.sim.scripted_cluster import until
 _OPTIONS = Options(
     members=1,
     settings={"auth": AuthSettings(bcrypt_cost=4, token_ttl=10**6)},
-    starts_at_level_0=True,  # the first request that needs a higher level raises it
     slice_steps=8,
     sync_delay=0,
     thread_delay=0,

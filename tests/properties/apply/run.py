@@ -176,11 +176,9 @@ class Run:
             self._requests.accepted(requests[0])
 
     def _key(self) -> str:
-        """Return an idempotency key for half of the calls, and "" for the rest or if a key would raise the feature
-        level.
-        """
+        """Return an idempotency key for half of the calls, and "" for the rest."""
         server = self._leader.server
-        if not server.features.has_level or self._keys.random() < 0.5:
+        if self._keys.random() < 0.5:
             return ""
         unique = str(self._keys.randrange(2000))  # a small range, so that some keys are reused for other requests
         return self._keys.choice([unique, timed_key(server.log_time() // 10**6, unique)])

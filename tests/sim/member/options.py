@@ -35,7 +35,7 @@ class Options:
     settings: dict[str, object] = field(default_factory=dict)  # further fields of each member's ServerConfig
     heartbeat_ms: int = 100
     election_ms: int = 1000
-    starts_at_level_0: bool = False  # as a cluster of an older release does
+    starts_at_level_0: bool = False  # as a cluster of release 0.1 does, so that the members raise the level
 
     piece_bytes: int = 65536  # the size of the pieces in which a snapshot is sent
     segment_bytes: int = 65536

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from typing import Final, final
 
 from kvstore.client import Client
-from kvstore.client.errors import UpgradeRequired
 from kvstore.mvcc.hash import corrupt_key
 from kvstore.rpc import make_channel
 from tests.kvstore.state.support import live_bytes, state_hash
@@ -26,7 +25,7 @@ from tests.sim.member.raw.membership import Membership
 from tests.sim.member.restarts.workload import Restarts
 from tests.sim.member.testbed import SimTestbed
 from tests.sim.member.world import World, until
-from tests.workloads.base import OUTAGES, Workload, persistently
+from tests.workloads.base import Workload, persistently
 
 TIMEOUT_SECONDS: Final = 90.0  # the virtual seconds that each step without faults may take
 
@@ -81,9 +80,8 @@ class Phases:
         if self._has_programs:
             start_balancer(world)
             await until(lambda: all(member.is_published for member in world.members))
-            async with Client([member.address for member in world.members], timeout=TIMEOUT_SECONDS) as client:
-                await _raise_feature_level(client)
-                if "users" in world.options.kinds:
+            if "users" in world.options.kinds:
+                async with Client([member.address for member in world.members], timeout=TIMEOUT_SECONDS) as client:
                     await self._testbed.add_users(client, [workload.name for workload in self._workloads])
         await self._each(lambda workload: workload.set_up())
         if "pruning" in world.options.kinds:
@@ -139,15 +137,6 @@ class Phases:
         servers = [member.server for member in self._world.members]
         indexes = {index for server in servers for index in (server.store.applied_index, server.status().last_index)}
         return len(indexes) == len({server.store.first_prunable_revision for server in servers}) == 1
-
-
-async def _raise_feature_level(client: Client) -> None:
-    while True:
-        try:
-            await client.raise_feature_level()
-            return
-        except (*OUTAGES, UpgradeRequired):  # the level rises only while all members respond
-            await asyncio.sleep(0.2)
 
 
 def _has_pruned(member: Member) -> bool:

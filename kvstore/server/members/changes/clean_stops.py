@@ -18,7 +18,7 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.errors import NOT_LEADER, Code, KvError
+from kvstore.errors import NOT_LEADER, KvError
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
 from kvstore.server.members.changes.reconfigurer import Reconfigurer
@@ -78,8 +78,6 @@ class CleanStops:
             try:
                 await self._calls.call(PREPARE_STOP, b"", CALL_SECONDS)
             except KvError as error:
-                if error.code is Code.UNIMPLEMENTED:  # the leader runs an older release
-                    return
                 self._obstacle = error.message
                 await asyncio.sleep(RETRY_SECONDS)
             else:

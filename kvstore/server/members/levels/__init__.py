@@ -1,1 +1,6 @@
-"""Chooses a new cluster's feature level, and raises the level when a request needs that (see ../features.py)."""
+"""Decides when the cluster's feature level rises (state/cluster/features.py).
+
+first_level.py  the level of a new or restored cluster
+floor.py        raises an older cluster to the lowest level at which this release serves
+gate.py         raises the level further, for an operator or for a request that needs it
+"""

@@ -1,7 +1,7 @@
 """Chooses the feature level of a new cluster, which says which kinds of log entries all members understand.
 
 As long as no request has been applied, the leader queries the other members, and puts the highest level that all of
-them support at the start of its next entry. If they support the levels 8, 8 and 7, the cluster begins at level 7.
+them support at the start of its next entry. If they support the levels 12, 12 and 11, the cluster begins at level 11.
 
 The decision follows from the log alone, so if that entry is lost with its leader, the next leader decides again.
 """
@@ -9,24 +9,16 @@ The decision follows from the log alone, so if that entry is lost with its leade
 import asyncio
 from typing import Final, final
 
-import structlog
-
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.background import Background
 from kvstore.server.members.leader_calls import LeaderCalls
-from kvstore.server.members.member_views import query_members, supported_level, supports_newest_level
+from kvstore.server.members.member_views import query_members, supported_level
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 
-log = structlog.get_logger(__name__)
-
 RETRY_SECONDS: Final = 0.05
 WAIT_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
-
-_NO_LEVEL: Final = 0  # the level of a cluster whose log has never set one
-_KEEP_LEVEL: Final = _NO_LEVEL  # as a decision: propose no level, so that the store keeps the one it has
 
 # The results of `poll_request` other than a request.
 _WAIT: Final = None
@@ -35,11 +27,11 @@ _NO_REQUEST: Final = b""
 
 @final
 class FirstLevel:
-    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, background: Background) -> None:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers) -> None:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._background = background
+        self._background = Background()
         self._term = 0  # the last term in which this member began to decide
         self._level: int | None = None  # the decision of that term, once it is made
 
@@ -60,9 +52,7 @@ class FirstLevel:
 
         if self._level is None:
             return _WAIT
-        if self._level == _KEEP_LEVEL:
-            return _NO_REQUEST
-        return FeatureLevel(level=self._level).SerializeToString()
+        return FeatureLevel(level=self._level).SerializeToString() if self._level else _NO_REQUEST
 
     def _start_deciding(self, term: int) -> None:
         self._term = term
@@ -83,12 +73,10 @@ class FirstLevel:
             views = {member: view for member, view in responses.items() if view is not None}
             missing = [member for member in others if member not in views]
 
-            level = min([schema.LEVEL_NEWEST, *map(supported_level, views.values())])
-            # A missing response could only lower the level, and nothing is lower than _NO_LEVEL.
-            is_decided = level == _NO_LEVEL or self._may_decide_without(missing, deadline)
             is_superseded = self._term != term  # a later term's decision may have begun during the query
-            if is_decided and not is_superseded:
-                self._set_level(level, views)
+            if self._may_decide_without(missing, deadline) and not is_superseded:
+                self._level = self._highest_level([self._peers.view(), *views.values()])
+                replica.node.wake()  # so that it polls again for the entry that waits
                 return
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -99,16 +87,10 @@ class FirstLevel:
         voters = {voter.id for voter in self._peers.voters()}
         return len(voters.difference(missing)) > len(voters) // 2
 
-    def _set_level(self, level: int, views: dict[int, MemberView]) -> None:
-        replica = self._replica
-        is_held = replica.config.hold_feature_level or any(view.held_level for view in views.values())
-        is_restored = replica.store.feature_level > _NO_LEVEL
-        if is_held and is_restored:
-            # --hold-feature-level keeps the backup's level, to allow a rollback. A new cluster has no level to keep.
-            level = _KEEP_LEVEL
+    def _highest_level(self, views: list[MemberView]) -> int:
+        """A hold lets a restored cluster be rolled back. A new cluster has no level to keep, and ignores it."""
+        is_restored = self._replica.store.feature_level > 0
+        return min(view.feature_level if is_restored else supported_level(view) for view in views)
 
-        older = [self._peers.name_of(member) for member, view in views.items() if not supports_newest_level(view)]
-        if older:
-            log.info("bootstrapping at the level of an older release", feature_level=level, members=older)
-        self._level = level
-        replica.node.wake()  # so that it polls again for the entry that waits
+    async def stop(self) -> None:
+        await self._background.stop()

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, final
 
-from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
@@ -35,8 +34,7 @@ class RefusedTasks:
     def tick(self) -> None:
         """Send the next tasks that the worker has not seen. The caller has checked its access to their queues."""
         connection = self._connection
-        has_level = self._server.store.feature_level >= levels.WORKER_CODE
-        if not has_level or not connection.is_active or not self._server.tasks.ledger.cursor_count:
+        if not connection.is_active or not self._server.tasks.ledger.cursor_count:
             return
 
         response = pb.TaskWorkResponse()
@@ -77,7 +75,7 @@ class RefusedTasks:
         return delivery if delivery is not None and delivery.is_refused and delivery.number == token else None
 
     def propose_unfit(self, reported: Sequence[pb.TaskRefusal]) -> None:
-        if not reported or self._server.store.feature_level < levels.WORKER_CODE:
+        if not reported:
             return
         command = pb.TasksUnfit(worker=self._connection.worker_id)
         for refusal in reported[:TASKS_MAX]:

@@ -12,7 +12,6 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final, final
 
-from kvstore.common import levels
 from kvstore.common.task_rules import CAPACITY_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
@@ -55,7 +54,7 @@ class AttemptReports:
         propose_as_member(self._server, self._start_command(proposed, limits), done)
 
     def _start_command(self, tokens: list[int], limits: Sequence[pb.TaskLimits]) -> pb.TaskCommand:
-        if limits and self._server.store.feature_level >= levels.WORKER_CODE:
+        if limits:
             by_token = {supplied.token: supplied for supplied in limits}
             attempts = [by_token.get(token, pb.TaskLimits(token=token)) for token in tokens]
             return pb.TaskCommand(start=pb.TasksStart(attempts=attempts))

@@ -18,18 +18,15 @@ from typing import Final, final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.common import levels
 from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.rpc.server.local import GATEWAY_ACCEPT
 from kvstore.server.auth import REPEATS_MAX
-from kvstore.server.members.features import TASKS
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.checks import bad_request, check_work
 from kvstore.services.tasks.new_tasks import DEFAULT_QUEUE, prepare_limits
-from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.worker.connection import WorkerConnection
 from kvstore.services.tasks.worker.outbox import Outbox
 from kvstore.services.tasks.worker.refused import RefusedTasks
@@ -81,7 +78,7 @@ class WorkerStream:
             if request.beats:
                 self._reports.record_heartbeats(request.beats)
             # `stalled` has the fencing tokens of attempts that wait for the cluster, and so must not time out.
-            if request.stalled and self._server.store.feature_level >= levels.TRANSACTIONS:
+            if request.stalled:
                 self._reports.stop_run_timeouts(request.stalled[:CAPACITY_MAX])
             if not request.is_beat:
                 self._register(request)
@@ -139,10 +136,7 @@ class WorkerStream:
         _keep_only_registration(request)
         request.stream = self.connection.stream_id
         self._registration = request
-        # Propose once all members are known to support tasks. If they do not, the second callback gets the error.
-        self._server.features.when_enabled(
-            TASKS, lambda: self._propose_registration(request), self._on_registration_result
-        )
+        self._propose_registration(request)
 
     def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
         """Whether one of the worker's queues limits its rate or concurrency.
@@ -165,7 +159,6 @@ class WorkerStream:
 
         try:
             who = self.connection.login.identity()
-            check_for_old_levels(self._server.store, self._server.tasks.ledger, command, who)
         except KvError as error:
             self._on_registration_result(error)
             return

@@ -22,7 +22,7 @@ class SubscriptionNotices:
     def refresh(self) -> None:
         """Look up the worker's subscriptions, and tell it if one has been deleted since the last call.
 
-        Older clients would mistake a NOT_FOUND error for an expired lease, so a normal response is sent instead.
+        The notice is a normal response, since NOT_FOUND on this stream means that the lease has expired.
         """
         worker = self._connection.worker
         subscriptions = self._server.tasks.ledger.subscriptions

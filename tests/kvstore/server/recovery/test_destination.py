@@ -94,7 +94,7 @@ def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, t
         if event == "restore":
             data_dir = restore(tmp_path, share).data_dir
         else:  # an earlier release leaves a lower feature level, no note and no identity
-            patch.setattr(destinations, "schema", SimpleNamespace(LEVEL_TASK_INDEX=99))
+            patch.setattr(destinations, "levels", SimpleNamespace(TASK_INDEX=99))
             for path in [*data_dir.glob("destination-*"), *share.glob(".kvstore-*")]:
                 path.unlink()
         with Member(data_dir, **settings) as member, SyncClient(member.address) as client:
@@ -112,7 +112,7 @@ def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, t
 def test_folder_can_change_at_a_low_feature_level(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(destinations, "schema", SimpleNamespace(LEVEL_TASK_INDEX=99))
+    monkeypatch.setattr(destinations, "levels", SimpleNamespace(TASK_INDEX=99))
     for name in "ab":
         with Member(tmp_path / "data", backup_dir=str(folder / name)) as member, SyncClient(member.address) as client:
             put_shipped(client, folder / name, name)

@@ -368,7 +368,8 @@ def test_bump_revision_warns_if_the_feature_level_keeps_the_tokens(
     monkeypatch.setattr(
         first_level, "FeatureLevel", lambda level: FeatureLevel(level=min(level, schema.LEVEL_RUN_STATUS))
     )
-    with running(tmp_path / "old", hold_feature_level="true") as client:
+    monkeypatch.setattr("kvstore.common.levels.FLOOR", 0)
+    with running(tmp_path / "old") as client:
         for name in ("empty", "snapshot"):
             (tmp_path / name).write_bytes(b"".join(part.blob for part in client.snapshot()))
             client.tasks.submit([Task(id=name, queue="q", name="n")])

@@ -5,10 +5,7 @@ import pytest
 from kvstore.client import Client, ClusterLimits
 from kvstore.client.errors import ClientError, NoSpace, PermissionDenied
 from kvstore.client.topics import VersionConflict
-from kvstore.mvcc import schema
-from kvstore.pb.command_pb2 import FeatureLevel
-from kvstore.state.command import Op
-from tests.kvstore.server.feature_support import connected, create_as_older_release, levels, start
+from tests.kvstore.server.feature_support import connected, create_as_older_release, start
 from tests.kvstore.server.live import Live
 from tests.kvstore.server.space.clusters import join, restart, restored, run_retention
 from tests.support.waiting import until
@@ -38,13 +35,13 @@ async def loses_orders(live):
 
 
 @pytest.fixture
-async def held(tmp_path):
-    """A member that holds feature level 8, with the orders in a large store."""
-    live = Live(tmp_path, 1, quota_backend_bytes=LARGE, hold_feature_level=True)
+async def old(tmp_path, monkeypatch):
+    """A member at feature level 8, which records no limits, with the orders in a large store."""
+    monkeypatch.setattr("kvstore.common.levels.FLOOR", 8)
+    live = Live(tmp_path, 1, quota_backend_bytes=LARGE)
     [member] = live.create()
     await create_as_older_release(live)
     await start(member)
-    await member.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=8).SerializeToString())
     await publish_orders(member)
     yield live
     await live.__aexit__()
@@ -122,22 +119,11 @@ async def test_a_restart_does_not_turn_reclaiming_on(tmp_path):
         assert await orders_left(live) == ORDERS
 
 
-async def test_a_held_cluster_deletes_by_its_leaders_quota_even_if_a_member_is_down(held):
-    [leader] = held.running
-    learner = await join(held, quota_backend_bytes=SMALL)
-    assert await orders_left(held) == ORDERS
-    await learner.stop()
-    await restart(leader, quota_backend_bytes=SMALL)
-    await until(lambda: loses_orders(held))
-    assert levels(held) == {8}
-    assert leader.server.store.get(schema.LIMITS) is None
-
-
 @pytest.mark.parametrize(("quota", "is_complete"), [(SMALL, True), (SMALL, False), (SMALL // 4, True)])
 async def test_a_quota_that_would_delete_from_an_older_backup_is_adopted_only_on_request(
-    held, tmp_path, quota, is_complete
+    old, tmp_path, quota, is_complete
 ):
-    live = await restored(held.running[0], tmp_path / "restored", is_complete=is_complete, quota_backend_bytes=quota)
+    live = await restored(old.running[0], tmp_path / "restored", is_complete=is_complete, quota_backend_bytes=quota)
     [member] = live.members.values()
     await start(member)
     try:

@@ -40,14 +40,14 @@ async def test_the_limit_prunes_what_it_may_and_then_refuses(tmp_path):
             await client.set_prefix_quota("keys/", max_finished_bytes=1)
 
 
-async def test_an_upgraded_cluster_counts_its_finished_tasks_while_they_change(tmp_path, monkeypatch):
+async def test_an_upgraded_cluster_counts_its_finished_tasks_while_they_change(tmp_path, monkeypatch, level_0):
     monkeypatch.setattr(indexing, "STEP_ROWS", 2)
     member = RunningMember(tmp_path)
     member.level = levels.TASK_INDEX
     async with member, Client(member.url) as client:
         for id_ in "bcdefg":
             await finish(client, id_)
-        await member.server.features.require_level("this test")
+        await member.raise_level()
         meter = member.server.space.meter
         for _ in range(2):
             assert await meter.count_existing()

@@ -149,7 +149,6 @@ async def test_oldest_topic_keys_are_deleted_without_affecting_subscriptions(has
 async def test_reclaimed_topic_keys_do_not_block_pruning_or_cause_a_gap(tmp_path: Path) -> None:
     async with RunningMember(tmp_path) as member, Client(member.url) as client:
         server: Any = member.server
-        await server.features.require_level("this test")
         for key in ("old", "changed"):
             await client.publish("orders", "first", key=key)
         keys = TopicKeys(server)

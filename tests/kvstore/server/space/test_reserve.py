@@ -6,7 +6,6 @@ from contextlib import aclosing
 import pytest
 
 from kvstore.client import Client, errors, txn
-from kvstore.common import levels
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.tasks.rows import TaskRows
@@ -91,17 +90,6 @@ async def test_only_a_worker_submits_past_a_quota(member, client):
     async with Client(member.url, user="producer", password="secret", timeout=60) as producer:
         with pytest.raises(errors.QuotaExceeded):
             await submit(producer, "q", 1, is_under_way=True)
-
-
-async def test_level_8_applies_a_submission_as_its_older_members_do(tmp_path):
-    member = RunningMember(tmp_path)
-    member.level = levels.FINISHED_LIMIT
-    async with member, Client(member.url, timeout=60) as client:
-        await client.set_prefix_quota("kvstore/tasks/q", max_bytes=1000)
-        await client.tasks.submit([Task(id="a", queue="q", payload=bytes(2000), is_prunable=True)])
-        assert not (await client.tasks._definition("a")).is_prunable
-        with pytest.raises(errors.QuotaExceeded):
-            await submit(client, "q", 1, is_under_way=True)
 
 
 async def test_a_team_within_its_limits_is_not_large(client):

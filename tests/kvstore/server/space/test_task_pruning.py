@@ -1,18 +1,13 @@
 """When space is short, the largest tenant gives up results. At level 7, a quota also holds back work under way."""
 
-import asyncio
-from contextlib import asynccontextmanager
-
 import pytest
 
-from kvstore.client import Client, errors
-from kvstore.common import levels
+from kvstore.client import Client
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.space import task_pruning
 from kvstore.server.space.task_cuts import cut_largest_first
 from tests.kvstore.services.member import RunningMember
-from tests.support.clock import rate_limits_outlast_deadlines
 from tests.support.waiting import until
 
 
@@ -66,54 +61,3 @@ async def test_a_task_with_a_retention_is_pruned_only_if_it_allows_that_and_keep
         await until(lambda: member.server.quota.used_bytes < 500_000)
         assert (await client.tasks._definition(kept.id)).payload
         assert (await client.tasks.submit([prunable])).repeated
-
-
-@asynccontextmanager
-async def at_level_7(path):
-    member = RunningMember(path)
-    member.level = levels.TASK_INDEX
-    async with member:
-        yield member
-
-
-async def test_at_level_7_a_result_waits_above_twice_the_quota_until_older_results_are_pruned(tmp_path):
-    async with at_level_7(tmp_path) as member, Client(member.url) as client, client.session(600) as session:
-        await client.set_prefix_quota("kvstore/tasks/", max_bytes=10_000)
-        await client.tasks.submit([Task(id=id_) for id_ in "abcd"])
-        stream = client.tasks.work(session.lease, ["default"], 1)
-        attempts = (one.token async for response in stream for one in response.attempts)
-        await client.tasks.complete("a", await anext(attempts), bytes(30_000))
-        with pytest.raises(errors.QuotaExceeded):
-            await client.tasks.submit([Task()])
-        with pytest.raises(errors.QuotaExceeded):
-            await client.tasks.set_schedule("s", Task(), every=60)
-        await client.tasks.complete("b", await anext(attempts), b"small")
-        await client.tasks.fail("c", await anext(attempts), "x" * 3000 + "cause", is_final=True)
-        assert (error := (await client.tasks.get("c")).error).endswith("cause")
-        assert len(error) < 300
-        token = await anext(attempts)
-        with rate_limits_outlast_deadlines(), pytest.raises(errors.RateLimited, match="more than twice its quota"):
-            await client.tasks.complete("d", token, bytes(1000))
-        completing = asyncio.create_task(client.tasks.complete("d", token, bytes(1000), timeout=30))
-        member.server.clock += 61
-        await member.server.space.reclaim()
-        assert (await completing).completed
-        await attempts.aclose()
-
-
-async def test_at_level_7_the_oldest_attempt_of_a_worker_goes_on_when_the_others_are_held_back(tmp_path):
-    async with at_level_7(tmp_path) as member, Client(member.url) as client, client.session(600) as session:
-        await client.set_prefix_quota("kvstore/tasks/", max_bytes=10_000)
-        with pytest.raises(errors.QuotaExceeded):
-            await client.tasks.submit([Task(payload=bytes(8000)) for _ in range(3)])
-        await client.tasks.submit([Task(id=id_) for id_ in "abc"])
-        stream = client.tasks.work(session.lease, ["default"], 3)
-        attempts = (one.token async for response in stream for one in response.attempts)
-        a, b, c = [await anext(attempts) for _ in range(3)]
-        await client.tasks.complete("a", a, bytes(21_000))
-        with rate_limits_outlast_deadlines():
-            with pytest.raises(errors.RateLimited):
-                await client.tasks.complete("c", c, bytes(1000))
-            await client.tasks.complete("b", b, bytes(1000))
-            await client.tasks.complete("c", c, bytes(1000))
-        await attempts.aclose()

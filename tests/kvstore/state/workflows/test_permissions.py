@@ -2,15 +2,12 @@
 
 import pytest
 
-from kvstore.auth.table import Identity
 from kvstore.common.task_rules import new_id, qualified
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
 from kvstore.pb.tasks_pb2 import RUNNING, Task, TaskCommand, TaskSetScheduleResponse
-from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.state.receipts import OPAQUE
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.rows import TaskRows
@@ -186,17 +183,6 @@ async def test_root_takes_no_schedule_away_from_its_team(runs):
     await set_nightly(runs, "root", "q", paused=True)
     assert await set_nightly(runs, "root", "other") == ("", ["other", "q"])
     assert await set_nightly(runs, "root", "third") == ("other", ["q", "third"])
-
-
-@pytest.mark.parametrize("level", [schema.LEVEL_RUN_STATUS])
-async def test_a_name_that_another_team_has_is_refused_for_the_feature_level(runs):
-    await set_nightly(runs, "owner", "q")
-    command = TaskCommand(set_schedule={"schedule": {"name": "nightly", "task": {"queue": "other"}}})
-    check_for_old_levels(
-        runs.store, runs.ledger, command, Identity("worker", runs.store.auth.revision)
-    )  # apply denies it
-    with pytest.raises(KvError, match=r"feature level 7.*--hold-feature-level"):
-        check_for_old_levels(runs.store, runs.ledger, command, Identity("stranger", runs.store.auth.revision))
 
 
 @pytest.mark.parametrize("stores_ids", [False, True])

@@ -1,73 +1,28 @@
-"""How the leader measures and prunes tasks while an upgraded cluster is still at an older feature level.
+"""Measures the backlogs of queues while the leader is still indexing the tasks of an upgraded cluster.
 
-Level 7 added the index of tasks, and level 8 a separate limit for finished tasks. Below the prefix `schema.TASK`, the
-rows that are read here by id have the form KIND ID, where KIND is one byte, such as TASKS for a definition or ENDS for
-an outcome.
+Below the prefix `schema.TASK`, the rows that are read here by id have the form KIND ID, where KIND is one byte, such as
+TASKS for a definition or ENDS for an outcome.
 """
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from typing import Final, NamedTuple, final
 
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.mvcc import schema
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.walk import walk
-from kvstore.pb.quota_pb2 import PrefixQuota
-from kvstore.pb.tasks_pb2 import FAILED, TaskCommand, TasksDue
+from kvstore.pb.tasks_pb2 import FAILED
 from kvstore.server.replica import Replica
-from kvstore.server.space.retention import HIGH_SHARE, TASK_AGE_MS_MIN, TASK_TARGET_SHARE
-from kvstore.state.command import Op
-from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.ledger.state import DELIVERIES
-from kvstore.state.tasks.options import KEEP_MS
 from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.groups import GROUPS
 from kvstore.state.tasks.tables.journals import HEADS, read_head
-from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS, timers_until
-from kvstore.state.tasks.upgrade.early_expiry import may_expire_early
-
-TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 
 # A task's definition, its outcome, the mark of a failure or cancellation, and the summary of a workflow's journal.
 _KINDS_THAT_AFFECT_SIZE: Final = (TASKS, ENDS, UNSUCCESSFUL, HEADS)
-
-
-def level7_limits(ledger: Ledger, quotas: Sequence[PrefixQuota]) -> dict[bytes, int]:
-    """Return, by prefix, the size to which each nearly full quota is pruned.
-
-    At level 7, finished tasks count against a quota's `max_bytes`, so without pruning they would fill the quota.
-    """
-    limits = {}
-    for quota in quotas:
-        if not quota.max_bytes:
-            continue
-        stored_bytes = ledger.usage.under(quota.prefix.removeprefix(QUEUE_KEYS))
-        if stored_bytes > HIGH_SHARE * quota.max_bytes:
-            limits[quota.prefix] = int(TASK_TARGET_SHARE * quota.max_bytes)
-    return limits
-
-
-async def delete_oldest_tasks(replica: Replica, bytes_to_free: int) -> int:
-    """Below level 7, delete completed tasks whole by firing their timers. Returns the bytes freed. Raises KvError."""
-    store = replica.store
-    # By default, a timer deletes a task KEEP_MS after it has finished. So this bound spares the youngest tasks.
-    end = timers_until(replica.log_time() + (KEEP_MS - TASK_AGE_MS_MIN) * MILLISECOND)
-    freed = 0
-    async for rows in walk(store.scan, schema.TASK + TIMERS, schema.TASK + end, store.budget(), TIMERS_MAX):
-        tasks = TaskRows(store)
-        timers = [row.removeprefix(schema.TASK) for row, value in rows if may_expire_early(tasks, value)]
-        if timers:
-            size_before = store.task_bytes
-            await replica.propose_one(Op.TASK, TaskCommand(due=TasksDue(early=timers)).SerializeToString())
-            # New tasks may have arrived meanwhile and hidden the decrease, so count at least TASK_BYTES for each
-            # deleted task.
-            freed += max(size_before - store.task_bytes, TASK_BYTES * len(timers))
-        if freed >= bytes_to_free:
-            break
-    return freed
 
 
 class _CountedTask(NamedTuple):

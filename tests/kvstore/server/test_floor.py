@@ -1,0 +1,136 @@
+"""A member raises an older cluster to the floor before it serves, and waits for reachable members of older releases."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from kvstore.common.levels import FLOOR
+from kvstore.errors import GO_DIVERTED, Code, KvError
+from kvstore.gateway.health import Health
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.peer_pb2 import FeaturesRequest, ListPeersRequest
+from kvstore.pb.peer_pb2_grpc import PeersStub
+from kvstore.server.members.leader_calls import MEMBERS
+from kvstore.server.members.levels import floor
+from kvstore.services.diversion import GO_CLIENT
+from kvstore.state.command import Op
+from tests.kvstore.server.feature_support import create_as_older_release, levels, report_without, start
+from tests.kvstore.server.live import Live, refused
+from tests.support.waiting import until
+
+OF_0_6 = {"feature_level": 10}
+OF_0_7_WITH_A_HOLD = {"held_level": 11}
+
+
+@pytest.fixture
+async def live(tmp_path, monkeypatch):
+    """Three members of a cluster at level 0, which have not been started."""
+    monkeypatch.setattr(floor, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(floor, "GOSSIP_SECONDS", 0.1)
+    cluster = Live(tmp_path, 3)
+    cluster.create()
+    await create_as_older_release(cluster)
+    yield cluster
+    await cluster.__aexit__()
+
+
+def act_as_older(member, view):
+    """Make the member describe itself by `view`, and never raise the level."""
+    report_without(member, "feature_level", **view)
+    describe = member.prepare
+
+    def prepare(server):
+        describe(server)
+        server.floor.reach = asyncio.Event().wait
+
+    member.prepare = prepare
+
+
+async def start_beside(live, old):
+    """Start all members, and return the others once they wait for `old` alone."""
+    await asyncio.gather(*[member.start() for member in live.members.values()])
+    new = [member for member in live.running if member is not old]
+
+    def waits(member):
+        problem = member.server.floor.problem
+        return f"member {old.config.name} " in problem and ", and " not in problem
+
+    await until(lambda: all(map(waits, new)), "the new members to wait")
+    return new
+
+
+async def test_two_members_of_three_raise_the_level_although_they_hold_it(live):
+    first, second, late = live.members.values()
+    for member in live.members.values():
+        member.config = replace(member.config, hold_feature_level=True)
+    await start(first, second)
+    assert levels(live) == {FLOOR}
+    await first.kv.Put(pb.PutRequest(key=b"key"))
+    await start(late)
+    assert (await late.kv.Range(pb.RangeRequest(key=b"key"))).count == 1
+
+
+@pytest.mark.parametrize(("view", "reason"), [(OF_0_6, "runs an older release"), (OF_0_7_WITH_A_HOLD, "holds the")])
+async def test_member_waits_for_an_older_one_and_says_so(live, view, reason):
+    old = live.members["m3"]
+    act_as_older(old, view)
+    new, _ = await start_beside(live, old)
+    expected = f"waiting for feature level {FLOOR}: member m3 {reason}"
+    await until(lambda: expected in new.server.floor.problem)
+
+    peers = PeersStub(new._channel)
+    for call in (
+        new.kv.Put(pb.PutRequest(key=b"key")),
+        new.kv.Range(pb.RangeRequest(key=b"key")),
+        new.stub_lease.LeaseGrant(pb.LeaseGrantRequest(TTL=60)),
+        peers.Features(FeaturesRequest()),
+    ):
+        error = await refused(call)
+        assert (error.code, expected in error.message) == (Code.UNAVAILABLE, True)
+    assert await refused(new.kv.Put(pb.PutRequest(key=b"key"), metadata=[(GO_CLIENT, "3.7")])) == GO_DIVERTED
+    with pytest.raises(KvError, match=expected):
+        await new.server.propose_one(Op.PUT, pb.PutRequest(key=b"key").SerializeToString())
+    assert expected in await Health(new.server)._linearizable_read()
+
+    assert (await new.kv.Range(pb.RangeRequest(key=b"key", serializable=True))).count == 0
+    statuses = (await peers.List(ListPeersRequest())).peers
+    assert expected in next(status.standing.unfit for status in statuses if new.id == status.member.ID)
+    assert levels(live) == {0}
+
+    await old.stop()
+    await new.server.published.wait()
+    await new.kv.Put(pb.PutRequest(key=b"key"))
+    assert new.server.store.feature_level == FLOOR
+
+
+async def test_waiting_leader_hands_over_to_the_older_member(live):
+    old = live.members["m3"]
+    act_as_older(old, OF_0_6)
+    for new in await start_beside(live, old):
+        await until(lambda: old.leads)
+        term = old.server.raft_term
+        await old.server.node.transfer_leadership(new.id)
+        await until(lambda term=term: old.leads and old.server.raft_term > term, "the leadership to come back")
+
+
+async def test_connected_member_that_does_not_respond_is_waited_for(live):
+    """The channel for the query reconnects later than Raft's, and the member may hold the level."""
+    old = live.members["m3"]
+    queries = []
+
+    async def fail(_):
+        queries.append(None)
+        raise KvError(Code.UNAVAILABLE, "busy")
+
+    def prepare(server):
+        server.leader_calls.methods[MEMBERS] = fail
+        server.floor.reach = asyncio.Event().wait
+
+    old.prepare = prepare
+    await old.start()
+    old.start = lambda: asyncio.sleep(0)
+    new, _ = await start_beside(live, old)
+    await until(lambda: len(queries) > 50)
+    assert "m3 does not respond" in new.server.floor.problem
+    assert levels(live) == {0}
