@@ -62,9 +62,7 @@ class ReadHistoryRequest(_message.Message):
     serializable: _builtins.bool
     """Read this member's state, which may be stale. Default: a linearizable read."""
     backwards: _builtins.bool
-    """Older members ignore the following fields. Their responses have no `last_revision`.
-    Newest change first.
-    """
+    """Newest change first."""
     user: _builtins.str
     """Only the changes of this user. Empty: those of all users."""
     kind: Global___Change.Kind.ValueType
@@ -777,9 +775,7 @@ class HistoryBudgetRequest(_message.Message):
     unread_bytes: _builtins.int
     """Sets HistoryBudgetResponse.unread_bytes. Unset: no change."""
     keep: _builtins.bytes
-    """Never prune the history of this prefix, whatever the policy. Needs feature level 10. Older members ignore this
-    field, so check that the response lists the prefix.
-    """
+    """Never prune the history of this prefix, whatever the policy."""
     stop_keeping: _builtins.bytes
     """Return this kept prefix to the policy. Any other prefix changes nothing."""
     @_builtins.property

@@ -128,7 +128,7 @@ class HistoryServicer:
 
     def Erase(self, request, context):
         """Erases the past values of a range of keys. It returns once the erasure is committed, and each member then removes
-        the values from its files in the background. Needs feature level 2.
+        the values from its files in the background.
         Permission: the root role.
         Errors: OUT_OF_RANGE if the revision is in the future. RESOURCE_EXHAUSTED if a member lacks the disk space to
         rewrite its files. INVALID_ARGUMENT for an empty range.

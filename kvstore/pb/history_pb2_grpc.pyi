@@ -79,7 +79,7 @@ class HistoryStub:
     """
     Erase: _grpc.UnaryUnaryMultiCallable[_history_pb2.EraseRequest, _history_pb2.EraseResponse]
     """Erases the past values of a range of keys. It returns once the erasure is committed, and each member then removes
-    the values from its files in the background. Needs feature level 2.
+    the values from its files in the background.
     Permission: the root role.
     Errors: OUT_OF_RANGE if the revision is in the future. RESOURCE_EXHAUSTED if a member lacks the disk space to
     rewrite its files. INVALID_ARGUMENT for an empty range.
@@ -131,7 +131,7 @@ class HistoryAsyncStub(HistoryStub):
     """
     Erase: _aio.UnaryUnaryMultiCallable[_history_pb2.EraseRequest, _history_pb2.EraseResponse]  # type: ignore[assignment]
     """Erases the past values of a range of keys. It returns once the erasure is committed, and each member then removes
-    the values from its files in the background. Needs feature level 2.
+    the values from its files in the background.
     Permission: the root role.
     Errors: OUT_OF_RANGE if the revision is in the future. RESOURCE_EXHAUSTED if a member lacks the disk space to
     rewrite its files. INVALID_ARGUMENT for an empty range.
@@ -222,7 +222,7 @@ class HistoryServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.EraseResponse, _abc.Awaitable[_history_pb2.EraseResponse]]:
         """Erases the past values of a range of keys. It returns once the erasure is committed, and each member then removes
-        the values from its files in the background. Needs feature level 2.
+        the values from its files in the background.
         Permission: the root role.
         Errors: OUT_OF_RANGE if the revision is in the future. RESOURCE_EXHAUSTED if a member lacks the disk space to
         rewrite its files. INVALID_ARGUMENT for an empty range.

@@ -50,7 +50,7 @@ class KeysPutRequest(_message.Message):
     ignore_lease: _builtins.bool
     """Keep the current lease. The key must exist."""
     keep_ttl: _builtins.bool
-    """Keep the current TTL, if there is one. Excludes `ttl_ms`. Needs feature level 4."""
+    """Keep the current TTL, if there is one. Excludes `ttl_ms`."""
     ttl_ms: _builtins.int
     """Time until the key expires. 0: no TTL (allowed only in a transaction)."""
     def __init__(
@@ -469,7 +469,7 @@ Global___TopicsResponse: _TypeAlias = TopicsResponse  # noqa: Y015
 @_typing.final
 class SignalRequest(_message.Message):
     """Appends a signal to the journal of a workflow run (tasks.proto), and wakes the run. The same request of Tasks.Submit
-    or Tasks.Complete may create the run. A dead-lettered run keeps the signal until it is resumed. Needs feature level 5.
+    or Tasks.Complete may create the run. A dead-lettered run keeps the signal until it is resumed.
     Permission: write on the queue key of the run.
     Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task is not a workflow run, if it has
     completed or was cancelled, or if its journal has no room. INVALID_ARGUMENT if the transaction sends more than 1,000
@@ -534,7 +534,6 @@ Global___SignalResponse: _TypeAlias = SignalResponse  # noqa: Y015
 class AppendRequest(_message.Message):
     """Appends events to a stream. The member puts each event at STREAM/NUMBER, where NUMBER has 16 digits and counts from 1,
     and the last number at kvstore/streams/STREAM. Appends of one transaction to the same stream continue each other.
-    Needs feature level 10.
     Permission: read and write on kvstore/streams/STREAM, and on the range from STREAM/0000000000000000 to
     STREAM/0001000000000000.
     Errors: FAILED_PRECONDITION if the stream's version is not `expected`, or would reach 10^12. INVALID_ARGUMENT if
@@ -611,7 +610,7 @@ class KeysTxnRequest(_message.Message):
     IS_UNDER_WAY_FIELD_NUMBER: _builtins.int
     is_under_way: _builtins.bool
     """The writes are the results of tasks. A nearly full store refuses them before other keys, and raises no alarm.
-    Ignored in a nested transaction, and by members of 0.4 or earlier.
+    Ignored in a nested transaction.
     """
     @_builtins.property
     def compare(self) -> _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Compare]:

@@ -7,7 +7,7 @@ from kvstore.pb import keys_pb2 as kvstore_dot_v1_dot_keys__pb2
 
 
 class KeysStub:
-    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
+    """Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
     """
 
     def __init__(self, channel):
@@ -64,7 +64,7 @@ class KeysStub:
 
 
 class KeysServicer:
-    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
+    """Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
     """
 
     def Put(self, request, context):
@@ -78,7 +78,7 @@ class KeysServicer:
 
     def PutMany(self, request, context):
         """Makes several independent calls of KV.Put, which is cheaper than sending each alone. Each put has its own revision,
-        idempotency key, permission check and outcome. Unlike the other writes here, it needs no feature level.
+        idempotency key, permission check and outcome.
         Errors: INVALID_ARGUMENT unless the three lists have the same length, of 1 to 100. UNIMPLEMENTED while the member
         enforces any rate limit; nothing is written then, and the caller sends each put alone.
         """
@@ -212,7 +212,7 @@ def add_KeysServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Keys:
-    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
+    """Reads are linearizable. An empty key fails with INVALID_ARGUMENT.
     """
 
     @staticmethod

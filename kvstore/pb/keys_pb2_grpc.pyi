@@ -32,7 +32,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class KeysStub:
-    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT."""
+    """Reads are linearizable. An empty key fails with INVALID_ARGUMENT."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -44,7 +44,7 @@ class KeysStub:
     """
     PutMany: _grpc.UnaryUnaryMultiCallable[_keys_pb2.PutManyRequest, _keys_pb2.PutManyResponse]
     """Makes several independent calls of KV.Put, which is cheaper than sending each alone. Each put has its own revision,
-    idempotency key, permission check and outcome. Unlike the other writes here, it needs no feature level.
+    idempotency key, permission check and outcome.
     Errors: INVALID_ARGUMENT unless the three lists have the same length, of 1 to 100. UNIMPLEMENTED while the member
     enforces any rate limit; nothing is written then, and the caller sends each put alone.
     """
@@ -83,7 +83,7 @@ class KeysStub:
 
 @_typing.type_check_only
 class KeysAsyncStub(KeysStub):
-    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT."""
+    """Reads are linearizable. An empty key fails with INVALID_ARGUMENT."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Put: _aio.UnaryUnaryMultiCallable[_keys_pb2.KeysPutRequest, _rpc_pb2.PutResponse]  # type: ignore[assignment]
@@ -92,7 +92,7 @@ class KeysAsyncStub(KeysStub):
     """
     PutMany: _aio.UnaryUnaryMultiCallable[_keys_pb2.PutManyRequest, _keys_pb2.PutManyResponse]  # type: ignore[assignment]
     """Makes several independent calls of KV.Put, which is cheaper than sending each alone. Each put has its own revision,
-    idempotency key, permission check and outcome. Unlike the other writes here, it needs no feature level.
+    idempotency key, permission check and outcome.
     Errors: INVALID_ARGUMENT unless the three lists have the same length, of 1 to 100. UNIMPLEMENTED while the member
     enforces any rate limit; nothing is written then, and the caller sends each put alone.
     """
@@ -130,7 +130,7 @@ class KeysAsyncStub(KeysStub):
     """
 
 class KeysServicer(metaclass=_abc_1.ABCMeta):
-    """Writes need feature level 3. Reads are linearizable. An empty key fails with INVALID_ARGUMENT."""
+    """Reads are linearizable. An empty key fails with INVALID_ARGUMENT."""
 
     @_abc_1.abstractmethod
     def Put(
@@ -149,7 +149,7 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_keys_pb2.PutManyResponse, _abc.Awaitable[_keys_pb2.PutManyResponse]]:
         """Makes several independent calls of KV.Put, which is cheaper than sending each alone. Each put has its own revision,
-        idempotency key, permission check and outcome. Unlike the other writes here, it needs no feature level.
+        idempotency key, permission check and outcome.
         Errors: INVALID_ARGUMENT unless the three lists have the same length, of 1 to 100. UNIMPLEMENTED while the member
         enforces any rate limit; nothing is written then, and the caller sends each put alone.
         """

@@ -51,12 +51,10 @@ class FeaturesRequest(_message.Message):
     LINEARIZABLE_FIELD_NUMBER: _builtins.int
     needed_level: _builtins.int
     """The feature level that the caller's next request needs. If the cluster is below it, the member checks that it can
-    be raised, which that request then does. An older member ignores this field, so check the response. 0: none.
+    be raised, which that request then does. 0: none.
     """
     only_check: _builtins.bool
-    """Return the result of the check only in `usable_level`. This is implied if `needed_level` is above 5. Otherwise
-    `level` is at least `needed_level`, as older clients expect.
-    """
+    """Ignored. The result of the check is in `usable_level`."""
     linearizable: _builtins.bool
     """Respond only after a read round, which shows that this member makes progress. Like /readyz, this needs no login."""
     def __init__(
@@ -111,11 +109,11 @@ class FeaturesResponse(_message.Message):
     retention_ms: _builtins.int
     """The minimum time for which an idempotency key is remembered. 0: some member may ignore idempotency keys."""
     max_txn_ops: _builtins.int
-    """This member's --max-txn-ops. Older members send 0."""
+    """This member's --max-txn-ops."""
     max_request_bytes: _builtins.int
-    """This member's --max-request-bytes. Older members send 0."""
+    """This member's --max-request-bytes."""
     usable_level: _builtins.int
-    """With `only_check`: a level that all members support and that none holds back. Do not cache it. Older members send 0."""
+    """With `needed_level`: a level that all members support and that none holds back. Do not cache it."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(
@@ -165,7 +163,7 @@ class ClockResponse(_message.Message):
     wall: _builtins.int
     """Unix time in nanoseconds."""
     log_time: _builtins.int
-    """The time that this member would write into an entry now. Members up to 0.4 send none."""
+    """The time that this member would write into an entry now."""
     def __init__(
         self,
         *,
@@ -607,21 +605,21 @@ class MemberView(_message.Message):
     has_acks: _builtins.bool
     """This member supports Request.ack."""
     feature_level: _builtins.int
-    """The highest feature level that this member supports. With --hold-feature-level it is 0, so that older members,
-    which know no hold, do not raise the level either.
+    """The highest feature level to which this member lets the cluster rise. With --hold-feature-level it is the lowest one
+    at which this member serves, and 0 up to release 0.7.
     """
     held_level: _builtins.int
     """With --hold-feature-level: the highest feature level that this member supports."""
     timeline: _builtins.str
     """Name of the cluster's shipped log. Empty if it has none yet."""
     leader_priority: _builtins.int
-    """This member's --leader-priority. Older members send 0."""
+    """This member's --leader-priority."""
     is_stopping: _builtins.bool
     """This member is shutting down, and should not become the leader."""
     chosen_term: _builtins.int
     """The term of the last MoveLeader that this member knows of. 0: none since startup."""
     member: _builtins.int
-    """This member's id. Older members send 0."""
+    """This member's id."""
     lacks_majority: _builtins.bool
     """This member cannot reach a majority of the voters, so it cannot win an election."""
     is_suspect: _builtins.bool
@@ -642,7 +640,7 @@ class MemberView(_message.Message):
 
     @_builtins.property
     def limits(self) -> _quota_pb2.ClusterLimits:
-        """This member's own settings. Older members send none."""
+        """This member's own settings."""
 
     def __init__(
         self,
@@ -891,13 +889,13 @@ class Standing(_message.Message):
     applied: _builtins.int
     """Index of the last applied log entry."""
     member: _builtins.int
-    """The member's id. Older members send 0."""
+    """The member's id."""
     zone: _builtins.str
     """The member's --zone."""
     unfit: _builtins.str
     """Why the member is not fit, such as "slow: fsync takes 620 ms". Empty if it is."""
     last_term: _builtins.int
-    """Term of the last entry in the member's log. Members up to 0.6 send no field from here on."""
+    """Term of the last entry in the member's log."""
     last_index: _builtins.int
     """Index of that entry."""
     is_promoted_by_hand: _builtins.bool
@@ -1505,29 +1503,25 @@ class OpenStateRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     ACCEPTS_TAGS_FIELD_NUMBER: _builtins.int
-    header: _builtins.bytes
-    """Members up to 0.5 set this to look for further sources of another member's checkpoint. The response is then empty."""
     member: _builtins.int
-    """The caller's id. Older members send 0."""
+    """The caller's id."""
     index: _builtins.int
     """The checkpoint must include this committed entry. 0: it must include all that was committed before the call."""
     accepts_tags: _builtins.bool
-    """The header may identify files by tags instead of hashes, and pieces may have 1 MiB. Not set by members up to 0.5."""
+    """Always true. Without it, a source of release 0.7 would hash every file."""
     def __init__(
         self,
         *,
-        header: _builtins.bytes = ...,
         member: _builtins.int = ...,
         index: _builtins.int = ...,
         accepts_tags: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tags", b"accepts_tags", "header", b"header", "index", b"index", "member", b"member"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tags", b"accepts_tags", "index", b"index", "member", b"member"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1579,7 +1573,7 @@ class ReadStateRequest(_message.Message):
     done: _builtins.bool
     """The transfer has ended, so the checkpoint can be deleted. The response has no piece."""
     file_id: _builtins.str
-    """The file's hash or tag in hex, since a restarted member uses `number` again. Not set by members up to 0.5."""
+    """The file's hash or tag in hex, since a restarted member uses `number` again."""
     failed: _builtins.bool
     """With `done`: the receiver has not installed the snapshot."""
     def __init__(
@@ -1606,25 +1600,21 @@ class ReadStateResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    PIECE_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
-    piece: _builtins.bytes
-    """An encoded raft.v1.SnapshotChunk. Only from and for members up to 0.5."""
     checksum: _builtins.int
     """The XXH3 of `data`, seeded with the XXH3 of the encoded request."""
     data: _builtins.bytes
-    """The piece, if the request has a `file_id`."""
+    """The piece."""
     def __init__(
         self,
         *,
-        piece: _builtins.bytes = ...,
         checksum: _builtins.int = ...,
         data: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "data", b"data", "piece", b"piece"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "data", b"data"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1687,7 +1677,7 @@ class CatchUpRequest(_message.Message):
     term: _builtins.int
     """The leader's term."""
     index: _builtins.int
-    """The leader keeps its log after this committed entry, and is itself the last source. Leaders up to 0.5 send 0."""
+    """The leader keeps its log after this committed entry, and is itself the last source."""
     @_builtins.property
     def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Followers that have the complete state, in the order in which to try them."""
@@ -1718,7 +1708,7 @@ class CatchUpResponse(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     installed: _builtins.bool
     failure: _builtins.str
-    """Why the fetch has failed, if the request has an `index`. After an error status, the leader pushes its snapshot."""
+    """Why the fetch has failed. After an error status, the leader pushes its snapshot."""
     def __init__(
         self,
         *,

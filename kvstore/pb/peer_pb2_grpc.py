@@ -980,8 +980,7 @@ class PeersServicer:
         """Sets the cluster time to the *agreed time* if they differ by more than 1 s. That is the time on which a majority
         of the voters' clocks agree.
         Permission: the root role.
-        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees, or if the time is behind and the leader
-        runs release 0.4 or older.
+        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -998,7 +997,7 @@ class PeersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetAccess(self, request, context):
-        """Replaces the cluster's access settings. Needs feature level 7.
+        """Replaces the cluster's access settings.
         Permission: the root role.
         """
         import grpc

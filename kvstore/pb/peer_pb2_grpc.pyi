@@ -336,15 +336,14 @@ class PeersStub:
     """Sets the cluster time to the *agreed time* if they differ by more than 1 s. That is the time on which a majority
     of the voters' clocks agree.
     Permission: the root role.
-    Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees, or if the time is behind and the leader
-    runs release 0.4 or older.
+    Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
     """
     Access: _grpc.UnaryUnaryMultiCallable[_peer_pb2.AccessRequest, _peer_pb2.AccessResponse]
     """Returns the cluster's access settings, and the keys that the caller may read.
     Permission: any user.
     """
     SetAccess: _grpc.UnaryUnaryMultiCallable[_command_pb2.AccessSettings, _peer_pb2.AccessResponse]
-    """Replaces the cluster's access settings. Needs feature level 7.
+    """Replaces the cluster's access settings.
     Permission: the root role.
     """
     RaiseFeatureLevel: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RaiseFeatureLevelRequest, _peer_pb2.FeaturesResponse]
@@ -403,15 +402,14 @@ class PeersAsyncStub(PeersStub):
     """Sets the cluster time to the *agreed time* if they differ by more than 1 s. That is the time on which a majority
     of the voters' clocks agree.
     Permission: the root role.
-    Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees, or if the time is behind and the leader
-    runs release 0.4 or older.
+    Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
     """
     Access: _aio.UnaryUnaryMultiCallable[_peer_pb2.AccessRequest, _peer_pb2.AccessResponse]  # type: ignore[assignment]
     """Returns the cluster's access settings, and the keys that the caller may read.
     Permission: any user.
     """
     SetAccess: _aio.UnaryUnaryMultiCallable[_command_pb2.AccessSettings, _peer_pb2.AccessResponse]  # type: ignore[assignment]
-    """Replaces the cluster's access settings. Needs feature level 7.
+    """Replaces the cluster's access settings.
     Permission: the root role.
     """
     RaiseFeatureLevel: _aio.UnaryUnaryMultiCallable[_peer_pb2.RaiseFeatureLevelRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
@@ -509,8 +507,7 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         """Sets the cluster time to the *agreed time* if they differ by more than 1 s. That is the time on which a majority
         of the voters' clocks agree.
         Permission: the root role.
-        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees, or if the time is behind and the leader
-        runs release 0.4 or older.
+        Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
         """
 
     @_abc_1.abstractmethod
@@ -529,7 +526,7 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         request: _command_pb2.AccessSettings,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.AccessResponse, _abc.Awaitable[_peer_pb2.AccessResponse]]:
-        """Replaces the cluster's access settings. Needs feature level 7.
+        """Replaces the cluster's access settings.
         Permission: the root role.
         """
 

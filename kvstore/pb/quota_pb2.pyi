@@ -89,7 +89,7 @@ class PrefixQuota(_message.Message):
     max_keys: _builtins.int
     """Limit on the number of live keys. Not allowed under "kvstore/tasks/"."""
     max_finished_bytes: _builtins.int
-    """Only under "kvstore/tasks/", from feature level 8 on: the retention limit of completed and cancelled tasks. Beyond it,
+    """Only under "kvstore/tasks/": the retention limit of completed and cancelled tasks. Beyond it,
     the oldest are pruned. While those that may not be pruned exceed it, new tasks are rejected.
     """
     used_bytes: _builtins.int
@@ -164,7 +164,7 @@ class TopicLimits(_message.Message):
     max_messages: _builtins.int
     """Limit on the number of messages."""
     keep_keys: _builtins.bool
-    """From feature level 9 on: the cluster never deletes the topic's keys, so their versions last. It cannot be combined
+    """The cluster never deletes the topic's keys, so their versions last. It cannot be combined
     with a limit.
     """
     def __init__(
@@ -369,7 +369,7 @@ class SetQuotaRequest(_message.Message):
     LOWER_CLUSTER_LIMITS_FIELD_NUMBER: _builtins.int
     lower_cluster_limits: _builtins.bool
     """Replaces the cluster's limits by the most generous settings of its present voters, which must all respond. This
-    may delete data. It needs feature level 9, and cannot be combined with a `quota`.
+    may delete data. It cannot be combined with a `quota`.
     """
     @_builtins.property
     def prefix(self) -> Global___PrefixQuota: ...
@@ -377,7 +377,7 @@ class SetQuotaRequest(_message.Message):
     def user(self) -> Global___UserQuota: ...
     @_builtins.property
     def topic(self) -> Global___TopicLimits:
-        """Needs feature level 4. Setting all limits to 0 removes the topic from the list."""
+        """Setting all limits to 0 removes the topic from the list."""
 
     def __init__(
         self,

@@ -6,7 +6,7 @@ from kvstore.pb import quota_pb2 as kvstore_dot_v1_dot_quota__pb2
 
 
 class QuotasStub:
-    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    """Set and Remove are never rate limited. Quotas are replicated, and are part of snapshots,
     backups and the periodic corruption check.
     """
 
@@ -34,7 +34,7 @@ class QuotasStub:
 
 
 class QuotasServicer:
-    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    """Set and Remove are never rate limited. Quotas are replicated, and are part of snapshots,
     backups and the periodic corruption check.
     """
 
@@ -96,7 +96,7 @@ def add_QuotasServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Quotas:
-    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    """Set and Remove are never rate limited. Quotas are replicated, and are part of snapshots,
     backups and the periodic corruption check.
     """
 

@@ -31,7 +31,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class QuotasStub:
-    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    """Set and Remove are never rate limited. Quotas are replicated, and are part of snapshots,
     backups and the periodic corruption check.
     """
 
@@ -57,7 +57,7 @@ class QuotasStub:
 
 @_typing.type_check_only
 class QuotasAsyncStub(QuotasStub):
-    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    """Set and Remove are never rate limited. Quotas are replicated, and are part of snapshots,
     backups and the periodic corruption check.
     """
 
@@ -79,7 +79,7 @@ class QuotasAsyncStub(QuotasStub):
     """
 
 class QuotasServicer(metaclass=_abc_1.ABCMeta):
-    """Set and Remove need feature level 3, and are never rate limited. Quotas are replicated, and are part of snapshots,
+    """Set and Remove are never rate limited. Quotas are replicated, and are part of snapshots,
     backups and the periodic corruption check.
     """
 

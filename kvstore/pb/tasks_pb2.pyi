@@ -17,7 +17,6 @@ Errors that the RPCs have in common, and that their comments do not repeat:
 - UNAUTHENTICATED: the token is invalid or has expired.
 - PERMISSION_DENIED: the caller lacks the permission that the RPC names.
 - RESOURCE_EXHAUSTED: the caller is rate limited, the member is overloaded, or a write would exceed a quota.
-- FAILED_PRECONDITION: the request needs a feature level that some member does not support.
 - UNAVAILABLE: there is no leader, the request timed out, or the member is stopping. A write may have been applied.
 - UNIMPLEMENTED: the server is etcd, or a release of kvstore that predates the RPC.
 """
@@ -158,7 +157,7 @@ class Task(_message.Message):
     """How long the status of the finished task is kept. 0: one day, or one week for a dead letter."""
     is_prunable: _builtins.bool
     """Lets the cluster prune the task although it has `keep_ms`. The id of a completed task then stays taken for that
-    time, even a generated one. Below feature level 9 the cluster drops this field instead of refusing the task.
+    time, even a generated one.
     """
     waits_for: _builtins.int
     """Makes this the final task of a group, and gives the number of tasks to wait for (at most 100,000). Each of those
@@ -170,19 +169,18 @@ class Task(_message.Message):
     """Set by the cluster: an ordering key. Tasks of a queue with the same ordering key run one after another."""
     deadline_ms: _builtins.int
     """The task is dead-lettered unless it completes within this time after it is first due, including retries. 0: no
-    limit. Needs feature level 4.
+    limit.
     """
     allow_failures: _builtins.bool
     """Lets a final task start even if tasks of its group were dead-lettered or cancelled. Requires `waits_for`, and
-    cannot be combined with `then`. Needs feature level 4.
+    cannot be combined with `then`.
     """
     is_workflow: _builtins.bool
-    """The task is a workflow run: it has a journal, takes signals, and can be suspended. Needs feature level 5."""
+    """The task is a workflow run: it has a journal, takes signals, and can be suspended."""
     submitted: _builtins.int
     """Set by the cluster: when the task was created, in nanoseconds of log time. Use TaskStatus.submitted_ms."""
     key: _builtins.str
-    """The next three fields need feature level 9. Older members ignore them, so first call Peers.Features.
-    Within a queue and a priority, the keys that have due tasks take turns. Tasks without a key share one turn. At most
+    """Within a queue and a priority, the keys that have due tasks take turns. Tasks without a key share one turn. At most
     128 bytes of printable text. See also TaskQueue.key_concurrency.
     """
     debounce: _builtins.bool
@@ -196,7 +194,7 @@ class Task(_message.Message):
     @_builtins.property
     def on_failure(self) -> Global___Task:
         """The failure handler: a task that is submitted atomically when this task is dead-lettered. Maximum size: 8 KiB.
-        Maximum nesting: 3. It cannot have an id, unique key, start time or group. Needs feature level 4.
+        Maximum nesting: 3. It cannot have an id, unique key, start time or group.
         """
 
     @_builtins.property
@@ -209,13 +207,11 @@ class Task(_message.Message):
 
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskHeader]:
-        """Metadata for workers, with distinct names. At most 64 headers with 16 KiB. Needs feature level 7."""
+        """Metadata for workers, with distinct names. At most 64 headers with 16 KiB."""
 
     @_builtins.property
     def trace_context(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskHeader]:
-        """The submitter's trace context, such as W3C's "traceparent". It has the same limits as `headers`. It is no part of
-        the task's meaning, so below feature level 7 the cluster drops it instead of refusing the task.
-        """
+        """The submitter's trace context, such as W3C's "traceparent". It has the same limits as `headers`."""
 
     def __init__(
         self,
@@ -540,11 +536,11 @@ class TaskJournalResponse(_message.Message):
     offset_ms: _builtins.int
     """0, unless an operator has set the cluster's time back."""
     seen: _builtins.int
-    """The `seen` of the run's last Suspension. 0 below feature level 6."""
+    """The `seen` of the run's last Suspension."""
     has_untried_workers: _builtins.bool
     """Another worker would get the run if its worker reported `is_unfit`."""
     unfit_signals: _builtins.int
-    """As in the run's last Suspension. 0 below feature level 10."""
+    """As in the run's last Suspension."""
     has_other_workers: _builtins.bool
     """Like `has_untried_workers`, but those that have refused the run count too."""
     @_builtins.property
@@ -592,7 +588,7 @@ class Checkpoint(_message.Message):
     counts as repeated. So the transaction of a step commits only once.
     """
     is_status: _builtins.bool
-    """The entry's data, of at most 4 KiB, becomes TaskStatus.status. Needs feature level 6."""
+    """The entry's data, of at most 4 KiB, becomes TaskStatus.status."""
     received_signals: _builtins.int
     """With `entry`: as in Suspension."""
     reads_child_id: _builtins.bool
@@ -716,11 +712,11 @@ class TaskSubmitRequest(_message.Message):
     KEYS_TXN_FIELD_NUMBER: _builtins.int
     is_under_way: _builtins.bool
     """A running task sends these tasks. As for those of Complete, a nearly full store refuses them later than new work,
-    and from feature level 9 on no quota refuses them. Ignored with `part`, or if the caller may not work on any queue.
+    and no quota refuses them. Ignored with `part`, or if the caller may not work on any queue.
     """
     skip_duplicates: _builtins.bool
     """Commit the transaction even if some tasks are duplicates, as Complete does. To retry such a request safely, use an
-    idempotency key or a compare. Needs feature level 4.
+    idempotency key or a compare.
     """
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
@@ -738,9 +734,7 @@ class TaskSubmitRequest(_message.Message):
 
     @_builtins.property
     def keys_txn(self) -> _keys_pb2.KeysTxnRequest:
-        """An alternative to `txn` that also has TTLs and increments. Older members ignore this field, so first call
-        Peers.Features with `needed_level` 4.
-        """
+        """An alternative to `txn` that also has TTLs and increments."""
 
     def __init__(
         self,
@@ -828,9 +822,7 @@ class TaskSubmitResponse(_message.Message):
 
     @_builtins.property
     def duplicates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions in the request, from 0, of the tasks whose id, unique key or group already existed. Set from feature
-        level 4 on.
-        """
+        """Positions in the request, from 0, of the tasks whose id, unique key or group already existed."""
 
     @_builtins.property
     def keys_txn(self) -> _keys_pb2.KeysTxnResponse:
@@ -903,7 +895,7 @@ class TaskWorkRequest(_message.Message):
     the worker's queues has a rate or concurrency limit.
     """
     supplies_limits: _builtins.bool
-    """The worker will send `limits`. Its registration raises the feature level to 11, or is refused if it cannot."""
+    """The worker will send `limits`. A member of 0.7 then raises the feature level to 11."""
     @_builtins.property
     def queues(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 64 queues to take tasks from. Empty: "default" in the first registration, and no change in later ones."""
@@ -924,9 +916,7 @@ class TaskWorkRequest(_message.Message):
 
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskLimits]:
-        """The next two fields are ignored below feature level 11.
-        For attempts in `starting`: the limits that their functions declare.
-        """
+        """For attempts in `starting`: the limits that their functions declare."""
 
     @_builtins.property
     def unfit(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskRefusal]:
@@ -1195,13 +1185,13 @@ class TaskCompleteRequest(_message.Message):
     result: _builtins.bytes
     """The function's result, for TaskStatus.result. The cluster does not interpret it."""
     received_signals: _builtins.int
-    """For a workflow run: how many of the signals in its journal it has received. From feature level 6 on, the others are
+    """For a workflow run: how many of the signals in its journal it has received. The others are
     reported as unread.
     """
     took_ms: _builtins.int
     """How long the attempt has run, without its time in the worker's buffer. Unset: since it was assigned."""
     stores_ids: _builtins.bool
-    """The request stores the generated id of one of `tasks`. From feature level 7 on, the id of a task that is skipped for
+    """The request stores the generated id of one of `tasks`. The id of a task that is skipped for
     its unique key then leads to the task that has the key.
     """
     @_builtins.property
@@ -1218,12 +1208,12 @@ class TaskCompleteRequest(_message.Message):
 
     @_builtins.property
     def checkpoint(self) -> Global___Checkpoint:
-        """Record a step of a workflow run instead of completing it. Needs feature level 5."""
+        """Record a step of a workflow run instead of completing it."""
 
     @_builtins.property
     def acks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAck]:
         """If the task is a consumer group's message: up to 999 other messages of that group, which are acknowledged if and
-        only if it completes. If any of the attempts is stale, nothing is committed. Needs feature level 10.
+        only if it completes. If any of the attempts is stale, nothing is committed.
         """
 
     def __init__(
@@ -1476,12 +1466,12 @@ class TaskFailRequest(_message.Message):
     """As in TaskCompleteRequest."""
     is_astray: _builtins.bool
     """The worker's code cannot replay this workflow run. The run goes to the queue's other workers, and becomes astray
-    (see TaskStatus) if none can. Ignored below feature level 9. If no worker has written to the run's journal, this
+    (see TaskStatus) if none can. If no worker has written to the run's journal, this
     means `is_unfit`.
     """
     is_unfit: _builtins.bool
     """The task does not fit the worker's code, so it goes to the queue's workers that have not refused it, and the attempt
-    is not counted. The other fields apply if there is no such worker. Ignored below feature level 10, and for messages.
+    is not counted. The other fields apply if there is no such worker. Ignored for messages.
     """
     @_builtins.property
     def suspension(self) -> Global___Suspension:
@@ -1558,14 +1548,14 @@ class TaskCancelRequest(_message.Message):
     id: _builtins.str
     """The task's id."""
     dismiss: _builtins.bool
-    """Delete a finished task instead, with its payload, result and journal. Its id can then be used again. Needs feature
-    level 4, and `if_state` for a task that is DONE. While the task's group is unfinished, a task that is DONE is
+    """Delete a finished task instead, with its payload, result and journal. Its id can then be used again. A task that
+    is DONE needs `if_state`. While the task's group is unfinished, a task that is DONE is
     refused, and a dead letter is only marked as cancelled.
     """
     force: _builtins.bool
     """Cancel a workflow run like any other task. It cannot compensate, and its children continue."""
     if_state: Global___TaskState.ValueType
-    """With `dismiss`: the task must be in this state. UNKNOWN: no check. Needs feature level 7."""
+    """With `dismiss`: the task must be in this state. UNKNOWN: no check."""
     is_exact: _builtins.bool
     """As in TaskGetRequest."""
     def __init__(
@@ -1626,7 +1616,7 @@ class TaskRetryRequest(_message.Message):
     """The task's id."""
     from_entry: _builtins.int
     """For a finished workflow run: the number of a step's entry in its journal. That step and all that the run has begun
-    after it run again. The run may be DONE, unless it has a parent or belongs to a group. Needs feature level 6.
+    after it run again. The run may be DONE, unless it has a parent or belongs to a group.
     """
     is_exact: _builtins.bool
     """As in TaskGetRequest."""
@@ -1782,7 +1772,7 @@ class TaskStatus(_message.Message):
     time if finished. 0: none.
     """
     status: _builtins.bytes
-    """The next fields are for workflow runs, and are set from feature level 6 on.
+    """The next fields are for workflow runs.
     What the run has last set as its status. Only workers and clients interpret it.
     """
     unread_signals: _builtins.int
@@ -1792,9 +1782,7 @@ class TaskStatus(_message.Message):
     is_suspended: _builtins.bool
     """The run is DELAYED because it sleeps or waits. `progress` says for what."""
     submitted_ms: _builtins.int
-    """The next fields are set from feature level 7 on.
-    Unix time at which the task was created. For a task that is older than that level: the earliest time still known.
-    """
+    """Unix time at which the task was created. For a task that is older than feature level 7: the earliest time still known."""
     started_ms: _builtins.int
     """Unix time at which the running or last attempt began; for a workflow run, its first attempt. 0: none is known."""
     is_pruned: _builtins.bool
@@ -1809,7 +1797,7 @@ class TaskStatus(_message.Message):
     """The task is WAITING, and its key has reached the queue's `key_concurrency`."""
     is_astray: _builtins.bool
     """The run is FAILED because no worker could replay it, but it has not finished: its parent and its group go on
-    waiting, it keeps its unique key, it can be cancelled, and `keep_ms` has not begun. From feature level 9 on.
+    waiting, it keeps its unique key, it can be cancelled, and `keep_ms` has not begun.
     """
     key_holder_count: _builtins.int
     """Set only by Get with `with_key_holders`, if the task `waits_for_key`: the number of started and unfinished tasks
@@ -1902,9 +1890,7 @@ class TaskListRequest(_message.Message):
     except in an email address. At most 1,000 characters.
     """
     key: _builtins.str
-    """Members of 0.5 ignore the next two fields, so check `key` and `is_astray` of each task before you change it.
-    Only tasks with this key.
-    """
+    """Only tasks with this key."""
     only_astray: _builtins.bool
     """Only workflow runs that are astray."""
     def __init__(
@@ -1949,7 +1935,7 @@ class TaskListResponse(_message.Message):
     after: _builtins.str
     """An opaque cursor for the next page."""
     is_newest_first: _builtins.bool
-    """The member has applied `newest_first` and its filters. A member of an older release ignores them."""
+    """The member has applied `newest_first` and its filters."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -2114,7 +2100,7 @@ class TaskQueue(_message.Message):
     workers: _builtins.int
     """Number of workers that take tasks from the queue."""
     stored_bytes: _builtins.int
-    """Size of the queue's tasks, results, journals and schedules, as quotas count it. Set from feature level 7 on."""
+    """Size of the queue's tasks, results, journals and schedules, as quotas count it."""
     key_concurrency: _builtins.int
     """Maximum number of tasks with the same key that have started and not finished, including those that wait for a retry
     and suspended runs. It does not limit tasks without a key. 0: no limit.
@@ -2162,7 +2148,7 @@ class TaskSetQueueRequest(_message.Message):
     rate: _builtins.float
     """Starts per second, from 0.001 to 1,000,000. 0: no limit."""
     key_concurrency: _builtins.int
-    """As in TaskQueue. Not for subscriptions. Needs feature level 9."""
+    """As in TaskQueue. Not for subscriptions."""
     def __init__(
         self,
         *,
@@ -2372,10 +2358,10 @@ class TaskSetScheduleRequest(_message.Message):
     IF_TIMER_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """The app that declares the schedule. An existing schedule must have this owner, and stays paused if it is paused.
-    Empty: no check. Needs feature level 4.
+    Empty: no check.
     """
     if_timer: _builtins.int
-    """For compare-and-swap: the stored schedule must have this `timer`. 0: no check. Needs feature level 4."""
+    """For compare-and-swap: the stored schedule must have this `timer`. 0: no check."""
     @_builtins.property
     def schedule(self) -> Global___TaskSchedule:
         """Replaces the schedule with the same name, if there is one."""
@@ -2406,7 +2392,7 @@ class TaskSetScheduleResponse(_message.Message):
     RESUMED_FIELD_NUMBER: _builtins.int
     DECLARED_BY_FIELD_NUMBER: _builtins.int
     moved_from: _builtins.str
-    """From feature level 7 on, these fields report what the request may have changed unintentionally.
+    """These fields report what the request may have changed unintentionally.
     The queue of the replaced schedule, if it was another one.
     """
     resumed: _builtins.bool
@@ -2442,7 +2428,7 @@ class TaskDeleteScheduleRequest(_message.Message):
     name: _builtins.str
     """The schedule's name."""
     owner: _builtins.str
-    """The schedule must have this owner. Empty: no check. Needs feature level 4."""
+    """The schedule must have this owner. Empty: no check."""
     def __init__(
         self,
         *,

@@ -10,7 +10,7 @@ class TasksStub:
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
-    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    A task's id and a schedule's name are looked up in the queues that the caller may read or
     write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
     the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 
@@ -141,7 +141,7 @@ class TasksServicer:
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
-    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    A task's id and a schedule's name are looked up in the queues that the caller may read or
     write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
     the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 
@@ -256,7 +256,7 @@ class TasksServicer:
     def List(self, request, context):
         """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
         Permission: with `queue`, read on its queue key. Other requests need no permission.
-        Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
+        Errors: FAILED_PRECONDITION for `newest_first` until the tasks of an upgraded cluster have been indexed.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -366,8 +366,7 @@ class TasksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetOrderedSubscription(self, request, context):
-        """SetSubscription with `is_ordered` set. It is a separate RPC so that an older member fails with UNIMPLEMENTED
-        instead of ignoring that field.
+        """SetSubscription with `is_ordered` set.
         Permission and errors: as for SetSubscription. FAILED_PRECONDITION if the name belongs to a consumer group.
         """
         import grpc
@@ -512,7 +511,7 @@ class Tasks:
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
-    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    A task's id and a schedule's name are looked up in the queues that the caller may read or
     write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
     the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 

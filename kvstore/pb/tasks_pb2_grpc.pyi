@@ -17,7 +17,6 @@ Errors that the RPCs have in common, and that their comments do not repeat:
 - UNAUTHENTICATED: the token is invalid or has expired.
 - PERMISSION_DENIED: the caller lacks the permission that the RPC names.
 - RESOURCE_EXHAUSTED: the caller is rate limited, the member is overloaded, or a write would exceed a quota.
-- FAILED_PRECONDITION: the request needs a feature level that some member does not support.
 - UNAVAILABLE: there is no leader, the request timed out, or the member is stopping. A write may have been applied.
 - UNIMPLEMENTED: the server is etcd, or a release of kvstore that predates the RPC.
 """
@@ -50,7 +49,7 @@ class TasksStub:
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
-    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    A task's id and a schedule's name are looked up in the queues that the caller may read or
     write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
     the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 
@@ -124,7 +123,7 @@ class TasksStub:
     List: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]
     """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
     Permission: with `queue`, read on its queue key. Other requests need no permission.
-    Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
+    Errors: FAILED_PRECONDITION for `newest_first` until the tasks of an upgraded cluster have been indexed.
     """
     Names: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskNamesRequest, _tasks_pb2.TaskNamesResponse]
     """Returns the function names of the completed and dead-lettered tasks in the queues that the caller may read.
@@ -179,8 +178,7 @@ class TasksStub:
     Errors: NOT_FOUND if there is no ordered subscription with this name.
     """
     SetOrderedSubscription: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]
-    """SetSubscription with `is_ordered` set. It is a separate RPC so that an older member fails with UNIMPLEMENTED
-    instead of ignoring that field.
+    """SetSubscription with `is_ordered` set.
     Permission and errors: as for SetSubscription. FAILED_PRECONDITION if the name belongs to a consumer group.
     """
     AddDeadLetter: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskAddDeadLetterRequest, _tasks_pb2.TaskAddDeadLetterResponse]
@@ -195,7 +193,7 @@ class TasksAsyncStub(TasksStub):
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
-    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    A task's id and a schedule's name are looked up in the queues that the caller may read or
     write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
     the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 
@@ -266,7 +264,7 @@ class TasksAsyncStub(TasksStub):
     List: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]  # type: ignore[assignment]
     """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
     Permission: with `queue`, read on its queue key. Other requests need no permission.
-    Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
+    Errors: FAILED_PRECONDITION for `newest_first` until the tasks of an upgraded cluster have been indexed.
     """
     Names: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskNamesRequest, _tasks_pb2.TaskNamesResponse]  # type: ignore[assignment]
     """Returns the function names of the completed and dead-lettered tasks in the queues that the caller may read.
@@ -321,8 +319,7 @@ class TasksAsyncStub(TasksStub):
     Errors: NOT_FOUND if there is no ordered subscription with this name.
     """
     SetOrderedSubscription: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]  # type: ignore[assignment]
-    """SetSubscription with `is_ordered` set. It is a separate RPC so that an older member fails with UNIMPLEMENTED
-    instead of ignoring that field.
+    """SetSubscription with `is_ordered` set.
     Permission and errors: as for SetSubscription. FAILED_PRECONDITION if the name belongs to a consumer group.
     """
     AddDeadLetter: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskAddDeadLetterRequest, _tasks_pb2.TaskAddDeadLetterResponse]  # type: ignore[assignment]
@@ -336,7 +333,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
-    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    A task's id and a schedule's name are looked up in the queues that the caller may read or
     write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
     the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 
@@ -465,7 +462,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_tasks_pb2.TaskListResponse, _abc.Awaitable[_tasks_pb2.TaskListResponse]]:
         """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
         Permission: with `queue`, read on its queue key. Other requests need no permission.
-        Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
+        Errors: FAILED_PRECONDITION for `newest_first` until the tasks of an upgraded cluster have been indexed.
         """
 
     @_abc_1.abstractmethod
@@ -586,8 +583,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         request: _tasks_pb2.TaskSetSubscriptionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskSetSubscriptionResponse, _abc.Awaitable[_tasks_pb2.TaskSetSubscriptionResponse]]:
-        """SetSubscription with `is_ordered` set. It is a separate RPC so that an older member fails with UNIMPLEMENTED
-        instead of ignoring that field.
+        """SetSubscription with `is_ordered` set.
         Permission and errors: as for SetSubscription. FAILED_PRECONDITION if the name belongs to a consumer group.
         """
 

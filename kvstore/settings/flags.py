@@ -262,7 +262,7 @@ _CLUSTERING: Final = [
         "false",
         "Keep an upgraded or restored cluster at its feature level, so that all members can be rolled back. While any "
         "member has this setting, requests that need a higher level are refused. A new cluster still starts at the "
-        "newest level.",
+        "newest level, and a cluster below level 11 still rises to that.",
     ),
     Setting(
         "single-clock",
