@@ -7,8 +7,6 @@ starts quickly.
 from enum import Enum, Flag, auto
 from typing import Final, Literal, NamedTuple
 
-from kvstore.common import levels
-
 # Who may call an RPC. kvstore/auth/methods.py has the rule of each name.
 Access = Literal[
     "anybody",  # no token is needed
@@ -37,17 +35,8 @@ class Idempotency(Enum):
     READ = auto()  # It changes nothing.
     HARMLESS = auto()  # It can undo nothing that a later call has done, so it needs no key.
     KEYED = auto()  # With an idempotency key, it has no effect and gets the outcome of the first copy.
-    KEYED_FROM_7 = auto()  # The same, but below this feature level a member may ignore the key.
-    KEYED_FROM_9 = auto()
     KEYED_ITEMS = auto()  # Each item of the request has a key of its own.
     UNKEYED = auto()  # It may take effect again, and a key is ignored. Such a write must not be hedged.
-
-
-_KEY_LEVELS: Final = {
-    Idempotency.KEYED: levels.WRITES,
-    Idempotency.KEYED_FROM_7: levels.TASK_INDEX,
-    Idempotency.KEYED_FROM_9: levels.AGREED_LIMITS,
-}
 
 
 class Trait(Flag):
@@ -75,11 +64,6 @@ class Rpc(NamedTuple):
     idempotency: Idempotency
     routes: list[str]  # its paths in the JSON gateway
     traits: Trait
-
-    @property
-    def key_level(self) -> int | None:
-        """The feature level from which every member honours the call's idempotency key, or None if it takes no key."""
-        return _KEY_LEVELS.get(self.idempotency)
 
 
 # Short names keep a row on one line.
@@ -176,7 +160,7 @@ _SERVICES: Final = {
         "StateAt": Rpc("range", "read", _I.READ, ["/v3/history/state"], _T.NONE),
         "Diff": Rpc("range", "read", _I.READ, ["/v3/history/diff"], _T.NONE),
         "Follow": Rpc("range", "read", _I.READ, ["/v3/history/follow"], _T.ENDLESS),
-        "Budget": Rpc("retention_policy", "admin", _I.KEYED_FROM_9, ["/v3/history/budget"], _T.STEPWISE),
+        "Budget": Rpc("retention_policy", "admin", _I.KEYED, ["/v3/history/budget"], _T.STEPWISE),
         "Digest": Rpc("every_key", "read", _I.READ, ["/v3/history/digest"], _T.NONE),
         "Erase": Rpc("root", "admin", _I.KEYED, ["/v3/history/erase"], _T.WAITS),
         "Erasures": Rpc("root", "read", _I.READ, ["/v3/history/erasures"], _T.NONE),
@@ -193,7 +177,7 @@ _SERVICES: Final = {
         "RaiseFeatureLevel": Rpc("root", "admin", _I.HARMLESS, ["/v3/cluster/features/raise"], _T.OPERATOR),
         "Backup": Rpc("backup", "admin", _I.READ, [], _T.OPERATOR | _T.LEARNER),
         "Access": Rpc("any_user", "read", _I.READ, ["/v3/cluster/access"], _T.OPERATOR),
-        "SetAccess": Rpc("root", "admin", _I.KEYED_FROM_7, ["/v3/cluster/access/set"], _T.OPERATOR),
+        "SetAccess": Rpc("root", "admin", _I.KEYED, ["/v3/cluster/access/set"], _T.OPERATOR),
     },
     "kvstore.v1.Quotas": {
         "List": Rpc("keys", "read", _I.READ, ["/v3/quotas"], _T.NONE),
@@ -204,7 +188,7 @@ _SERVICES: Final = {
         "Submit": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/submit"], _T.STARTS_JOBS | _T.HOT_TASK_IDS),
         "Work": Rpc("by_message", "write", _I.UNKEYED, ["/v3/tasks/work"], _T.VITAL | _T.ENDLESS),
         "Complete": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/complete"], _T.HOT_TASK_IDS),
-        "CompleteMany": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/tasks/complete/many"], _T.HOT_TASK_IDS),
+        "CompleteMany": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/complete/many"], _T.HOT_TASK_IDS),
         "Fail": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/fail"], _T.HOT_TASK_IDS),
         "Cancel": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/cancel"], _T.TASK_IDS),
         "Retry": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/retry"], _T.TASK_IDS),
@@ -218,11 +202,11 @@ _SERVICES: Final = {
         "SetSchedule": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/schedule"], _T.STARTS_JOBS),
         "DeleteSchedule": Rpc("keys", "write", _I.KEYED, ["/v3/tasks/schedule/delete"], _T.NONE),
         "Subscriptions": Rpc("keys", "read", _I.READ, ["/v3/subscriptions"], _T.NONE),
-        "SetSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/set"], _T.NONE),
-        "DeleteSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/delete"], _T.STEPWISE),
+        "SetSubscription": Rpc("keys", "write", _I.KEYED, ["/v3/subscriptions/set"], _T.NONE),
+        "DeleteSubscription": Rpc("keys", "write", _I.KEYED, ["/v3/subscriptions/delete"], _T.STEPWISE),
         "SkipPruned": Rpc("keys", "write", _I.HARMLESS, ["/v3/subscriptions/skip-pruned"], _T.NONE),
-        "SetOrderedSubscription": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/set/ordered"], _T.NONE),
-        "AddDeadLetter": Rpc("keys", "write", _I.KEYED_FROM_9, ["/v3/subscriptions/deadletter"], _T.NONE),
+        "SetOrderedSubscription": Rpc("keys", "write", _I.KEYED, ["/v3/subscriptions/set/ordered"], _T.NONE),
+        "AddDeadLetter": Rpc("keys", "write", _I.KEYED, ["/v3/subscriptions/deadletter"], _T.NONE),
     },
     "grpc.health.v1.Health": {
         "Check": Rpc("anybody", "status", _I.READ, [], _T.VITAL | _T.OPERATOR | _T.UNLIMITED),
@@ -239,7 +223,7 @@ _SERVICES: Final = {
 
 # By path, such as "/etcdserverpb.KV/Put".
 RPCS: Final = {f"/{service}/{name}": rpc for service, rpcs in _SERVICES.items() for name, rpc in rpcs.items()}
-KEYED_METHODS: Final = frozenset(path for path, rpc in RPCS.items() if rpc.key_level is not None)
+KEYED_METHODS: Final = frozenset(path for path, rpc in RPCS.items() if rpc.idempotency is Idempotency.KEYED)
 
 
 def with_trait(traits: Trait) -> frozenset[str]:

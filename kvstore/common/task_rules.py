@@ -3,13 +3,11 @@
 import os
 import re
 import time
-from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Final
 from zlib import crc32
 
-from kvstore.common import levels
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import JournalEntry, Task
 
@@ -90,47 +88,6 @@ def handler_problem(handler: Task) -> str:
             return ""
         handler = handler.on_failure
     return f"on_failure can be nested at most {HANDLER_DEPTH_MAX} deep"
-
-
-class Requirement(NamedTuple):
-    """The feature level that a cluster needs for an option. Requirements are ordered by their level."""
-
-    level: int
-    option: str  # as an error message names it
-
-
-_NO_REQUIREMENT: Final = Requirement(0, "")
-_ALLOW_FAILURES: Final = Requirement(levels.TRANSACTIONS, "allow_failures")
-_DEADLINE: Final = Requirement(levels.TRANSACTIONS, "deadline")
-_ON_FAILURE: Final = Requirement(levels.TRANSACTIONS, "on_failure")
-_WORKFLOWS: Final = Requirement(levels.WORKFLOWS, "workflows")
-_HEADERS: Final = Requirement(levels.TASK_INDEX, "the headers of tasks")
-_KEYS: Final = Requirement(levels.TASK_KEYS, "the keys of tasks")
-_DEBOUNCE: Final = Requirement(levels.TASK_KEYS, "debounce")
-
-
-def newest_option(tasks: Iterable[Task]) -> Requirement:
-    """Return the highest requirement among the options of the tasks and of their failure handlers."""
-    highest = _NO_REQUIREMENT
-    for task in tasks:
-        if task.key:
-            highest = max(highest, _KEYS)
-        if task.debounce or task.debounce_max_ms:
-            highest = max(highest, _DEBOUNCE)
-        if task.headers:
-            highest = max(highest, _HEADERS)
-        if task.is_workflow:
-            highest = max(highest, _WORKFLOWS)
-
-        # These three need the same level, so it is enough to name one.
-        if task.HasField("on_failure"):
-            handler_requirement = newest_option([task.on_failure])
-            highest = max(highest, _ON_FAILURE, handler_requirement)
-        elif task.deadline_ms:
-            highest = max(highest, _DEADLINE)
-        elif task.allow_failures:
-            highest = max(highest, _ALLOW_FAILURES)
-    return highest
 
 
 # Attempts

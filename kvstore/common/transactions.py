@@ -57,7 +57,7 @@ def all_ops(txn: AnyTxn | None) -> list[AnyOp]:
 
 
 def keeps_ttl(txn: AnyTxn | None) -> bool:
-    """Whether any put in the txn sets `keep_ttl`, which members below feature level 4 would ignore."""
+    """Whether any put in the txn sets `keep_ttl`."""
     if not isinstance(txn, KeysTxnRequest):
         return False
     return any(isinstance(op, KeysOp) and op.request_put.keep_ttl for op in all_ops(txn))
@@ -65,11 +65,6 @@ def keeps_ttl(txn: AnyTxn | None) -> bool:
 
 def appends_in(ops: Sequence[AnyOp]) -> list[AppendRequest]:
     return [op.request_append for op in ops if isinstance(op, KeysOp) and op.HasField("request_append")]
-
-
-def has_appends(txn: AnyTxn | None) -> bool:
-    """Whether the txn may append to a stream, which needs feature level 10."""
-    return isinstance(txn, KeysTxnRequest) and bool(appends_in(all_ops(txn)))
 
 
 def conditions_of(txn: AnyTxn | None) -> list[bytes]:
@@ -88,5 +83,5 @@ def signals_in(ops: Sequence[AnyOp]) -> list[SignalRequest]:
 
 
 def has_signals(txn: AnyTxn | None) -> bool:
-    """Whether the txn may send a signal, which needs feature level 5."""
+    """Whether the txn may send a signal."""
     return isinstance(txn, KeysTxnRequest) and bool(signals_in(all_ops(txn)))

@@ -4,7 +4,7 @@
 
 Members of two versions must compute the same state from the same log. So a rule that changes what an entry does takes
 effect only from the entry that raises the level, which is proposed once every member has said that it knows the level
-(server/members/features.py). The level never decreases, and older versions refuse to open a store that has one.
+(server/members/levels). The level never decreases, and older versions refuse to open a store that has one.
 """
 
 from kvstore.common import levels

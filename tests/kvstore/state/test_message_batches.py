@@ -1,11 +1,10 @@
 """A completion with `acks` commits its writes with all messages of a batch, or with none."""
 
 import pytest
-from kvstore.server.members.levels.needs import needed_level
 
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.pb.command_pb2 import FeatureLevel, Request
+from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteManyRequest, TaskCompleteRequest
 from kvstore.services.tasks.write_requests import prepare_complete, prepare_complete_many
 from kvstore.state.tasks.commands.attempts import MIXED_BATCH, STALE_ATTEMPT
@@ -70,7 +69,6 @@ async def test_acks_are_ignored_below_their_level(cluster):
     first, second, _ = running(cluster)
     assert (await commit(cluster, first, second)).completed
     assert second in running(cluster)
-    assert needed_level(Request(task={"complete": {"acks": [{}]}}), False).level == levels.EVENTS
 
 
 def test_acks_are_bounded():

@@ -4,12 +4,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from kvstore.server.members.levels.needs import needed_level
 
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
-from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke, Request
+from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskFailure
 from kvstore.services.tasks.new_tasks import prepare_tasks
 from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
@@ -141,12 +139,6 @@ async def test_new_failure_options_have_no_effect_below_their_feature_level(clus
     await cluster.submit(Task(id="c", queue="q", deadline_ms=1, on_failure=HANDLER))
     await cluster.wait(1)
     assert (await cluster.fail(cluster.assigned[1], is_final=True), failures(cluster)) == (FAILED, [])
-    for new in (
-        {"cancel": {"dismiss": True}},
-        {"set_schedule": {"owner": "a"}},
-        {"submit": {"tasks": [{"deadline_ms": 1}]}},
-    ):
-        assert needed_level(Request(task=new), False)[0] == schema.LEVEL_TRANSACTIONS
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from kvstore.server.members.levels.needs import needed_level
 
 from kvstore.client.errors import InvalidRequest
-from kvstore.common import levels
-from kvstore.pb.command_pb2 import Request
 from kvstore.tasks import App, TaskCancelled, current, workflows
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
@@ -75,17 +72,3 @@ async def test_options_that_cannot_work_are_refused(app: App) -> None:
         await app.submit(function.using(debounce_max=5), "")
     with pytest.raises(InvalidRequest, match="a subscription cannot have key_concurrency"):
         await app.client.tasks.set_queue("kvstore/subscription/mail", key_concurrency=2)
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        {"submit": {"tasks": [{"headers": [{"name": "a"}]}, {"key": "a"}]}},
-        {"submit": {"tasks": [{"on_failure": {"key": "a"}}]}},
-        {"complete": {"tasks": [{"debounce": True}]}},
-        {"set_schedule": {"schedule": {"task": {"key": "a"}}}},
-        {"set_queue": {"key_concurrency": 1}},
-    ],
-)
-def test_the_options_need_their_feature_level(command: dict) -> None:
-    assert needed_level(Request(task=command), has_idempotency_key=False).level == levels.TASK_KEYS

@@ -21,7 +21,7 @@ from kvstore.state.tasks.upgrade import level7_quotas
 def backlog_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
     """Return the size of the unfinished tasks, the dead letters and the schedules under a quota of queues."""
     if not ledger.totals.is_indexed:
-        # The ledger does not know the usage yet, so use the leader's measurement (server/space/old_levels.py).
+        # The ledger lacks the usage yet, so use the leader's measurement (server/space/unindexed_backlogs.py).
         return quota.backlog_bytes
     return ledger.usage.under(quota.prefix.removeprefix(QUEUE_KEYS)) - finished_bytes(ledger, quota)
 
