@@ -70,7 +70,7 @@ async def test_each_feature_can_be_first_used_while_a_member_is_down(live: Live)
     await submit(member)
     async with Client(member.url) as client:
         await client.set_subscription("mail", topic="orders")
-        await client.set_history_budget(prefixes={"locks/": timedelta(hours=1)})
+        await client.set_history_retention(prefixes={"locks/": timedelta(hours=1)})
 
 
 async def test_single_member_has_the_newest_feature_level_at_revision_1(tmp_path: Path) -> None:
