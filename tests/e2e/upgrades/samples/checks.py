@@ -7,6 +7,7 @@ from contextlib import aclosing, closing
 from pathlib import Path
 
 from kvstore.client import Client
+from kvstore.common import levels
 from kvstore.mvcc.store import MvccStore
 from tests.e2e.upgrades.samples.load import LIFETIME
 from tests.support.cluster import Member
@@ -38,6 +39,7 @@ def finish_work(member: Member, loads: list[dict]) -> None:
 
 async def _check_serves(member: Member, loads: list[dict]) -> None:
     async with Client(member.client_url, timeout=WAIT_SECONDS) as client:
+        assert await client.feature_level() >= levels.FLOOR
         everything = await client.get("", prefix=True)
         assert everything.header.revision == loads[-1]["revision"]
         keys = {
