@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from hashlib import sha256
 from typing import Final
 
-from kvstore.common import levels
 from kvstore.common.reserved import is_internal
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_delete
@@ -37,9 +36,7 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
 
     The result prunes nothing unless most revisions write counters.
     """
-    if not limit or store.feature_level < levels.TRANSACTIONS:
-        return Horizon()
-    if len(store.horizon.keys) > STEPS_MAX:
+    if not limit or len(store.horizon.keys) > STEPS_MAX:
         return Horizon()
     # `now` is not used, because this policy has no maximum age.
     prune_before = due_revision(store, HistoryBudget(bytes=limit), now=0)

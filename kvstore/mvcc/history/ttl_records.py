@@ -5,12 +5,10 @@ revision, so it is appended to the `changes` of the put's record. Once there are
 pushes out the second oldest. The change after the dropped ones is flagged with `follows_gap`.
 """
 
-from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, is_delete
 from kvstore.mvcc.history.time_corrections import date_of, read_corrections
 from kvstore.mvcc.store import EngineReader, MvccStore
-from kvstore.mvcc.ttls import CHANGES_MAX
 from kvstore.pb.history_pb2 import TtlChange, TtlRecord
 from kvstore.pb.kv_pb2 import Event, KeyValue
 
@@ -53,9 +51,6 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
     """
     record = TtlRecord.FromString(store.get(schema.ttl_record_row(kv.mod_revision, kv.key)) or b"")
     changes = dated_changes(store, record)
-    if store.feature_level < levels.TASK_INDEX:
-        _flag_possible_gap(changes)
-
     for change in reversed(changes):
         if _is_at_or_before(change, revision, time):
             return change.ttl_ms
@@ -67,17 +62,10 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
     return record.ttl_ms if _was_ttl_recorded(store, kv.mod_revision) else None
 
 
-def _flag_possible_gap(changes: list[TtlChange]) -> None:
-    """Assume that a full record has dropped changes. Older feature levels drop them without setting the flag."""
-    if len(changes) == CHANGES_MAX:
-        second_oldest = changes[1]
-        second_oldest.follows_gap = True
-
-
 def _was_ttl_recorded(store: MvccStore, revision: int) -> bool:
-    """Whether a put with a TTL at this revision got a record. Only levels.WRITES has TTLs but no records."""
+    """Whether a put with a TTL at this revision got a record. Those below levels.TRANSACTIONS got none."""
     last_unrecorded_revision = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
-    return store.feature_level != levels.WRITES and revision > last_unrecorded_revision
+    return revision > last_unrecorded_revision
 
 
 def _is_at_or_before(change: TtlChange, revision: int, time: int) -> bool:

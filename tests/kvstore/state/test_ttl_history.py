@@ -77,7 +77,7 @@ async def test_ttl_renewals_add_a_bounded_number_of_history_records(state: State
     assert (state.store.current_revision, await digest(state.store, 2, 2)) == (2, hashed)
 
 
-@pytest.mark.parametrize("state", [schema.LEVEL_TRANSACTIONS, schema.LEVEL_TASK_INDEX], indirect=True)
+@pytest.mark.parametrize("state", [schema.LEVEL_NEWEST], indirect=True)
 async def test_ttl_is_unknown_where_its_changes_were_not_kept(state: State) -> None:
     await state.apply(txn.put("a", "1"), txn.put("b", "1"))
     for ttl in range(1, CHANGES_MAX + 2):
