@@ -30,17 +30,6 @@ FORMAT_FEATURE_LEVEL: Final = 7  # a replicated feature level
 LEVEL_FORMATS: Final = (FORMAT_INITIAL, *range(FORMAT_FEATURE_LEVEL, FORMAT_FEATURE_LEVEL + levels.NEWEST))
 FORMATS: Final = tuple(range(FORMAT_INITIAL, LEVEL_FORMATS[-1] + 1))  # the formats that this version can open
 
-LEVEL_ISOLATION: Final = levels.ISOLATION
-LEVEL_DELIVERY: Final = levels.DELIVERY
-LEVEL_WRITES: Final = levels.WRITES
-LEVEL_TRANSACTIONS: Final = levels.TRANSACTIONS
-LEVEL_WORKFLOWS: Final = levels.WORKFLOWS
-LEVEL_RUN_STATUS: Final = levels.RUN_STATUS
-LEVEL_TASK_INDEX: Final = levels.TASK_INDEX
-LEVEL_FINISHED_LIMIT: Final = levels.FINISHED_LIMIT
-LEVEL_AGREED_LIMITS: Final = levels.AGREED_LIMITS
-LEVEL_NEWEST: Final = levels.NEWEST
-
 REVISION_MAX: Final = 2**63 - 1
 RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years of a million writes a second
 SUB_MAX: Final = 2**32 - 1

@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.client import txn
 from kvstore.client.commits import txn_field
+from kvstore.common import levels
 from kvstore.common.transactions import txn_of
 from kvstore.errors import AUTH_OLD_REVISION, PERMISSION_DENIED, USER_EMPTY, KvError
 from kvstore.mvcc import schema
@@ -100,7 +101,7 @@ def some_identity(rng, revision):
     return ("ann", revision) if rng.random() < 0.5 else rng.choice(others)
 
 
-async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES / 3, has_users=False):
+async def run(path, seed, carry, level=levels.NEWEST, events_min=ENTRIES / 3, has_users=False):
     """Apply a seed's random operations. Return the results, events, key-related rows and a hash of all rows."""
     state = State(path)
     rng = Random(seed)
@@ -150,7 +151,7 @@ async def check_shortcuts(tmp_path, monkeypatch, run_in):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_users", [False, True])
-@pytest.mark.parametrize("level", range(schema.LEVEL_NEWEST + 1))
+@pytest.mark.parametrize("level", range(levels.NEWEST + 1))
 @pytest.mark.parametrize("seed", SEEDS if tries_all() else [0])
 async def test_shortcuts_give_the_same_result_as_the_general_path(tmp_path, monkeypatch, seed, level, has_users):
     def alone_or_task(op, attempts):
@@ -167,13 +168,13 @@ async def test_shortcuts_give_the_same_result_as_the_general_path(tmp_path, monk
     run_in = partial(run, seed=seed, carry=alone_or_task, level=level, events_min=30, has_users=has_users)
     results, taken = await check_shortcuts(tmp_path, monkeypatch, run_in)
     assert {(kind, "ann" * has_users) for kind in ("put", "txn", "task")} <= taken
-    assert ("keys", "ann" * has_users) in taken or level < schema.LEVEL_WRITES
+    assert ("keys", "ann" * has_users) in taken or level < levels.WRITES
     assert not has_users or all(error in results for error in (PERMISSION_DENIED, AUTH_OLD_REVISION, USER_EMPTY))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_users", [False, True])
-@pytest.mark.parametrize("level", range(schema.LEVEL_WORKFLOWS, schema.LEVEL_NEWEST + 1))
+@pytest.mark.parametrize("level", range(levels.WORKFLOWS, levels.NEWEST + 1))
 async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp_path, monkeypatch, level, has_users):
     def in_some_append(op, attempts):
         """Half of the steps have no writes. Some of those are repeats, or come from a stale attempt."""
@@ -207,7 +208,7 @@ async def test_operation_has_the_same_effect_in_every_kind_of_request(tmp_path, 
 async def test_keys_txn_of_a_task_is_ignored_below_feature_level_4(tmp_path):
     """Older members ignore the field `keys_txn`, and all members must reach the same state."""
     state = State(tmp_path)
-    await state.apply(FeatureLevel(level=schema.LEVEL_WRITES))
+    await state.apply(FeatureLevel(level=levels.WRITES))
     request = in_submission(txn.increment("a"), [])
     assert isinstance(txn_of(request), KeysTxnRequest)
     await state.apply(request)
@@ -233,7 +234,7 @@ async def test_new_field_does_not_change_parsing_below_feature_level_4(tmp_path,
     hashes = set()
     for raw in (known, known + new):
         state = State(tmp_path / str(len(raw)))
-        await state.apply(FeatureLevel(level=schema.LEVEL_WRITES))
+        await state.apply(FeatureLevel(level=levels.WRITES))
         await state.feed([Entry(2, encode_batch(5000, [encode_request(op, field(tag, raw), MEMBER, 1, 2)]))])
         hashes.add(state_hash(state.store))
         state.close()

@@ -111,6 +111,6 @@ def _commit(writer: StoreWriter, sizes: LiveBytes, revision: int, compact_revisi
 
     # The file has no history of TTLs, so note up to which revision it is missing. With an older store format, this row
     # is written later, when the feature level is raised.
-    if writer.format >= store_schema.LEVEL_FORMATS[store_schema.LEVEL_TRANSACTIONS]:
+    if writer.format >= store_schema.LEVEL_FORMATS[levels.TRANSACTIONS]:
         batch.put(store_schema.TTLS_UNRECORDED, store_schema.pack_u64(revision))
     writer.store.commit(batch, StateRow(INDEX, TERM, revision, compact_revision))

@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 import structlog
 from google.protobuf.message import DecodeError
 
+from kvstore.common import levels
 from kvstore.common.urls import ANY_HOSTS, is_secure
 from kvstore.errors import Code, KvError
-from kvstore.mvcc import schema
 from kvstore.pb.peer_pb2 import Founder, JoinRequest, JoinResponse, MemberView
 from kvstore.rpc import peer_calls
 from kvstore.server.members.leader_calls import JOIN, MEMBERS, SERVICE, ChannelFactory, ask_members, ask_peer
@@ -108,7 +108,7 @@ async def serve_identity(
     """Serve the Members RPC on the peer port, so that others can verify that this process is at its address."""
 
     async def answer(method: str, request: bytes, metadata: peer_calls.Metadata) -> bytes:
-        return MemberView(ticket=ticket, founder=founder, feature_level=schema.LEVEL_NEWEST).SerializeToString()
+        return MemberView(ticket=ticket, founder=founder, feature_level=levels.NEWEST).SerializeToString()
 
     server = server_factory(SERVER_OPTIONS)
     peer_calls.serve(server, SERVICE, (MEMBERS,), answer)

@@ -64,12 +64,12 @@ async def test_messages_of_topics_are_kept_outside_of_etcds_bucket(state: State,
 
 
 async def test_kept_prefix_has_all_its_changes_and_stays_kept(state: State, tmp_path: Path) -> None:
-    await state.apply(FeatureLevel(level=rows.LEVEL_NEWEST))
+    await state.apply(FeatureLevel(level=rows.levels.NEWEST))
     await state.apply(HistoryCommand(keep=KeptPrefix(prefix=b"a")))
     await compact_and_save(state, tmp_path / "file")
     assert await restored_history(state, tmp_path / "file") == {MESSAGE: [2, 5, 8, 11], b"a": [3, 6, 9, 11]}
     again = State(tmp_path / "restored")
-    assert (again.store.history, again.store.feature_level) == (state.store.history, rows.LEVEL_NEWEST)
+    assert (again.store.history, again.store.feature_level) == (state.store.history, rows.levels.NEWEST)
     again.close()
 
 

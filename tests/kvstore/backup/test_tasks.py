@@ -33,12 +33,12 @@ async def state_with_tasks(path: Path) -> State:
 
 async def test_a_restore_keeps_the_feature_level(tmp_path: Path) -> None:
     state = await state_with_tasks(tmp_path / "s")
-    await state.apply(FeatureLevel(level=rows.LEVEL_ISOLATION))
+    await state.apply(FeatureLevel(level=rows.levels.ISOLATION))
     await state.put(b"large", bytes(5000))
     await save(state.store, tmp_path / "file")
     load_into_folder(tmp_path / "file", tmp_path / "again")
     again = State(tmp_path / "again")
-    assert (again.store.format, again.store.feature_level) == (rows.FORMAT_FEATURE_LEVEL, rows.LEVEL_ISOLATION)
+    assert (again.store.format, again.store.feature_level) == (rows.FORMAT_FEATURE_LEVEL, rows.levels.ISOLATION)
     state.close()
     again.close()
 

@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from kvstore.common import levels
 from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.engine.scrubbing import scrub, unused_files
 from kvstore.mvcc.hash import corrupt_key, hash_kv
@@ -26,7 +27,7 @@ from tests.kvstore.state.support import State
 from tests.support.waiting import until
 
 SECRET = secrets.token_hex(12).encode()
-LEVEL = FeatureLevel(level=schema.LEVEL_DELIVERY)
+LEVEL = FeatureLevel(level=levels.DELIVERY)
 KEYS = [b"a", b"a\0", b"a\0\1", b"ab", b"b", b"\xff"]
 
 

@@ -13,7 +13,7 @@ import pytest
 from kvstore.backup.complete import codec
 from kvstore.backup.complete.archive import Archive
 from kvstore.client import Client
-from kvstore.common import room
+from kvstore.common import levels, room
 from kvstore.errors import KvError
 from kvstore.kvctl.main import build
 from kvstore.mvcc import schema
@@ -176,7 +176,7 @@ async def test_backup_without_a_quorum_succeeds_with_a_warning(
 async def test_a_scheduled_backup_runs_while_the_store_is_full(tmp_path: Path) -> None:
     async with Live(tmp_path, 1, backup_dir=tmp_path / "backups") as live, Client(live.running[0].url) as client:
         server = live.running[0].server
-        await until(lambda: server.store.feature_level >= schema.LEVEL_DELIVERY)
+        await until(lambda: server.store.feature_level >= levels.DELIVERY)
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=AlarmType.NOSPACE)
         await client.tasks.set_schedule("often", Task(queue="kvstore/backup", name="backup"), every=1)
         await server.propose_one(Op.ALARM, alarm.SerializeToString())

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import Unavailable, UpgradeRequired
+from kvstore.common.levels import NEWEST
 from kvstore.errors import TIMEOUT, KvError
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
@@ -30,8 +31,8 @@ from tests.support.waiting import growing_timeouts, until
 
 file = startup_support.file  # a fixture
 
-PREVIOUS_LEVEL = schema.LEVEL_NEWEST - 1
-OLDER_SCHEMA = SimpleNamespace(LEVEL_NEWEST=0)
+PREVIOUS_LEVEL = NEWEST - 1
+OLDER_LEVELS = SimpleNamespace(NEWEST=0)
 
 
 @pytest.fixture
@@ -57,10 +58,10 @@ async def submit(member: LiveMember) -> None:
 async def test_first_task_is_accepted_although_a_member_has_never_started(live: Live) -> None:
     first, second, late = live.members.values()
     await start(first, second)
-    assert levels(live) == {schema.LEVEL_NEWEST}
+    assert levels(live) == {NEWEST}
     await submit(first)
     await start(late)
-    assert levels(live) == {schema.LEVEL_NEWEST}
+    assert levels(live) == {NEWEST}
 
 
 async def test_each_feature_can_be_first_used_while_a_member_is_down(live: Live) -> None:
@@ -79,7 +80,7 @@ async def test_single_member_has_the_newest_feature_level_at_revision_1(tmp_path
         await member.server.published.wait()
         store = member.server.store
         assert (store.feature_level, store.format, store.current_revision) == (
-            schema.LEVEL_NEWEST,
+            NEWEST,
             schema.FORMATS[-1],
             1,
         )
@@ -108,7 +109,7 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
             member.server._batcher.poll_level_request = member.server._first_level.poll_request
     if all_restart:
         await start(*others)
-    await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
+    await until(lambda: levels(live) == {NEWEST}, "the level")
 
 
 @pytest.mark.usefixtures("lower_floor")
@@ -141,7 +142,7 @@ async def test_raising_the_level_waits_for_a_member_that_is_starting(live: Live)
             if f"member {down.config.name} does not respond" in str(raised.value):  # the response has come in time
                 break
         level, _ = await asyncio.gather(client.raise_feature_level(), start(down))
-    assert level == schema.LEVEL_NEWEST
+    assert level == NEWEST
 
 
 @pytest.mark.usefixtures("lower_floor")
@@ -153,7 +154,7 @@ async def test_one_member_with_the_setting_holds_the_feature_level(live: Live) -
     for member in (first, holder):
         async with Client(member.url, timeout=30) as client:
             await client.tasks.submit([Task()])
-            for call in (client.raise_feature_level, partial(client.check_feature_level, schema.LEVEL_NEWEST)):
+            for call in (client.raise_feature_level, partial(client.check_feature_level, NEWEST)):
                 with pytest.raises(UpgradeRequired, match=f"member {holder.config.name} holds the feature level"):
                     await call()
     assert levels(live) == {PREVIOUS_LEVEL}
@@ -163,7 +164,7 @@ async def test_a_new_cluster_has_the_newest_feature_level_despite_the_hold(live:
     for member in live.members.values():
         member.config = replace(member.config, hold_feature_level=True)
     await start(*live.members.values())
-    assert levels(live) == {schema.LEVEL_NEWEST}
+    assert levels(live) == {NEWEST}
 
 
 async def test_restored_cluster_starts_at_the_newest_feature_level(live: Live, file: Path) -> None:
@@ -171,7 +172,7 @@ async def test_restored_cluster_starts_at_the_newest_feature_level(live: Live, f
     for member in (first, second):
         await asyncio.to_thread(restore, member.config, file)
     await start(first, second)
-    assert levels(live) == {schema.LEVEL_NEWEST}
+    assert levels(live) == {NEWEST}
     assert first.server.store.current_revision == 301
 
 
@@ -179,16 +180,16 @@ async def test_bootstrap_expect_sets_the_feature_level(tmp_path: Path) -> None:
     async with Live(tmp_path, 0) as live:
         live.members = {config.name: LiveMember(config) for config in configs(live, "m1", "m2", "m3")}
         await start(*live.members.values())
-        assert levels(live) == {schema.LEVEL_NEWEST}
+        assert levels(live) == {NEWEST}
 
 
 async def test_an_older_release_cannot_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Live(tmp_path, 1) as live:
         [member] = live.running
         await member.server.published.wait()
-        monkeypatch.setattr(auto_join, "schema", OLDER_SCHEMA)
+        monkeypatch.setattr(auto_join, "levels", OLDER_LEVELS)
         reason = await why_not(joining(live, "m2", peer_url(member)))
-        assert f"the cluster is at feature level {schema.LEVEL_NEWEST}" in reason
+        assert f"the cluster is at feature level {NEWEST}" in reason
         assert len(member.server.cluster.members()) == 1
 
 
@@ -204,7 +205,7 @@ async def test_feature_level_is_not_raised_if_a_member_starts_during_the_version
         if member == 3:
             raise TIMEOUT.fresh()
         table[3] = SimpleNamespace(id=3, name="m3")
-        return MemberView(feature_level=schema.LEVEL_NEWEST).SerializeToString()
+        return MemberView(feature_level=NEWEST).SerializeToString()
 
     async def propose_one(*request):
         proposed.append(request)
@@ -217,8 +218,8 @@ async def test_feature_level_is_not_raised_if_a_member_starts_during_the_version
     )
     published = asyncio.Event()
     published.set()
-    peers = SimpleNamespace(table=table.values, name_of=str, view=lambda: MemberView(feature_level=schema.LEVEL_NEWEST))
+    peers = SimpleNamespace(table=table.values, name_of=str, view=lambda: MemberView(feature_level=NEWEST))
     gate = FeatureGate(replica, SimpleNamespace(ask=ask), peers, SimpleNamespace(problem=""), published)
     with pytest.raises(KvError, match="member 3 does not respond"):
-        await gate.require_level("a feature", schema.LEVEL_NEWEST, user="")
+        await gate.require_level("a feature", NEWEST, user="")
     assert not proposed

@@ -8,10 +8,10 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 from kvstore.auth.settings import AuthSettings
+from kvstore.common import levels
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.schema import LEVEL_NEWEST
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2 as pb
@@ -305,7 +305,7 @@ class FakeServer:
 class RunningMember:
     """Runs a FakeServer with all services: `async with RunningMember(path) as member` gives `.server` and `.url`."""
 
-    level = LEVEL_NEWEST  # a test of an upgrade lowers it, and then calls `raise_level`
+    level = levels.NEWEST  # a test of an upgrade lowers it, and then calls `raise_level`
 
     def __init__(self, path: Path, front: str | None = None, **options: Any) -> None:
         self.server = FakeServer(path, **options)
@@ -330,7 +330,7 @@ class RunningMember:
         return self
 
     async def raise_level(self) -> None:
-        await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=LEVEL_NEWEST).SerializeToString())
+        await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=levels.NEWEST).SerializeToString())
 
     async def __aexit__(self, *_: object) -> None:
         await self._rpc.stop(0)

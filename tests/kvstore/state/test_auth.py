@@ -11,11 +11,11 @@ from google.protobuf.message import Message
 from kvstore import errors
 from kvstore.auth.changes import TokenChange
 from kvstore.auth.table import AuthTable
+from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.mvcc import deletes
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.leases import LeaseOverlay
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.command_pb2 import Authenticate, FeatureLevel, LeaseRevoke, Request
@@ -159,7 +159,7 @@ async def test_lease_revocation_by_the_leader_needs_no_user(members: Members) ->
 async def test_own_password_needs_the_feature_level_and_yields_to_a_reset(members: Members) -> None:
     own = pb.AuthUserChangePasswordRequest(name="ann", hashedPassword=HASHED)
     assert await members.refused(own, "ann") == errors.PERMISSION_DENIED
-    await members.must(FeatureLevel(level=LEVEL_TASK_INDEX))
+    await members.must(FeatureLevel(level=levels.TASK_INDEX))
     checked_at = members.table.revision
     await members.must(own, user="root")
     assert await members.refused(own, "ann", checked_at) == errors.AUTH_OLD_REVISION

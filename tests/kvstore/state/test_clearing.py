@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
+from kvstore.common import levels
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCancelRequest, TaskSetSubscriptionRequest, TasksFeed, TaskState
 from kvstore.state.applier import Result
@@ -35,7 +35,7 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
         ended = (TaskState.FAILED, TaskState.CANCELLED, TaskState.DONE)
         return [one.task.id for one in found if one.task.queue == MAIL and one.state not in ended]
 
-    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    await cluster.state.apply(FeatureLevel(level=levels.DELIVERY))
     group = Subscription(name="mail", key=b"k", backoff_ms=random.choice([1000, 100_000]))
     await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=group))
     await cluster.submit(*[Task(id=f"mail/{number}", queue="q", delay_ms=10**6) for number in range(10)])
@@ -72,7 +72,7 @@ async def test_one_timer_request_clears_a_bounded_number_of_messages(
     monkeypatch.setattr(timers, "DUE_BYTES_MAX", 1)
     cluster = Cluster(tmp_path / "s")
     ledger = cluster.state.applier.tasks.ledger
-    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    await cluster.state.apply(FeatureLevel(level=levels.DELIVERY))
     for name in "abc":
         await cluster.ask(set_subscription={"subscription": {"name": name, "key": b"k"}})
         source = ledger.subscriptions[queue := SUBSCRIPTION_QUEUE + name]

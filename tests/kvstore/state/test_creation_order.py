@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 from google.protobuf.message import Message
 
+from kvstore.common import levels
 from kvstore.errors import TIMEOUT
-from kvstore.mvcc import schema
 from kvstore.mvcc.reads.creation_order import KEYS_MIN, UPDATED_KEYS_MAX, CreationOrder
 from kvstore.mvcc.reads.meter import Allowance, Meter
 from kvstore.mvcc.reads.range import range_
@@ -41,7 +41,7 @@ def ranges_in(body: bytes) -> list[pb.RangeResponse]:
 
 async def test_contenders_do_not_examine_the_whole_queue(state: State) -> None:
     """With scans, the joins would exceed what one entry may examine. An expired key elsewhere changes nothing."""
-    await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
+    await state.apply(FeatureLevel(level=levels.TRANSACTIONS))
     await state.apply(KeysOp(request_put=KeysPutRequest(key=b"other", ttl_ms=1)))
     state.time = 10**9
     await state.apply(*[pb.PutRequest(key=b"q/old%d" % number) for number in range(4000)])
@@ -109,7 +109,7 @@ async def test_cached_order_gives_the_results_of_a_scan(
 ) -> None:
     monkeypatch.setattr("kvstore.mvcc.deletes.BIG_DELETE", 6)
     rng = Random(seed)
-    await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
+    await state.apply(FeatureLevel(level=levels.TRANSACTIONS))
     cached_entries = 0
     for number in range(60):
         state.time += 10**6

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from kvstore.mvcc import schema
+from kvstore.common import levels
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.tasks.reads import TASKS
@@ -12,7 +12,7 @@ from tests.kvstore.state.task_support import MAIL, Cluster
 
 async def test_messages_are_stored_as_protobuf_encodes_them_and_assigned_in_order(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "s")
-    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    await cluster.state.apply(FeatureLevel(level=levels.DELIVERY))
     group = Subscription(name="mail", key=b"k", retries=0, run_timeout_ms=500)
     await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=group))
     await cluster.work(9, queues=(MAIL,))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.mvcc import schema
+from kvstore.common import levels
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskWorkRequest
@@ -12,7 +12,7 @@ from tests.kvstore.state.task_support import WORKER, Cluster
 
 @pytest.fixture
 async def new(cluster: Cluster) -> Cluster:
-    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    await cluster.state.apply(FeatureLevel(level=levels.DELIVERY))
     return cluster
 
 

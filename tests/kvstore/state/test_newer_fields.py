@@ -7,7 +7,6 @@ import pytest
 
 from kvstore.client import txn
 from kvstore.common import levels
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
@@ -82,7 +81,7 @@ async def hash_after(path, level, make, new):
     return found
 
 
-@pytest.mark.parametrize("level", [schema.LEVEL_WRITES, schema.LEVEL_TRANSACTIONS])
+@pytest.mark.parametrize("level", [levels.WRITES, levels.TRANSACTIONS])
 @pytest.mark.parametrize(
     ("make", "well_formed"),
     [
@@ -106,8 +105,8 @@ async def test_field_of_level_5_has_no_effect_at_a_lower_level(tmp_path, level, 
 
 @pytest.mark.parametrize(("make", "new"), [(signal_in_txn, SIGNAL), (checkpoint_in_completion, CHECKPOINT)])
 async def test_same_field_has_an_effect_at_level_5(tmp_path, make, new):
-    without = await hash_after(tmp_path / "without", schema.LEVEL_WORKFLOWS, make, b"")
-    assert await hash_after(tmp_path / "with", schema.LEVEL_WORKFLOWS, make, new) != without
+    without = await hash_after(tmp_path / "without", levels.WORKFLOWS, make, b"")
+    assert await hash_after(tmp_path / "with", levels.WORKFLOWS, make, new) != without
 
 
 @pytest.mark.parametrize("make", [signal_in_nested_txn, signal_in_submission, signal_in_completion])

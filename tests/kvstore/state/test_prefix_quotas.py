@@ -8,8 +8,9 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore import errors
+from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes, schema
+from kvstore.mvcc import deletes
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
@@ -28,7 +29,7 @@ from tests.kvstore.state.support import State, entry, state_hash
 from tests.support.seed import tiered
 
 PREFIXES = [b"", b"a", b"a\0", b"b", b"\xff"]
-LEVEL = FeatureLevel(level=schema.LEVEL_WRITES)
+LEVEL = FeatureLevel(level=levels.WRITES)
 SECOND = 10**9
 
 
@@ -186,7 +187,7 @@ async def test_invalid_commands_change_nothing(state: State, tmp_path: Path, mon
     ]
     assert (list(state.store.quotas.prefixes), state.store.quotas.users) == ([b"a"], {})
     old = State(tmp_path / "old")
-    assert await old.apply(FeatureLevel(level=schema.LEVEL_DELIVERY), quota(b"a")) == [
+    assert await old.apply(FeatureLevel(level=levels.DELIVERY), quota(b"a")) == [
         AppliedResult(1, b""),
         quota_commands.FEATURE_LEVEL_TOO_LOW,
     ]
@@ -229,11 +230,11 @@ async def test_backlog_quotas_and_topic_limits_require_their_feature_level(state
         assert [bool(state.store.history.topics), bool(state.store.horizon.topics)] == [is_enabled] * 2
         await state.apply(pb.PutRequest(key=prefix))
         assert state.store.current_revision == 2  # the second put is refused
-        await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
+        await state.apply(FeatureLevel(level=levels.TRANSACTIONS))
 
 
 async def test_snapshot_file_keeps_topic_limits_and_their_feature_level(state: State, tmp_path: Path) -> None:
-    await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
+    await state.apply(FeatureLevel(level=levels.TRANSACTIONS))
     await state.apply(QuotaCommand(set={"topic": {"topic": "a", "max_messages": 1}}))
     for _ in range(3):
         await state.apply(pb.PutRequest(key=b"kvstore/topics/a/"))
@@ -244,5 +245,5 @@ async def test_snapshot_file_keeps_topic_limits_and_their_feature_level(state: S
     restored = State(tmp_path / "restored")
     assert (restored.store.horizon.highest(), restored.store.pruned.highest()) == (0, 3)
     assert restored.store.history.topics[0].max_messages == 1
-    assert restored.store.feature_level == schema.LEVEL_TRANSACTIONS
+    assert restored.store.feature_level == levels.TRANSACTIONS
     restored.close()

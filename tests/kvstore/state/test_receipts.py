@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from kvstore import errors
 from kvstore.client import txn
+from kvstore.common import levels
 from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED, RETENTION_MS, timed_key
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
@@ -76,7 +77,7 @@ class Pair:
 @pytest.fixture
 async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
     made = Pair(tmp_path)
-    await made.one(FeatureLevel(level=schema.LEVEL_WRITES))
+    await made.one(FeatureLevel(level=levels.WRITES))
     yield made
     await made.other.feed(made.entries)
     assert state_hash(made.other.store) == state_hash(made.store)
@@ -121,7 +122,7 @@ async def test_repeat_within_one_entry_is_applied_once(pair: Pair, request_: pb.
 
 
 async def test_puts_around_an_acknowledgement_get_receipts_with_their_own_revisions(pair: Pair) -> None:
-    await pair.one(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
+    await pair.one(FeatureLevel(level=levels.TRANSACTIONS))
     ack = (TaskCompleteManyRequest(is_ack=True), "")
     first = await pair.apply(ack, (PUT, "a"), (PUT, ""), ack, (PUT, "b"), (PUT, "c"))
     assert await pair.apply((PUT, "a"), (PUT, "b"), (PUT, "c")) == [first[1], *first[4:]]
@@ -165,7 +166,7 @@ async def test_idempotency_keys_are_scoped_per_user(pair: Pair) -> None:
 
 async def test_idempotency_key_has_no_effect_below_its_feature_level(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
-    await pair.one(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    await pair.one(FeatureLevel(level=levels.DELIVERY))
     assert [(await pair.one(PUT, "k")).revision for _ in range(2)] == [2, 3]
     assert not pair.rows()
     pair.first.close()

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
@@ -29,14 +30,14 @@ GROUP = group("a", "b", "c", "d", "e")
 @pytest.fixture
 async def old(tmp_path: Path) -> AsyncIterator[Cluster]:
     made = Cluster(tmp_path / "s")
-    await made.state.apply(FeatureLevel(level=schema.LEVEL_ISOLATION))
+    await made.state.apply(FeatureLevel(level=levels.ISOLATION))
     yield made
     made.state.close()
 
 
 @pytest.fixture
 async def cluster(old: Cluster) -> Cluster:
-    await old.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    await old.state.apply(FeatureLevel(level=levels.DELIVERY))
     return old
 
 
@@ -141,7 +142,7 @@ async def test_multipart_group_with_a_known_id_adds_no_tasks(cluster: Cluster) -
 
 async def test_multipart_group_completes_if_the_feature_level_rises_between_its_parts(old: Cluster) -> None:
     assert (await send(old, 0)).ids == ["last", "a"]
-    await old.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
+    await old.state.apply(FeatureLevel(level=levels.DELIVERY))
     await send(old, 2)
     await send(old, 4)
     assert stored(old) == "a b c d e last"

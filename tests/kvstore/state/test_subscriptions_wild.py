@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
+from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskCommand, TaskSubmitRequest
@@ -128,7 +128,7 @@ async def test_members_agree_under_random_commands_and_no_rows_leak(
     cluster = Cluster(tmp_path / "a")
     restarted = State(tmp_path / "b")
     state = cluster.state
-    wanted = [FeatureLevel(level=schema.LEVEL_NEWEST), LeaseGrantRequest(ID=WORKER, TTL=10)]
+    wanted = [FeatureLevel(level=levels.NEWEST), LeaseGrantRequest(ID=WORKER, TTL=10)]
     for index in range(1, 800):
         state.time += rng.choice([1] * 20 + [10**9] * 5 + [10**11])
         entries = [entry(index, 10 * index, wanted, time=state.time)]

@@ -2,14 +2,14 @@
 
 import pytest
 
-from kvstore.mvcc import schema
+from kvstore.common import levels
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.state.task_support import Cluster
 
 
 @pytest.mark.parametrize("retries", [0, 1])
-@pytest.mark.parametrize(("level", "counted"), [(schema.LEVEL_DELIVERY, 0), (schema.LEVEL_WRITES, len("oh"))])
+@pytest.mark.parametrize(("level", "counted"), [(levels.DELIVERY, 0), (levels.WRITES, len("oh"))])
 async def test_error_texts_count_towards_the_quota_from_their_feature_level(
     cluster: Cluster,
     level: int,

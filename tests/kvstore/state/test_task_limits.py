@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
@@ -21,7 +22,7 @@ from tests.kvstore.state.task_support import WORKER, Cluster
 
 @pytest.fixture
 async def isolated(cluster: Cluster) -> Cluster:
-    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_ISOLATION))
+    await cluster.state.apply(FeatureLevel(level=levels.ISOLATION))
     return cluster
 
 
@@ -52,11 +53,11 @@ async def test_raising_the_feature_level_removes_empty_queue_rows_of_earlier_ver
     batch.put(schema.TASK + b"qalbums", b"")
     state.store.write(batch)
     state.applier.tasks.ledger.load()
-    await state.apply(FeatureLevel(level=schema.LEVEL_ISOLATION))
+    await state.apply(FeatureLevel(level=levels.ISOLATION))
     assert state.store.get(schema.TASK + b"qalbums") is None
     assert state.store.format == schema.FORMAT_FEATURE_LEVEL
     with pytest.raises(UnknownRequest):
-        await state.apply(FeatureLevel(level=schema.LEVEL_NEWEST + 1))
+        await state.apply(FeatureLevel(level=levels.NEWEST + 1))
     state.close()
 
 
@@ -134,7 +135,7 @@ async def test_apply_limits_the_number_of_queues(isolated, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("limit", ["QUEUES_ALL_MAX", "SCHEDULES_MAX"])
-@pytest.mark.parametrize(("level", "share"), [(schema.LEVEL_RUN_STATUS, 0), (schema.LEVEL_TASK_INDEX, 2)])
+@pytest.mark.parametrize(("level", "share"), [(levels.RUN_STATUS, 0), (levels.TASK_INDEX, 2)])
 async def test_prefix_with_a_quota_has_a_share_beyond_the_limits(isolated, monkeypatch, limit, level, share) -> None:
     async def add(queue: str) -> bool:
         task = Task(id=queue, queue=queue)

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
+from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, WAITING, Task
 from kvstore.services.tasks.new_tasks import prepare_tasks
@@ -81,10 +81,10 @@ def steps(cluster: Cluster, rng):
 async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Cluster, seed):
     rng = Random(seed)
     await feed_of_two(cluster)
-    await cluster.state.apply(FeatureLevel(level=seed % 2 * schema.LEVEL_RUN_STATUS))
+    await cluster.state.apply(FeatureLevel(level=seed % 2 * levels.RUN_STATUS))
     for step in range(2000):
         if step == 1000 - seed % 2 * 800:
-            await cluster.state.apply(FeatureLevel(level=schema.LEVEL_NEWEST))
+            await cluster.state.apply(FeatureLevel(level=levels.NEWEST))
         await rng.choice(list(steps(cluster, rng)))()
         states = [one.state for one in list_tasks(cluster.state.store, "", 1000)]
         queues = cluster.state.applier.tasks.ledger.queues.values()
@@ -98,7 +98,7 @@ async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Clu
 
 
 async def test_a_completed_message_is_not_deleted_early(cluster: Cluster):
-    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY), await feed_of_two(cluster))
+    await cluster.state.apply(FeatureLevel(level=levels.DELIVERY), await feed_of_two(cluster))
     await cluster.complete(cluster.assigned[0])
     await cluster.ask(due={"early": [row[1:] for row, _ in cluster.state.store.scan(b"qt", b"qu").rest()]})
     assert (await cluster.complete(cluster.assigned[0])).repeated, "a consumer may send its completion again"

@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.client import txn
 from kvstore.client.types import Change
+from kvstore.common import levels
 from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.digest import digest
@@ -26,7 +27,7 @@ from tests.kvstore.state.ttl_support import SECOND, op
 async def state(tmp_path: Path, request) -> AsyncIterator[State]:
     made = State(tmp_path)
     made.time = SECOND
-    await made.apply(FeatureLevel(level=getattr(request, "param", schema.LEVEL_TRANSACTIONS)))
+    await made.apply(FeatureLevel(level=getattr(request, "param", levels.TRANSACTIONS)))
     yield made
     made.close()
 
@@ -77,7 +78,7 @@ async def test_ttl_renewals_add_a_bounded_number_of_history_records(state: State
     assert (state.store.current_revision, await digest(state.store, 2, 2)) == (2, hashed)
 
 
-@pytest.mark.parametrize("state", [schema.LEVEL_NEWEST], indirect=True)
+@pytest.mark.parametrize("state", [levels.NEWEST], indirect=True)
 async def test_ttl_is_unknown_where_its_changes_were_not_kept(state: State) -> None:
     await state.apply(txn.put("a", "1"), txn.put("b", "1"))
     for ttl in range(1, CHANGES_MAX + 2):
@@ -93,13 +94,13 @@ async def test_ttl_at_a_past_point_is_the_last_ttl_set_before_it(state: State) -
     assert [ttl_at(state.store, kv, *point) for point in [(2, 0), (3, SECOND), (3, 0), (4, 0)]] == [0, 0, 5000, 0]
 
 
-@pytest.mark.parametrize("state", [schema.LEVEL_WRITES], indirect=True)
+@pytest.mark.parametrize("state", [levels.WRITES], indirect=True)
 async def test_ttls_set_below_the_feature_level_have_no_history(state: State) -> None:
     await state.apply(op(txn.put("a", "1", ttl=5)), op(txn.expire("a", 1)))
     state.time += SECOND
     await state.apply(KeysExpiry(limit=9))
     assert not records(state)
-    await state.apply(FeatureLevel(level=schema.LEVEL_TRANSACTIONS), txn.put("a", "2"))
+    await state.apply(FeatureLevel(level=levels.TRANSACTIONS), txn.put("a", "2"))
     assert [ttl_at(state.store, KeyValue(key=b"a", mod_revision=at), at, 0) for at in (2, 4)] == [None, 0]
 
 

@@ -9,6 +9,7 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore import errors
+from kvstore.common import levels
 from kvstore.common.key_ranges import contains
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
@@ -31,7 +32,7 @@ COUNT = pb.RequestOp(request_range=pb.RangeRequest(key=b"k", range_end=b"l", cou
 DELETE = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
 PUT = pb.RequestOp(request_put=pb.PutRequest(key=b"done"))
 EXISTS = pb.Compare(key=b"k", range_end=b"l", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
-ISOLATION = FeatureLevel(level=schema.LEVEL_ISOLATION)
+ISOLATION = FeatureLevel(level=levels.ISOLATION)
 
 
 @pytest.fixture

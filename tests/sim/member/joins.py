@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any, final
 from unittest.mock import patch
 
+from kvstore.common import levels
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.mvcc import schema
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members import admission, auto_join, static_join
 from kvstore.server.members.leader_calls import JOIN, MEMBERS
@@ -52,7 +52,7 @@ class PeerPorts:
         await asyncio.sleep(world.options.network_delay / 1e6)
         process, ticket = self._waiting.get(url, (None, ""))
         if method == MEMBERS and process is not None and process.alive and not process.paused:
-            return MemberView(ticket=ticket, feature_level=schema.LEVEL_NEWEST).SerializeToString()
+            return MemberView(ticket=ticket, feature_level=levels.NEWEST).SerializeToString()
         member = next((one for one in self._members.values() if one.url == url), None)
         end = world.network.ends.get(member.id) if member is not None else None
         if end is None or not end.process.alive or end.process.paused or end.calls is None:

@@ -15,6 +15,7 @@ from kvstore.backup.etcd import schema as etcd_schema
 from kvstore.backup.etcd import ttls
 from kvstore.backup.etcd.bbolt.reader import BboltError
 from kvstore.backup.etcd.loading.rows import SnapshotSource, StoreWriter, parse_row
+from kvstore.common import levels
 from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.encoding import ERASED_TAIL, delete_event, key_value, put_event
 from kvstore.mvcc.leases import lease_of
@@ -84,7 +85,7 @@ def load_ttls(source: SnapshotSource, writer: StoreWriter) -> int:
         size += ttl_bytes(key)
         for row, value in ttl_rows:
             writer.put(row, value)
-    if size and writer.format < store_schema.LEVEL_FORMATS[store_schema.LEVEL_WRITES]:
+    if size and writer.format < store_schema.LEVEL_FORMATS[levels.WRITES]:
         raise BboltError("it has TTLs, but not the feature level that they need")
     return size
 

@@ -14,6 +14,7 @@ from kvstore.backup.etcd import schema as etcd_schema
 from kvstore.backup.etcd.bbolt.reader import BboltError
 from kvstore.backup.etcd.loading.rows import SnapshotSource, StoreWriter, parse_row
 from kvstore.backup.etcd.quotas import quota_rows
+from kvstore.common import levels
 from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.history.kept import KEPT_MAX
 from kvstore.mvcc.leases import LeaseRow
@@ -116,7 +117,7 @@ def load_tasks(source: SnapshotSource, writer: StoreWriter) -> None:
 def load_feature_level(meta: dict[bytes, bytes], writer: StoreWriter) -> None:
     if etcd_schema.FEATURE_LEVEL in meta:
         level = etcd_schema.split_u64(etcd_schema.FEATURE_LEVEL, meta[etcd_schema.FEATURE_LEVEL])
-        if level > store_schema.LEVEL_NEWEST:
+        if level > levels.NEWEST:
             raise BboltError(f"it has feature level {level}: restore it with the version that wrote it")
         writer.raise_format(store_schema.LEVEL_FORMATS[level])
         writer.put(store_schema.FEATURE_LEVEL, store_schema.pack_u64(level))

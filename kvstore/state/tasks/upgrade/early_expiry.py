@@ -17,11 +17,11 @@ def early_timers(rows: TaskRows, proposed: Sequence[bytes], work_limit: int) -> 
         if rows.work_bytes >= work_limit:
             break
         value = rows.get(row)
-        if value is not None and may_expire_early(rows, value):
+        if value is not None and _may_expire_early(rows, value):
             yield row, value
 
 
-def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
+def _may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     """Whether this timer deletes a successful task that uses the default retention and that no group still needs."""
     if not timer_value.startswith(timer_rows.DELETE):
         return False

@@ -10,9 +10,9 @@ from pathlib import Path
 from kvstore.backup.etcd import file, schema
 from kvstore.backup.etcd.bbolt.reader import BboltError
 from kvstore.backup.etcd.load import load
+from kvstore.common import levels
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.schema import LEVEL_NEWEST
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Role, User
@@ -47,7 +47,7 @@ def seeds() -> list[bytes]:
         schema.AUTH_USERS: {b"root": User(name=b"root", roles=["root"]).SerializeToString()},
         schema.AUTH_ROLES: {b"root": Role(name=b"root").SerializeToString()},
         schema.ALARM: {pb.AlarmMember(memberID=1, alarm=pb.NOSPACE).SerializeToString(): b""},
-        schema.META: {schema.QUOTAS: quotas.SerializeToString(), schema.FEATURE_LEVEL: schema.pack_u64(LEVEL_NEWEST)},
+        schema.META: {schema.QUOTAS: quotas.SerializeToString(), schema.FEATURE_LEVEL: schema.pack_u64(levels.NEWEST)},
     }
     return [
         CUT.join(
@@ -66,7 +66,7 @@ async def _saved(folder: Path) -> list[Buckets]:
     for requests in (
         [pb.LeaseGrantRequest(ID=5, TTL=60), pb.PutRequest(key=b"a", value=b"1", lease=5), pb.PutRequest(key=b"b")],
         [
-            FeatureLevel(level=LEVEL_NEWEST),
+            FeatureLevel(level=levels.NEWEST),
             pb.PutRequest(key=TOPIC_KEYS + b"t", value=b"1"),
             pb.PutRequest(key=TOPIC_KEYS + b"t", value=b"2"),
             pb.DeleteRangeRequest(key=b"b"),

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.client.errors import Compacted
+from kvstore.common import levels
 from kvstore.debug.directory import state_directory
 from kvstore.debug.state import open_state
 from kvstore.mvcc import schema
@@ -365,9 +366,7 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
 def test_bump_revision_warns_if_the_feature_level_keeps_the_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        first_level, "FeatureLevel", lambda level: FeatureLevel(level=min(level, schema.LEVEL_RUN_STATUS))
-    )
+    monkeypatch.setattr(first_level, "FeatureLevel", lambda level: FeatureLevel(level=min(level, levels.RUN_STATUS)))
     monkeypatch.setattr("kvstore.common.levels.FLOOR", 0)
     with running(tmp_path / "old") as client:
         for name in ("empty", "snapshot"):

@@ -2,14 +2,14 @@
 
 import pytest
 
-from kvstore.mvcc import schema
+from kvstore.common import levels
 from kvstore.pb.command_pb2 import FeatureLevel
 from tests.kvstore.state.workflows.support import Runs, assert_counters_match
 
 
 @pytest.fixture
 def level():
-    return schema.LEVEL_NEWEST
+    return levels.NEWEST
 
 
 @pytest.fixture

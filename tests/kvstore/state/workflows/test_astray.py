@@ -3,7 +3,6 @@
 import pytest
 
 from kvstore.common import levels
-from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task
 from tests.kvstore.state.workflows.support import DAY, Kind, assert_counters_match, run
@@ -117,7 +116,7 @@ async def test_run_that_no_code_has_begun_fails_as_usual(runs):
     assert not runs.status("r").is_astray
 
 
-@pytest.mark.parametrize("level", [LEVEL_TASK_INDEX - 1])
+@pytest.mark.parametrize("level", [levels.TASK_INDEX - 1])
 async def test_run_that_is_indexed_while_astray_stays_listed(runs):
     await runs.start()
     await runs.step("a")

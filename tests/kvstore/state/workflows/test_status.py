@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import DONE, RUNNING, TaskCommand, TaskRetryResponse
 from tests.kvstore.state.workflows.support import Kind, run, signal
 
@@ -30,7 +30,7 @@ async def test_fields_of_level_6_take_effect_alike_on_all_members(runs):
     assert (runs.status("r").status, runs.status("r").has_compensated) == (b"7", False)
 
 
-@pytest.mark.parametrize("level", [schema.LEVEL_WORKFLOWS])
+@pytest.mark.parametrize("level", [levels.WORKFLOWS])
 async def test_fields_of_level_6_have_no_effect_at_level_5(runs):
     assert await use_all_fields(runs) == (b"", False, False, 0, 0, [])
 
