@@ -40,7 +40,7 @@ CURRENT_PASSWORD: Final = "kvstore-current-password"
 #     kvstore-heartbeats: frequent           a marked message every second
 #     kvstore-heartbeats: ANY OTHER VALUE    an empty message every five seconds
 #
-# An older member sends only empty messages, so the mark tells the client which frequency to expect.
+# A client of release 0.7 learns from the mark which frequency to expect.
 HEARTBEATS: Final = "kvstore-heartbeats"  # the metadata's name
 FREQUENT: Final = "frequent"  # the metadata's value
 HEARTBEAT_SECONDS: Final = 5.0

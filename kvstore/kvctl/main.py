@@ -107,12 +107,7 @@ MODULES: Final = {
     "version": ("version",),
 }
 SUBCOMMANDS: Final = {path: module for module, paths in MODULES.items() for path in paths}
-# Hidden from the help text: etcdctl's names, and former names that scripts may still use.
-ALIASES: Final = {
-    "compaction": "compact",
-    "history budget": "history retention",
-    "subscription parked": "subscription dead-letters",
-}
+ALIASES: Final = {"compaction": "compact"}  # etcdctl's names, which the help text hides
 GROUPS: Final = {
     "lease": "Manage leases, which delete their keys when they expire.",
     "topic": "Publish and follow messages on topics.",

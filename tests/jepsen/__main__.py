@@ -27,7 +27,6 @@ from tests.workloads import NAMES, load
 
 HARNESS_FAILED = 2
 CANNOT = 3
-ALIASES = {"upkeep": "maintenance"}  # former names of faults
 BUGS = {case.name: case for case in read_cases()}
 CHOICES = f"one of {', '.join(CLIENTS)}, or some of {','.join(NAMES)}"
 
@@ -43,7 +42,6 @@ def workload(text: str) -> str:
 
 def nemeses(text: str) -> tuple[str, ...]:
     names = tuple(FAULTS) if text == "all" else tuple(name for name in text.split(",") if name not in {"", "none"})
-    names = tuple(ALIASES.get(name, name) for name in names)
     for name in names:
         if name not in NEMESES:
             raise argparse.ArgumentTypeError(f"unknown nemesis {name}; use all, none, or some of {', '.join(NEMESES)}")

@@ -239,7 +239,7 @@ async def test_replay_writes_an_sqlite_file_that_agrees_with_verify(
 
 
 async def test_retention_command_keeps_its_old_output_under_the_alias_budget(kvctl: Kvctl) -> None:
-    assert (await kvctl("history", "budget", "--size", "10GB")).out.startswith("budget: 10 GB\n")
+    assert (await kvctl("history", "retention", "--size", "10GB")).out.startswith("budget: 10 GB\n")
     assert (await kvctl("history", "retention")).out.startswith("retention: 10 GB\n")
 
 

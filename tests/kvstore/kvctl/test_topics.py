@@ -42,7 +42,7 @@ async def test_dead_letters_can_be_listed_and_redelivered(member: RunningMember)
         parked = (await kvctl(member, "subscription", "dead-letters", "mail")).out
         assert b"ann\ta \\x1b[2Jcat\ttype=text\tno such address" in parked
         # `parked` is an alias of `dead-letters`.
-        assert (await kvctl(member, "subscription", "parked", "mail")).out == parked
+        assert (await kvctl(member, "subscription", "dead-letters", "mail")).out == parked
         assert (await kvctl(member, "subscription", "dead-letters", "mial")).code == 1
         listed = json.loads((await kvctl(member, "subscription", "list", "-w", "json")).out)
         assert (listed["topic"], listed["parked"]) == ("ord*", 1)

@@ -207,13 +207,10 @@ def test_help_lists_each_command_once_and_before_the_options() -> None:
     assert "Exit codes" in options
 
 
-@pytest.mark.parametrize(
-    ("group", "first", "alias"), [("history", "log", "budget"), ("subscription", "list", "parked")]
-)
-def test_help_of_a_group_lists_its_commands_before_the_options(group: str, first: str, alias: str) -> None:
+@pytest.mark.parametrize(("group", "first"), [("history", "log"), ("subscription", "list")])
+def test_help_of_a_group_lists_its_commands_before_the_options(group: str, first: str) -> None:
     commands, _, options = run("kvctl", group, "--help").ok().decode().partition("\nOptions:\n")
     assert f"\nCommands:\n  {first} " in commands
-    assert alias not in commands
     assert "--help" in options
 
 
