@@ -4,6 +4,7 @@ import pytest
 
 from tests.properties.workflows.changes import check_change
 from tests.properties.workflows.checks import check, check_careless, check_resume, quiet_engine
+from tests.properties.workflows.upgrades import HANDLERS, check_resumed, recordings
 from tests.support.seed import simulated, tries_all
 
 PROGRAMS = 200 if tries_all() else 20  # for each seed
@@ -30,3 +31,10 @@ def test_run_keeps_its_past_or_stops_when_its_code_changes():
 def test_run_with_unchanged_code_can_be_resumed_and_rerun():
     with quiet_engine():
         assert {check_resume(seed)[0] for seed in range(PROGRAMS)} == {"resumed", "rerun"}
+
+
+@pytest.mark.slow
+def test_run_that_release_0_7_has_left_in_lenient_mode_goes_on_or_stops():
+    with quiet_engine():
+        ends = {check_resumed(run, handler) for run in recordings(0, PROGRAMS) for handler in HANDLERS.values()}
+    assert {"goes on", "stops"} <= ends

@@ -182,7 +182,7 @@ class Ledger(Workload):
         return (await app.client.txn(then=appends)).succeeded
 
     async def _commit_change(self, app: App, postings: list[Posting]) -> bool:
-        async with app.transaction() as change:
+        async with app.transaction(must_commit=False) as change:
             change.increment("ledger/changes")
             for account, event, expected in postings:
                 change.append(account, event, expected=expected)

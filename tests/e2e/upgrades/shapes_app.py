@@ -1,4 +1,4 @@
-"""Workflows of every shape that version 62fce67 could run. Each waits for the signal `next` in each of its rounds.
+"""Workflows of every shape that release 0.7 runs too. Each waits for the signal `next` in each of its rounds.
 
 Each step increments a key of its own, so a step that has run again shows as a count of 2.
 """
@@ -131,14 +131,21 @@ async def compensating() -> None:
         await rounds("equal_steps")
 
 
-@app.workflow(name="persisting")
-async def persisting() -> None:
-    """Version 2dfad5a9 goes through the handler in each round after a cancellation."""
+@app.workflow(name="order")
+async def order() -> None:
+    """Release 0.7 ends `ship` at a cancellation, without an entry, so today's code cannot go on after that."""
+
+    async def ship():
+        await wf.wait_for("packed")
+        await wf.step(work, "ship")
+
+    shipping = asyncio.create_task(ship())
     try:
-        for at in range(3):
-            try:
-                await wf.wait_for("never")
-            except Exception:
-                await wf.step(work, f"handled {at}")
-    finally:
-        await rounds("linear")
+        await wf.step(work, "charge")
+        await wf.wait_for("never")
+        await shipping
+    except (Exception, asyncio.CancelledError):
+        await wf.step(work, "refund")
+        await wf.wait_for("next")
+        await wf.step(work, "confirm")
+        raise

@@ -1,25 +1,25 @@
-"""Tests that runs of 62fce67 finish while its members and workers are upgraded one by one, and repeat no step."""
+"""Runs that a plain `App()` of release 0.7 has begun finish after an upgrade, and repeat no step."""
 
 import asyncio
 import subprocess
 import sys
+from contextlib import ExitStack
 from itertools import cycle, islice
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from kvstore.client import Client, errors, txn
+from kvstore.client import Client, txn
 from kvstore.embedded import Member
 from kvstore.mvcc import schema
 from tests.e2e.upgrades import shapes_app as shapes
 from tests.e2e.upgrades.clusters import check_all_alike, old_cluster, upgrade
-from tests.support.builds import build_of, commit_of
+from tests.support.builds import ROOT, build_of, commit_of
 from tests.support.cluster import clean_environment
 from tests.support.seed import tries_all
 from tests.support.waiting import until
 
-RELEASED = "62fce67"  # writes store format 11
+RELEASED = "0cc62a4f"
 RUNS = 100 if tries_all() else 10
 CALLS = [
     *[(shapes.rounds, name) for name in shapes.SHAPES],
@@ -27,10 +27,10 @@ CALLS = [
 ]
 
 
-def start_worker(cluster, folder):
+def start_worker(endpoints, folder):
     command = [sys.executable, "-m", "kvstore", "worker", "shapes_app:app", "--log-level=error"]
     environment = clean_environment() | {"PYTHONPATH": str(Path(__file__).parent)}
-    return subprocess.Popen([*command, f"--endpoints={','.join(cluster.endpoints)}"], cwd=folder, env=environment)
+    return subprocess.Popen([*command, f"--endpoints={','.join(endpoints)}"], cwd=folder, env=environment)
 
 
 def stop(worker):
@@ -52,11 +52,10 @@ async def settled(client, workers):
 @pytest.mark.timeout(600)
 async def test_runs_of_every_shape_survive_a_rolling_upgrade_of_members_and_workers(make_cluster):
     old = build_of(commit_of(RELEASED))
-    new = Path(__file__).parents[3]
     tasks = [function.task(*args) for function, *args in islice(cycle(CALLS), RUNS)]
     with old_cluster(make_cluster, RELEASED) as cluster:
         async with Client(cluster.endpoints, timeout=60, dial_timeout=60) as client:
-            workers = [start_worker(cluster, old) for _ in range(2)]
+            workers = [start_worker(cluster.endpoints, old) for _ in range(2)]
             try:
                 await client.tasks.submit(tasks)
                 await settled(client, 2)
@@ -67,12 +66,10 @@ async def test_runs_of_every_shape_survive_a_rolling_upgrade_of_members_and_work
                 for changed in (0, first, None, second, 1, third):  # a worker's position, or a member
                     if isinstance(changed, int):
                         await asyncio.to_thread(stop, workers[changed])
-                        workers[changed] = start_worker(cluster, new)
+                        workers[changed] = start_worker(cluster.endpoints, ROOT)
                     elif changed is not None:
                         await asyncio.to_thread(upgrade, changed)
                     else:
-                        with pytest.raises(errors.UpgradeRequired):
-                            await client.tasks.retry(tasks[0].id, from_step=1)
                         for task in [one for one in tasks if one.name == "failing"]:
                             await client.tasks.retry(task.id)
                     await settled(client, 2)
@@ -96,36 +93,46 @@ async def test_runs_of_every_shape_survive_a_rolling_upgrade_of_members_and_work
         assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMATS[-1]
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [RELEASED, "2dfad5a9"])
-async def test_runs_that_a_released_worker_has_left_unfinished_finish(release):
-    calls = CALLS if release == RELEASED else [*CALLS, (shapes.persisting,)]
-    tasks = [function.task(*args) for function, *args in calls]
+def run(program, *arguments):
+    environment = clean_environment() | {"PYTHONPATH": str(Path(__file__).parent)}
+    command = [Path(sys.executable).with_name(program), *arguments]
+    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
 
-    async def advance(rounds):
-        for _ in range(rounds):
-            await client.txn(then=[txn.signal(task.id, "next") for task in tasks])
-            await settled(client, 1)
 
-    with Member() as member:
-        cluster = SimpleNamespace(endpoints=[member.address])
+@pytest.mark.timeout(300)
+async def test_worker_of_0_7_finishes_a_run_that_is_astray_for_todays_code():
+    old = build_of(commit_of(RELEASED))
+    task = shapes.order.using(id="7").task()
+
+    async def steps():
+        return {kv.key.decode(): kv.value for kv in (await client.get("count/", prefix=True)).kvs}
+
+    with Member() as member, ExitStack() as workers:
+        endpoints = f"--endpoints={member.address}"
         async with Client(member.address, timeout=60) as client:
-            await client.put("repaired", "yes")
-            await client.tasks.submit(tasks)
-            worker = start_worker(cluster, build_of(commit_of(release)))
-            try:
-                await settled(client, 1)
-                for task in tasks:
-                    if task.name in ("compensating", "persisting"):
-                        await client.tasks.cancel(task.id)
-                await advance(2)
-                await asyncio.to_thread(stop, worker)
-                worker = start_worker(cluster, Path(__file__).parents[3])
-                await advance(shapes.ROUNDS - 2)
-            finally:
-                await asyncio.to_thread(stop, worker)
-            ends = [await client.tasks.get(task.id) for task in tasks]
-            counts = [kv.value for kv in (await client.get("count/", prefix=True)).kvs]
-    assert [end.state for end in ends] == ["cancelled" if end.name == "persisting" else "done" for end in ends], ends
-    assert counts == [b"1"] * (141 if release == RELEASED else 156)
+            await client.tasks.submit([task])
+            workers.callback(stop, start_worker([member.address], old))
+            await settled(client, 1)
+            await client.tasks.cancel("7")
+            await settled(client, 1)
+            await asyncio.to_thread(workers.close)
+            before = await steps()
+            assert before == {"count/7/charge": b"1", "count/7/refund": b"1"}
+
+            replay = await asyncio.to_thread(run, "kvstore", "replay", "shapes_app:app", endpoints)
+            assert (replay.returncode, "kvctl task retry 7" in replay.stdout) == (1, True), replay
+            workers.callback(stop, start_worker([member.address], ROOT))
+            await client.txn(then=[txn.signal("7", "packed"), txn.signal("7", "next")])
+            await settled(client, 1)
+            stopped = await client.tasks.get("7")
+            assert (stopped.is_astray, await steps()) == (True, before)
+            assert "run one worker of 0.7" in stopped.error
+
+            workers.callback(stop, start_worker([member.address], old))
+            await settled(client, 2)
+            retry = ("task", "retry", "--queue", "default", "--all", "--astray")
+            retried = await asyncio.to_thread(run, "kvctl", endpoints, *retry)
+            assert retried.returncode == 0, retried
+            await settled(client, 2)
+            assert (await client.tasks.get("7")).state == "cancelled"
+            assert await steps() == before | {"count/7/confirm": b"1"}

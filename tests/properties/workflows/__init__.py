@@ -8,5 +8,5 @@ each commit, with a hand-over after each step, and with a random mix. In each of
 - the function and each of its nodes end as in a plain asyncio task that is cancelled at the same time, and whose steps
   end at the times at which the run's steps have ended.
 
-changes.py also changes the program's code while it runs.
+changes.py also changes the program's code while it runs, and upgrades.py resumes runs that release 0.7 has begun.
 """

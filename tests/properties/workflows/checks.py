@@ -97,6 +97,7 @@ def check_outcome(world, node, outcome):
 
     async def plain(head_start):
         program = Interpreter(Plain(step_ends(world, head_start), world.signals))
+        program.compensated = world.interpreter.compensated
         task = asyncio.create_task(program.main(node))
         if world.cancel_at:
             asyncio.get_running_loop().call_at(world.cancel_at, task.cancel)

@@ -5,20 +5,26 @@ which is a hash of the run's state at that time. A replay that differs from eith
 
     the replay went astray at shop.py:12: it calls the step bill, but entry 2 of the journal is the step charge
 
+lenient.py says what *lenient* code is.
+
 An *operation* is one call, and has a *request* while it waits for the *delivery* of its entry. A run that only waits
 is *suspended*: it leaves its worker.
 """
 
 from dataclasses import dataclass
+from typing import Final
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.engine import lenient
 from kvstore.tasks.workflows.engine.arguments import differing_arguments
 from kvstore.tasks.workflows.engine.deliveries import Deliveries
 from kvstore.tasks.workflows.engine.replay import END_OF_JOURNAL, Operation, Replay
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branches
+
+_ADVICE: Final = "Make the function deterministic, or guard the change with patched(), and then resume the run"
 
 
 @dataclass(slots=True)
@@ -50,6 +56,16 @@ class DifferenceFinder:
         if interruption is not None:
             step = _describe(interruption)
             return self._contrast_with(f"the run had interrupted {step} at entry {entry_number} of the journal")
+
+        return self._check_lenient_past(entry_number)
+
+    def _check_lenient_past(self, entry_number: float) -> Failure | None:
+        """Return a difference that a fingerprint would show, if lenient code had written any."""
+        cancel_numbers = self.journal.index.cancel_requests
+        # The CANCEL entry is delivered next, or is passed over because the function has ended.
+        is_at_cancellation = bool(cancel_numbers) and self.replay.last_delivered < cancel_numbers[0] <= entry_number
+        if is_at_cancellation and lenient.is_cancellation_unrepeatable(self.journal, self.branches):
+            return self._astray(line="", difference="its cancellation has begun by the rules of an older release")
 
         if entry_number == END_OF_JOURNAL and self._has_added_call_before_suspension():
             suspended_after = self.journal.past.suspended_at
@@ -88,13 +104,15 @@ class DifferenceFinder:
         after entry 5, then a call that the replay makes after entry 4 and that has no record must be new.
         """
         suspended_after = self.journal.past.suspended_at
-        if not self.replay.follows_lenient_code or self._was_resumed_since(suspended_after):
+        if not lenient.follows_lenient_code(self.journal) or self._was_resumed_since(suspended_after):
             return False
         calls = self._unrecorded_calls()
         if not calls:
             return False
 
-        first_called_after = min(call.called_after for call in calls)
+        # Lenient code waited for the entry of a patch, so it made the branch's next call after that entry.
+        patch_by_branch = {entry.branch: entry.number for entry in self.journal.entries if entry.kind == Kind.PATCH}
+        first_called_after = min(max(call.called_after, patch_by_branch.get(call.branch.id, 0)) for call in calls)
         if first_called_after == suspended_after:
             # The call is new if the run was suspended to wait. Otherwise, a stopping worker may have left it
             # unstarted.
@@ -105,14 +123,20 @@ class DifferenceFinder:
         """Return a failure that contrasts what the function does now with `journal_says`."""
         unrecorded = self._unrecorded_calls()
         if not unrecorded:
-            return _astray(line="", difference=f"{self._describe_activity()}, but {journal_says}")
+            return self._astray(line="", difference=f"{self._describe_activity()}, but {journal_says}")
 
         operation = unrecorded[0]
         if record is not None:
             operation = _most_similar(unrecorded, record)
             journal_says += _describe_mismatch(operation, record)
         call = f"the {operation.kind} {operation.name}".rstrip()
-        return _astray(operation.branch.blocked_line(), f"it calls {call}, but {journal_says}")
+        return self._astray(operation.branch.blocked_line(), f"it calls {call}, but {journal_says}")
+
+    def _astray(self, line: str, difference: str) -> Failure:
+        """Return the failure of a replay that diverges from its journal. `line` is the user's code line, or ""."""
+        where = f" at {line}" if line else ""
+        advice = lenient.advice(self.journal.store.id) if lenient.follows_lenient_code(self.journal) else _ADVICE
+        return Failure(f"the replay went astray{where}: {difference}. {advice}", is_final=True, is_astray=True)
 
     def _describe_activity(self) -> str:
         root = self.branches.root
@@ -122,13 +146,6 @@ class DifferenceFinder:
         if not root.cancelled() and isinstance(root.exception(), Exception):
             return f"it raises {root.exception()!r:.200}"
         return "the function ends"
-
-
-def _astray(line: str, difference: str) -> Failure:
-    """Return the failure of a replay that diverges from its journal. `line` is the user's code line, or ""."""
-    where = f" at {line}" if line else ""
-    advice = "Make the function deterministic, or guard the change with patched(), and then resume the run"
-    return Failure(f"the replay went astray{where}: {difference}. {advice}", is_final=True, is_astray=True)
 
 
 def _unknown_patch(patch: JournalEntry) -> Failure:

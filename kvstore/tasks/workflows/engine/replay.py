@@ -28,7 +28,7 @@ from typing import Final, final
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.engine.arguments import recorded_hashes
 from kvstore.tasks.workflows.engine.resumption import Resumption
-from kvstore.tasks.workflows.engine.stamps import NO_FINGERPRINT, Stamp, has_stamp
+from kvstore.tasks.workflows.engine.stamps import NO_FINGERPRINT, Stamp
 from kvstore.tasks.workflows.identity import Arguments, digest
 from kvstore.tasks.workflows.journal.entries import FINGERPRINTED, PATCH_APPLIED, Kind
 from kvstore.tasks.workflows.journal.journal import Journal
@@ -78,7 +78,6 @@ class Replay:
         self._identities_by_values: dict[int, set[str]] = {}  # of the recorded calls, by their first value hash
         self._pending_stamps: list[Stamp] = []  # a heap of the stamps that the replay has not reached yet
         self.last_unverified_number = 0  # the number of the newest record if it has no valid fingerprint; otherwise 0
-        self.follows_lenient_code = False  # lenient code has written the newest record
 
     def load_records(self) -> None:
         """Collect the newly loaded stamps that the replay must match, and the records that it must claim."""
@@ -101,7 +100,6 @@ class Replay:
             heappush(self._pending_stamps, stamp)
         if entry.kind in FINGERPRINTED:
             self.last_unverified_number = 0 if must_match else entry.number
-            self.follows_lenient_code = not has_stamp(entry)
 
     def _add_unclaimed(self, record: JournalEntry) -> None:
         if record.kind == Kind.PATCH:

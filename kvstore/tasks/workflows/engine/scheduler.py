@@ -24,6 +24,7 @@ from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.engine.actions import ACTIONS_MAX
 from kvstore.tasks.workflows.engine.differences import DifferenceFinder
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.lenient import follows_lenient_code
 from kvstore.tasks.workflows.engine.replay import END_OF_JOURNAL
 from kvstore.tasks.workflows.engine.stamps import NO_FINGERPRINT, Stamp
 from kvstore.tasks.workflows.errors import RunStopped
@@ -147,8 +148,8 @@ class Scheduler:
         number = self._next_number()
         if self._differences.check_up_to(number) is not None:
             number = await self._await_stragglers()  # raises if the difference remains
-        # Earlier attempts may have passed this point without a fingerprint, as lenient code does. Then the calls
-        # that are waiting here are the only sign of changed code.
+        # Earlier attempts may have passed this point without a fingerprint, as lenient code (lenient.py) does. Then
+        # the calls that are waiting here are the only sign of changed code.
         if self.replay.is_in_unverified_past:
             self.run.unverified_past.note_blocked_replay(has_function_ended=self.run.root.done())
 
@@ -239,6 +240,8 @@ class Scheduler:
             async with slots:
                 await self.journal.store.cancel_child(id_)
 
+        if follows_lenient_code(self.journal):  # otherwise a replay would take this cancellation for one of that code
+            await self._write_checkpoint()
         await asyncio.gather(*map(cancel, self.journal.index.children.values()))
         await self.journal.write(JournalEntry(kind=Kind.CANCELLING, key="cancelling"))
 
@@ -272,7 +275,7 @@ class Scheduler:
         If the newest entries are those of lenient code, there is no fingerprint. The next worker then expects
         an entry for each call before `suspension.seen`, so that number must not advance.
         """
-        if self.replay.follows_lenient_code:
+        if follows_lenient_code(self.journal):
             suspension.seen = self.journal.past.suspended_at  # the entry number that the previous suspension reported
 
     def _has_unstamped_progress(self) -> bool:

@@ -31,6 +31,13 @@ class History(Durable):
             async with asyncio.timeout(1000):
                 raise AssertionError(await self.outcome())
 
+    def remove_stamps(self):
+        """Make the journal look like one of lenient code, which wrote neither stamps nor checkpoints."""
+        for entry in self.entries:
+            entry.ClearField("numbers")
+            if entry.name == "checkpoint":
+                entry.kind = Kind.UNKNOWN
+
     async def finish(self, function):
         self.deploy(function)
         self.append(Kind(kind=Kind.SIGNAL, name="go", data=json.dumps(None).encode()))

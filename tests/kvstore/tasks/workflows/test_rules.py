@@ -202,14 +202,6 @@ async def verdict(history, function):
     return (await _check(app, SimpleNamespace(id="run", name="workflow"))).verdict
 
 
-def remove_stamps(history):
-    """Make the journal one of lenient code. That wrote no checkpoints, so each becomes a note without a meaning."""
-    for entry in history.entries:
-        entry.ClearField("numbers")
-        if entry.name == "checkpoint":
-            entry.kind = Kind.UNKNOWN
-
-
 async def fail():
     raise NonRetryable
 
@@ -240,7 +232,7 @@ async def test_step_that_is_added_to_a_past_without_fingerprints_is_not_ok(histo
         history.append(Kind(kind=Kind.RESUME))
     else:
         await history.until_waiting()
-        remove_stamps(history)
+        history.remove_stamps()
     if past == "crashed":
         history.seen = 0
     assert await verdict(history, version(is_new=False)) == "undecided"
@@ -261,7 +253,7 @@ async def test_change_that_leaves_no_record_in_a_lenient_past_is_not_ok(history,
     history.append(Kind(kind=Kind.SIGNAL, name="early"))
     history.deploy(version(has_wait=not is_added))
     await history.until_waiting()
-    remove_stamps(history)
+    history.remove_stamps()
     assert await verdict(history, version(has_wait=is_added)) == "undecided"
 
 

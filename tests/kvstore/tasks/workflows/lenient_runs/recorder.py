@@ -13,6 +13,7 @@ from kvstore.embedded import Member
 from kvstore.tasks import App, Worker
 
 CHANGED = ("guarded_change", "added_step", "removed_step", "reordered_steps", "changed_sleep")
+HANDED_OVER = "handed_over_after_patch"  # the second worker stops during its step
 
 
 async def until(check):
@@ -29,6 +30,8 @@ async def working(address, *, is_changed):
         task = asyncio.create_task(worker.run())
         yield workflows
         worker.stop()
+        if is_changed:
+            situations.released.add("a")
         await task
 
 
@@ -60,7 +63,7 @@ async def begin(app, name):
         await reaches(app, name, "wait", "never", count=2 if "two" in name else 1)
         await run.cancel()
 
-    if name in CHANGED:
+    if name in (*CHANGED, HANDED_OVER):
         await reaches(app, name, "wait", "deployed")
     elif name in ("cancellation_unseen", "not_yet_cancelled"):
         await reaches(app, name, "wait", "never")
@@ -89,6 +92,8 @@ async def record(address):
             for name in CHANGED:
                 await app.handle(name).signal("deployed")
                 await until(lambda name=name: has_gone_on(app, name))
+            await app.handle(HANDED_OVER).signal("deployed")
+            await until(lambda: asyncio.sleep(0, HANDED_OVER in situations.held))
         await app.handle("cancellation_unseen").cancel()
         return {name: await stored(app, name) for name in NAMES}
 

@@ -140,6 +140,12 @@ class Situations:
         await finale()
         await steps(f"new {is_new}")
 
+    async def handed_over_after_patch(self):
+        await wf.wait_for("deployed")
+        await wf.step(until_released, "a")
+        await steps(f"new {await wf.patched('provider')}")
+        await finale()
+
     async def asyncio_timers(self):
         await asyncio.sleep(0.01)
         async with asyncio.timeout(HOUR):

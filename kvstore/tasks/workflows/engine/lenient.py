@@ -1,0 +1,54 @@
+"""Stops a run that lenient code has left in a state from which this engine could only guess how to go on.
+
+*Lenient* code is a worker of release 0.7 or older whose app has no `defaults`. Its entries have no stamps. It raised a
+cancellation as an `Exception` in every asyncio task of the run, once the running steps had finished:
+
+    1  STEP charge
+    2  CANCEL
+    3  CANCELLING     a task that was waiting to ship has ended here, without an entry
+    4  STEP refund
+
+This engine cancels only the function's own task, and at entry 2. A replay would thus revive the other task, which would
+ship after the refund. Nothing in the journal would differ, so the comparison in differences.py cannot notice that.
+"""
+
+from kvstore.tasks.workflows.engine.stamps import has_stamp
+from kvstore.tasks.workflows.journal.entries import FINGERPRINTED
+from kvstore.tasks.workflows.journal.journal import Journal
+from kvstore.tasks.workflows.loop.branches import Branches
+
+
+def advice(run_id: str) -> str:
+    """Tell the operator what to do with a run of lenient code that has gone astray."""
+    return (
+        "This run was recorded by kvstore 0.7 or older, in an app without defaults=. To finish it, run one worker of "
+        f"0.7 with that app's code on the run's queue, and then, if the run has stopped: kvctl task retry {run_id}"
+    )
+
+
+def follows_lenient_code(journal: Journal) -> bool:
+    """Whether lenient code has written the newest entry that could have a fingerprint."""
+    for entry in reversed(journal.entries):
+        if entry.number <= journal.continued.number:
+            break
+        if entry.kind in FINGERPRINTED:
+            return not has_stamp(entry)
+    return False
+
+
+def is_cancellation_unrepeatable(journal: Journal, branches: Branches) -> bool:
+    """Whether lenient code has acted on the run's cancellation, and a replay might act otherwise.
+
+    The replay must have come to the CANCEL entry. Both ways to cancel agree if the function is the run's only task and
+    was waiting. The records of its compensation then show whether the handlers still catch the cancellation.
+    """
+    if not follows_lenient_code(journal):
+        return False
+    cancel_number = journal.index.cancel_requests[0]
+    cancelling_number = journal.index.cancelling_at
+    later = [entry.number for entry in journal.entries if entry.number > cancel_number and entry.kind in FINGERPRINTED]
+    if not later:
+        return cancelling_number != 0  # compensation may have begun, but has left no record to compare with
+
+    was_waiting = cancel_number < cancelling_number < later[0]
+    return not (was_waiting and list(branches.live) == [branches.root])
