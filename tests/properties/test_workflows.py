@@ -38,3 +38,10 @@ def test_run_that_release_0_7_has_left_in_lenient_mode_goes_on_or_stops():
     with quiet_engine():
         ends = {check_resumed(run, handler) for run in recordings(0, PROGRAMS) for handler in HANDLERS.values()}
     assert {"goes on", "stops"} <= ends
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1085, 1207], ids=["backdated step wins a race", "cancelled before the first record"])
+def test_lenient_run_stops_although_it_repeats_all_its_records(seed):
+    with quiet_engine():
+        assert check_resumed(*recordings(seed, 1), HANDLERS["same source"]) == "stops"

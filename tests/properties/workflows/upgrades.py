@@ -112,16 +112,23 @@ def _reason(recording, world, outcome):
     """Return why the run has ended otherwise than under lenient code, which must be that its code says so."""
     if not recording.program.change:
         check_outcome(world, recording.program.node, outcome)  # it has ended as a plain asyncio task does
-    has_compensated_more = any(label.endswith("u") for label in world.calls.keys() - recording.final_commits.keys())
-    if has_compensated_more and not isinstance(world.interpreter, Narrow) and not world.run.is_cancelled:
-        return "as a saga compensates for a timeout or a lost race"
-
     decisions = world.interpreter.decisions
     ended = {label: end for label, end in recording.past.items() if not end.startswith("Cancelled")}
-    if changed := [label for label, end in ended.items() if decisions.get(label) != end]:
-        raise Violation(f"another past: {changed}")
-    if situation(recording) != "being cancelled" and any(entry.kind == Kind.CANCEL for entry in world.entries):
+    changed = [label for label, end in ended.items() if decisions.get(label) != end]
+    is_cancelled = any(entry.kind == Kind.CANCEL for entry in world.entries)
+    if is_cancelled and not changed and situation(recording) != "being cancelled":
         return "as it is cancelled later, by asyncio's rules"
+
+    has_compensated_more = any(label.endswith("u") for label in world.calls.keys() - recording.final_commits.keys())
+    if has_compensated_more and not isinstance(world.interpreter, Narrow):
+        return "as a saga compensates for a timeout or a lost race"
+    if changed:
+        raise Violation(f"another past: {changed}")
+
+    changed_label = recording.program.changed_label
+    is_unrecorded = not any(label.startswith(changed_label) for label in recording.commits)
+    if changed_label and is_unrecorded and not is_cancelled:
+        return "as a changed call without a record counts as not reached"
     raise Violation(f"another end: {outcome}")
 
 

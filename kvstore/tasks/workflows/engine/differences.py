@@ -11,8 +11,7 @@ An *operation* is one call, and has a *request* while it waits for the *delivery
 is *suspended*: it leaves its worker.
 """
 
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
@@ -27,14 +26,16 @@ from kvstore.tasks.workflows.loop.branches import Branches
 _ADVICE: Final = "Make the function deterministic, or guard the change with patched(), and then resume the run"
 
 
-@dataclass(slots=True)
+@final
 class DifferenceFinder:
     """Compares a replay with its journal, at moments when all its branches (asyncio tasks) are blocked."""
 
-    journal: Journal
-    replay: Replay
-    deliveries: Deliveries
-    branches: Branches
+    def __init__(self, journal: Journal, replay: Replay, deliveries: Deliveries, branches: Branches) -> None:
+        self.journal = journal
+        self.replay = replay
+        self.deliveries = deliveries
+        self.branches = branches
+        self._backdated = lenient.backdated_entry(journal)
 
     def check_up_to(self, entry_number: float) -> Failure | None:
         """Return how the replay differs, or None. The stamps that agree with the replay are consumed.
@@ -61,6 +62,10 @@ class DifferenceFinder:
 
     def _check_lenient_past(self, entry_number: float) -> Failure | None:
         """Return a difference that a fingerprint would show, if lenient code had written any."""
+        if self._backdated is not None:
+            call = f"{_describe(self._backdated)} (entry {self._backdated.number} of the journal)"
+            return self._astray(line="", difference=f"an earlier deploy has added {call} to the run's past")
+
         cancel_numbers = self.journal.index.cancel_requests
         # The CANCEL entry is delivered next, or is passed over because the function has ended.
         is_at_cancellation = bool(cancel_numbers) and self.replay.last_delivered < cancel_numbers[0] <= entry_number

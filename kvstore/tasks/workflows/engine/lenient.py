@@ -10,12 +10,20 @@ cancellation as an `Exception` in every asyncio task of the run, once the runnin
 
 This engine cancels only the function's own task, and at entry 2. A replay would thus revive the other task, which would
 ship after the refund. Nothing in the journal would differ, so the comparison in differences.py cannot notice that.
+
+Lenient code also let a deploy add a call to a run's past, and *backdated* its entries: it delivered them before older
+ones. A replay in the journal's order could give a race another winner.
 """
 
+from typing import Final
+
+from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.engine.stamps import has_stamp
-from kvstore.tasks.workflows.journal.entries import FINGERPRINTED
+from kvstore.tasks.workflows.journal.entries import FINGERPRINTED, Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branches
+
+_MARK: Final = 2  # since release 0.4, an entry's `numbers` begin with this, and with the entry that it precedes or 0
 
 
 def advice(run_id: str) -> str:
@@ -27,13 +35,26 @@ def advice(run_id: str) -> str:
 
 
 def follows_lenient_code(journal: Journal) -> bool:
-    """Whether lenient code has written the newest entry that could have a fingerprint."""
+    """Whether lenient code has written the newest entry that shows which code has written it."""
     for entry in reversed(journal.entries):
         if entry.number <= journal.continued.number:
             break
+        if entry.kind == Kind.CANCELLING and entry.data:  # only lenient code names the steps that it skips
+            return True
         if entry.kind in FINGERPRINTED:
             return not has_stamp(entry)
     return False
+
+
+def backdated_entry(journal: Journal) -> JournalEntry | None:
+    """Return a backdated entry of a run that lenient code has left, if there is one. The order of patches is free."""
+    if not follows_lenient_code(journal):
+        return None
+    for entry in journal.entries:
+        is_marked = entry.kind in FINGERPRINTED and entry.numbers[:1] == [_MARK]
+        if is_marked and entry.numbers[1] and entry.number > journal.continued.number:
+            return entry
+    return None
 
 
 def is_cancellation_unrepeatable(journal: Journal, branches: Branches) -> bool:

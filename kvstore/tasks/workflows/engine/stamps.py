@@ -11,7 +11,7 @@ from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.journal.entries import Kind
 
 NO_FINGERPRINT: Final = 0
-_MARK: Final = 1  # the first of an entry's `numbers` if a stamp follows; lenient code has written 2 there
+_MARK: Final = 1  # the first of an entry's `numbers` if a stamp follows; lenient.py has another
 
 
 class Stamp(NamedTuple):
