@@ -23,6 +23,7 @@ from typing import Any, Final, final
 from kvstore.pb.tasks_pb2 import CANCELLED, WAITING, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
+from kvstore.tasks.workflows.engine import lenient
 from kvstore.tasks.workflows.engine.actions import Actions
 from kvstore.tasks.workflows.engine.arguments import value_hashes
 from kvstore.tasks.workflows.engine.cancellation import ChildCanceller
@@ -242,7 +243,7 @@ class Run:
         if operation.has_record:
             record = self.journal.undelivered[operation.key].popleft()
             return retired or record.data != PATCH_SKIPPED
-        if self.replay.is_in_past:
+        if self.replay.is_in_past or lenient.has_passed(self.journal, self.replay.last_delivered):
             return retired
 
         operation.is_handling_error = is_handling_error()  # for the stamp; other operations set it as they wait

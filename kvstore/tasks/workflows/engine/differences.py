@@ -11,7 +11,8 @@ An *operation* is one call, and has a *request* while it waits for the *delivery
 is *suspended*: it leaves its worker.
 """
 
-from typing import Final, final
+from dataclasses import dataclass
+from typing import Final
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
@@ -26,16 +27,21 @@ from kvstore.tasks.workflows.loop.branches import Branches
 _ADVICE: Final = "Make the function deterministic, or guard the change with patched(), and then resume the run"
 
 
-@final
+@dataclass(slots=True)
 class DifferenceFinder:
     """Compares a replay with its journal, at moments when all its branches (asyncio tasks) are blocked."""
 
-    def __init__(self, journal: Journal, replay: Replay, deliveries: Deliveries, branches: Branches) -> None:
-        self.journal = journal
-        self.replay = replay
-        self.deliveries = deliveries
-        self.branches = branches
-        self._backdated = lenient.backdated_entry(journal)
+    journal: Journal
+    replay: Replay
+    deliveries: Deliveries
+    branches: Branches
+
+    def check_order(self) -> Failure | None:
+        """Return a failure if the run has received its entries in another order than the journal's."""
+        entry = lenient.backdated_entry(self.journal)
+        if entry is None:
+            return None
+        return self._astray(line="", difference=f"an earlier deploy has added {_describe(entry)} to the run's past")
 
     def check_up_to(self, entry_number: float) -> Failure | None:
         """Return how the replay differs, or None. The stamps that agree with the replay are consumed.
@@ -62,10 +68,6 @@ class DifferenceFinder:
 
     def _check_lenient_past(self, entry_number: float) -> Failure | None:
         """Return a difference that a fingerprint would show, if lenient code had written any."""
-        if self._backdated is not None:
-            call = f"{_describe(self._backdated)} (entry {self._backdated.number} of the journal)"
-            return self._astray(line="", difference=f"an earlier deploy has added {call} to the run's past")
-
         cancel_numbers = self.journal.index.cancel_requests
         # The CANCEL entry is delivered next, or is passed over because the function has ended.
         is_at_cancellation = bool(cancel_numbers) and self.replay.last_delivered < cancel_numbers[0] <= entry_number

@@ -46,6 +46,13 @@ def follows_lenient_code(journal: Journal) -> bool:
     return False
 
 
+def has_passed(journal: Journal, last_delivered: int) -> bool:
+    """Whether lenient code has handled this entry, as it has suspended the run since. It may have left no record."""
+    suspended_after = journal.past.suspended_at
+    was_resumed_since = suspended_after <= journal.rewinds.last_resume_number  # also true if it was never suspended
+    return last_delivered <= suspended_after and not was_resumed_since and follows_lenient_code(journal)
+
+
 def backdated_entry(journal: Journal) -> JournalEntry | None:
     """Return a backdated entry of a run that lenient code has left, if there is one. The order of patches is free."""
     if not follows_lenient_code(journal):

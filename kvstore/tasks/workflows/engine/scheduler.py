@@ -110,6 +110,8 @@ class Scheduler:
 
     async def deliver_all(self) -> None:
         """Let the branches run and deliver entries until none is left. Then make the due actions ready to start."""
+        if failure := self._differences.check_order():
+            raise RunStopped(failure)
         for delivered in count(1):
             await self._run_branches()
             if not await self._deliver_next():

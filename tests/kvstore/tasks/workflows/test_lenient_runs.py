@@ -99,3 +99,26 @@ async def test_run_stops_if_lenient_code_has_crashed_before_it_recorded_any_comp
     history.append(Kind(kind=Kind.CANCEL))
     history.append(Kind(kind=Kind.CANCELLING, key="cancelling"))
     assert "its cancellation has begun" in await history.outcome()
+
+
+@in_virtual_time
+async def test_patch_in_a_branch_that_lenient_code_has_finished_takes_the_old_path(history):
+    def version(is_new):
+        async def confirm():
+            await wf.wait_for("confirmed")
+            if is_new and await wf.patched("notify"):
+                await wf.step(history.do, "notify")
+
+        async def main():
+            await asyncio.gather(confirm(), wf.wait_for("go"))
+            await wf.sleep(1)
+            return "finished"
+
+        return main
+
+    history.signals = {"confirmed": 5}
+    history.deploy(version(is_new=False))
+    await history.until_waiting()
+    history.remove_stamps()
+    history.signals = {}
+    assert (await history.finish(version(is_new=True)), history.done) == ("finished", [])
