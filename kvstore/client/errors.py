@@ -14,7 +14,7 @@
       +- Overloaded
       |    +- NoSpace, RateLimited
       +- Unavailable
-      |    +- NotConnected, DeadlineExceeded
+      |    +- NotConnected, DeadlineExceeded, NoMajority
       +- QuotaExceeded, ResponseDropped, DataLoss, WatchCanceled, SessionExpired, NotLeader
 
 After a failed write, check `outcome_unknown`. If it is True, the request was sent and may have been applied, and the
@@ -254,6 +254,10 @@ class DeadlineExceeded(Unavailable):
     """The call's timeout expired."""
 
     code = Code.DEADLINE_EXCEEDED
+
+
+class NoMajority(Unavailable):
+    """The member could not reach a majority, so its backup or snapshot may lack acknowledged writes."""
 
 
 class DataLoss(ClientError):
