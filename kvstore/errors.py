@@ -181,6 +181,7 @@ RESULT_PRUNED: Final = "kvstore: the task has completed"
 APPLIED: Final = "kvstore: the request was applied at revision "
 JOURNAL_FULL: Final = "kvstore: the run's journal is full: "
 STALE_ATTEMPT: Final = "kvstore: this attempt is over: "
+COMPENSATED: Final = "kvstore: the run has compensated"
 CANNOT_USE: Final = "kvstore: cannot use "
 DELETE_TOO_LARGE: Final = "kvstore: a delete may remove at most "
 
@@ -265,6 +266,7 @@ class Reason(StrEnum):
     NOT_A_NUMBER = "not-a-number"
     VERSION_CONFLICT = "version-conflict"
     STALE_ATTEMPT = "stale-attempt"
+    COMPENSATED = "compensated"
     JOURNAL_FULL = "journal-full"
     RESULT_PRUNED = "result-pruned"
     TOKEN_EXPIRED = "token-expired"
@@ -284,6 +286,7 @@ _REASONS: Final = {  # the first prefix that matches counts
     NOT_A_NUMBER: Reason.NOT_A_NUMBER,
     VERSION_CONFLICT: Reason.VERSION_CONFLICT,
     STALE_ATTEMPT: Reason.STALE_ATTEMPT,
+    COMPENSATED: Reason.COMPENSATED,
     JOURNAL_FULL: Reason.JOURNAL_FULL,
     RESULT_PRUNED: Reason.RESULT_PRUNED,
     TOKEN_EXPIRED.message: Reason.TOKEN_EXPIRED,

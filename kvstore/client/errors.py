@@ -135,6 +135,10 @@ class PreconditionFailed(ClientError):
     code = Code.FAILED_PRECONDITION
 
 
+class Compensated(PreconditionFailed):
+    """A workflow run was not resumed, because it has undone some of its steps. `confirmed=True` resumes it anyway."""
+
+
 class OutOfBounds(PreconditionFailed):
     """The result of an increment would be below `minimum`, above `maximum`, or too large for 64 bits."""
 
@@ -310,6 +314,7 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.UPLOAD_DROPPED: Overloaded,
 }
 _BY_REASON: Final[dict[str, type[ClientError]]] = {
+    Reason.COMPENSATED: Compensated,
     Reason.OUT_OF_BOUNDS: OutOfBounds,
     Reason.NOT_A_NUMBER: NotANumber,
     Reason.STALE_ATTEMPT: StaleAttempt,

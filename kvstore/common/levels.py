@@ -49,6 +49,8 @@ OTHER_WORKERS: Final = 10
 # Level 11: a worker can report what its code says about a task: the limits that the function declares, or, without
 # taking a slot, that a refused task does not fit.
 WORKER_CODE: Final = 11
+# Level 12: only a request that says so resumes a run that has compensated, or a schedule that is paused.
+EXPLICIT_RESUME: Final = 12
 
 # A member replays the log of any level, but serves only from this one on (server/members/levels/floor.py).
 FLOOR: Final = 11

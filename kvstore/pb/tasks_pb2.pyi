@@ -1612,6 +1612,7 @@ class TaskRetryRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     FROM_ENTRY_FIELD_NUMBER: _builtins.int
     IS_EXACT_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     from_entry: _builtins.int
@@ -1620,16 +1621,21 @@ class TaskRetryRequest(_message.Message):
     """
     is_exact: _builtins.bool
     """As in TaskGetRequest."""
+    confirmed: _builtins.bool
+    """Resume the run even if it has compensated, which that does not undo. Otherwise such a request fails with the reason
+    `compensated`, unless it only lets a run that is astray go on.
+    """
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         from_entry: _builtins.int = ...,
         is_exact: _builtins.bool | None = ...,
+        confirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "is_exact", b"is_exact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "from_entry", b"from_entry", "id", b"id", "is_exact", b"is_exact"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "confirmed", b"confirmed", "from_entry", b"from_entry", "id", b"id", "is_exact", b"is_exact"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__is_exact: _TypeAlias = _typing.Literal["is_exact"]  # noqa: Y015
     _WhichOneofArgType__is_exact: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact"]  # noqa: Y015
@@ -2356,12 +2362,13 @@ class TaskSetScheduleRequest(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     IF_TIMER_FIELD_NUMBER: _builtins.int
+    RESUME_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
-    """The app that declares the schedule. An existing schedule must have this owner, and stays paused if it is paused.
-    Empty: no check.
-    """
+    """The app that declares the schedule. An existing schedule must have this owner. Empty: no check."""
     if_timer: _builtins.int
     """For compare-and-swap: the stored schedule must have this `timer`. 0: no check."""
+    resume: _builtins.bool
+    """End a pause. Without this or `if_timer`, a paused schedule stays paused."""
     @_builtins.property
     def schedule(self) -> Global___TaskSchedule:
         """Replaces the schedule with the same name, if there is one."""
@@ -2372,10 +2379,11 @@ class TaskSetScheduleRequest(_message.Message):
         schedule: Global___TaskSchedule | None = ...,
         owner: _builtins.str = ...,
         if_timer: _builtins.int = ...,
+        resume: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_timer", b"if_timer", "owner", b"owner", "schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_timer", b"if_timer", "owner", b"owner", "resume", b"resume", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,7 +52,7 @@ class ScheduleOptions(TypedDict, total=False):
     cron: str  # a cron expression: minute hour day month weekday
     every: Duration  # an interval, in seconds or as a `timedelta`
     time_zone: str  # the time zone of `cron`; the default is UTC
-    paused: bool  # whether it is paused; the default is False, with a warning if that ends a pause
+    paused: bool  # whether it is paused; by default, an existing schedule stays as it is
     may_overlap: bool  # submit the task even if the previous run has not finished
 
 
@@ -337,11 +337,12 @@ class App:
 
             await app.schedule("nightly", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
 
-        Setting an unchanged schedule again keeps its next time. `client.tasks.delete_schedule` deletes it.
+        Setting an unchanged schedule again keeps its next time, and a paused one stays paused.
+        `client.tasks.delete_schedule` deletes it.
 
         A scheduled task's id consists of the schedule's name and the time, as in `nightly@2026-12-20T02:00:00Z`, so a
-        task's own `id` causes a warning. The call also warns if it ends a pause, changes a declared schedule, or
-        replaces one of another queue. In HTTP, the response then has `resumed`, `declared_by` or `moved_from`.
+        task's own `id` causes a warning. The call also warns if it changes a declared schedule, or
+        replaces one of another queue. In HTTP, the response then has `declared_by` or `moved_from`.
         """
         if unknown := when.keys() - _SET_SCHEDULE_OPTIONS:
             raise InvalidOption(f"a schedule has no option {min(unknown)}; give a task's options to using()")

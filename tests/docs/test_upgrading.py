@@ -70,6 +70,7 @@ def test_documented_steps_upgrade_a_cluster_and_roll_it_back(tmp_path: Path, qui
 
         site.paste("m1", "upgrade#rolling-upgrade", f"(?s)level: {PREVIOUS_LEVEL}.*Backup saved")
         roll(site, "upgrade#rolling-upgrade:2", "next")
+        site.run("m1", "kvctl feature-level --raise || echo refused", "(?s)hold.*refused")
         site.run("m1", "kvctl put held 2")
         roll(site, "upgrade#roll-back", "previous")
         site.run("m1", "kvctl feature-level", f"level: {PREVIOUS_LEVEL}")

@@ -164,7 +164,7 @@ class Workflows(Workload):
                     self.mark("run_astray" if run.is_astray else "run_resumed")
                     self.repaired.add(script.root)
                     with suppress(PreconditionFailed):  # an earlier request has resumed it, and it has completed
-                        await self.store.tasks.retry(run.id, confirmed=run.is_astray)
+                        await self.store.tasks.retry(run.id, confirmed=True)
 
     async def _unfinished(self) -> list[object]:
         await self._resume(are_requests_delayed=False)

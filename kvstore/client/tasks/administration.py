@@ -134,10 +134,9 @@ class AdministrationCalls(TaskCallsBase):
 
         cron, time_zone: a cron expression (minute hour day month weekday) and its time zone, by default UTC.
         every: an interval in seconds or as a `timedelta`, instead of `cron`.
-        paused: whether the schedule is paused. The default is False, with a warning if that ends a pause.
+        paused: whether the schedule is paused. By default, a new one is not, and an existing one stays as it is.
         may_overlap: submit the task even if the previous run has not finished.
-        owner: the app that declares the schedule. An existing schedule must have this owner, and stays paused
-            if it is paused.
+        owner: the app that declares the schedule. An existing schedule must have this owner.
         """
         if not isinstance(task, Task):
             raise InvalidOption(f"task must be a Task, such as report.task('sales'), not {task!r:.200}")
@@ -159,13 +158,11 @@ class AdministrationCalls(TaskCallsBase):
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each run gets its own id
-        request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
+        request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner, resume=paused is not None and not paused)
         response = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
 
         if response.moved_from:
             warn(f"this call has replaced the schedule {name} of the queue {response.moved_from}")
-        if response.resumed and paused is None:
-            warn(f"this call has resumed the paused schedule {name}")
         if response.declared_by:
             warn(f"this call lasts only until the app {response.declared_by} synchronizes its schedule {name}")
         if is_chosen(task.id):  # the id was not generated

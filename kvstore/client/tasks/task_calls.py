@@ -6,7 +6,6 @@ from typing import final
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.durations import InvalidOption
-from kvstore.client.logs import warn
 from kvstore.client.tasks.administration import AdministrationCalls
 from kvstore.client.tasks.cancelling import CancellingCalls
 from kvstore.client.tasks.completions import CompletionBatcher
@@ -56,15 +55,14 @@ class TaskCalls(SubmittingCalls, ReportingCalls, CancellingCalls, DeletingCalls,
 
         from_step: the name or the journal number of a step or a child. It runs again, and so does all that the workflow
             run has begun after it. The run may also be completed.
-        confirmed: do not warn if the run has compensated. Resuming a run does not undo its compensation.
+        confirmed: resume a run that has compensated, instead of raising `Compensated`. That does not undo the
+            compensation, so a refunded order would be shipped.
         exact: as for `cancel`.
         """
-        request = pb.TaskRetryRequest(id=id_, is_exact=exact)
+        request = pb.TaskRetryRequest(id=id_, is_exact=exact, confirmed=confirmed)
         if from_step is not None:
             request.from_entry = _first_entry(await self.journal(id_, timeout=timeout), from_step)
-        response = await self._write(lambda e: e.tasks.Retry, request, timeout)
-        if response.has_compensated and not confirmed:
-            warn(f"the run {id_} was resumed although it has compensated; that is not undone")
+        await self._write(lambda e: e.tasks.Retry, request, timeout)
 
     def work(self, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False) -> WorkStream:
         """Return a stream of attempts for a worker. `worker` is the id of a lease that the caller keeps alive.

@@ -107,7 +107,7 @@ class Store:
         child = await self._retry(lambda: self._tasks.get(id_))
         if child.parent != self.id:
             raise errors.NotFound("another task has taken its id")
-        # `confirmed` turns off the warning that the child has already undone some of its work.
+        # If the child has compensated, so has its parent, whose resumption was confirmed.
         await self._retry(keeping_keys(lambda: self._tasks.retry(id_, confirmed=True, exact=True)))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:

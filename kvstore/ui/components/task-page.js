@@ -167,8 +167,10 @@ export class TaskPage {
         record(kvctl(["task", "delete"], id));
         location.hash = back;
       });
+    const resume = () =>
+      perform("tasks/retry", { ...shown, confirmed: true }, kvctl(["task", "retry", "--yes"], id), this.read);
     const retry = status.has_compensated
-      ? confirmButton(`resume ${id}`, "Resume", "Resume without undoing the compensation", act("retry"))
+      ? confirmButton(`resume ${id}`, "Resume", "Resume without undoing the compensation", resume)
       : html`<button class="primary" @click=${act("retry")}>${task.is_workflow ? "Resume" : "Retry"}</button>`;
     const parts = task.waits_for ? "result and its group" : "result";
     const what = task.is_workflow ? "run with its journal and its descendants" : `task with its ${parts}`;

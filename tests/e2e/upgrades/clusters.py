@@ -62,9 +62,11 @@ def newest_tasks(client: SyncClient) -> object:
     return None
 
 
-def check_all_alike(cluster: Cluster) -> int:
+def check_all_alike(cluster: Cluster, *, raises_level: bool = True) -> int:
     """Write through each member, stop them and compare their states. Return their store format."""
     with SyncClient(cluster.endpoints, timeout=60) as client:
+        if raises_level:
+            client.raise_feature_level()
         wait_for(partial(newest_tasks, client), "the index of tasks")  # stopped_state checks the complete index
     for member in cluster.members:
         with SyncClient(member.client_url, timeout=60) as client:

@@ -63,7 +63,7 @@ def check_that_it_serves(cluster):
     for member in cluster.members:
         member.wait_ready()
     assert {level_at(member) for member in cluster.members} == {levels.FLOOR}
-    assert check_all_alike(cluster) == 17
+    assert check_all_alike(cluster, raises_level=False) == 17
 
 
 def test_beside_two_members_of_0_6(make_cluster):

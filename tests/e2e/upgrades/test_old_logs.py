@@ -122,7 +122,7 @@ async def run_a_workflow(endpoints: list[str]) -> None:
 
 @pytest.mark.parametrize(
     "store_format",
-    [number if number in (7, 10, 12) else pytest.param(number, marks=pytest.mark.long) for number in FORMATS],
+    [number if number in (7, 10, 12, 17) else pytest.param(number, marks=pytest.mark.long) for number in FORMATS],
 )
 def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster, store_format):
     with old_cluster(make_cluster, FORMATS[store_format]) as cluster:

@@ -7,7 +7,6 @@ from itertools import count
 import pytest
 
 from kvstore.client import errors, txn
-from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.tasks import App, current
 from kvstore.tasks import workflows as wf
@@ -91,9 +90,8 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
                 await roll(HELD, "upgraded under the hold")
                 end = time.monotonic() + SERVING_SECONDS
                 await until(lambda: time.monotonic() > end, timeout=2 * SERVING_SECONDS)
-                if old_level < levels.NEWEST:
-                    with pytest.raises(errors.UpgradeRequired, match="holds the feature level"):
-                        await client.raise_feature_level()
+                with pytest.raises(errors.UpgradeRequired, match="holds the feature level"):
+                    await client.raise_feature_level()
                 await roll(old, "rolled back")
                 await roll(HELD, "upgraded again")
                 await roll([], "hold lifted")

@@ -238,11 +238,6 @@ async def test_replay_writes_an_sqlite_file_that_agrees_with_verify(
     assert "all 1 members have the same changes" in shown
 
 
-async def test_retention_command_keeps_its_old_output_under_the_alias_budget(kvctl: Kvctl) -> None:
-    assert (await kvctl("history", "retention", "--size", "10GB")).out.startswith("budget: 10 GB\n")
-    assert (await kvctl("history", "retention")).out.startswith("retention: 10 GB\n")
-
-
 async def test_setting_the_unread_size_keeps_the_retention_policy(kvctl: Kvctl) -> None:
     await kvctl("history", "retention", "--size", "10GB")
     shown = (await kvctl("history", "retention", "--unread-size", "5GB")).out

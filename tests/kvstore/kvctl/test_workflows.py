@@ -178,7 +178,7 @@ async def test_schedule_starts_workflow_runs(app, kvctl):
     assert (await runs())[0].is_workflow
 
 
-async def test_resuming_a_compensated_run_asks_a_terminal_and_warns_a_script(app, kvctl):
+async def test_resuming_a_compensated_run_needs_a_confirmation(app, kvctl):
     @app.workflow(name="deliver")
     async def deliver():
         await wf.set_status({"stage": "shipping"})
@@ -205,10 +205,13 @@ async def test_resuming_a_compensated_run_asks_a_terminal_and_warns_a_script(app
     assert 'Status: {"stage":"shipping"}\nCompensated: yes' in (await show(kvctl, "o"))[0]
     refused = await asyncio.to_thread(at_terminal, b"n\n")
     assert (refused.returncode, b"Resume anyway?" in refused.stderr, (await handle.info()).state) == (1, True, "failed")
-    for words in (["o"], ["--queue=default", "--all"], ["o", "--yes", "--from-step=divmod"]):
+    for words in (["o"], ["--queue=default", "--all"], ["o", "--from-step=divmod"]):
         outcome = await kvctl("task", "retry", *words)
-        assert (outcome.code, outcome.out, "compensation" in outcome.error) == (0, b"1\n", "--yes" not in words)
+        assert (outcome.code, "--yes" in outcome.error, (await handle.info()).state) == (1, True, "failed")
+        assert "--all" not in words or (outcome.out, outcome.error.endswith(": o\n")) == (b"0\n", True)
+        assert (await kvctl("task", "retry", "--yes", *words)).ok() == b"1\n"
         await fail()
+    assert (await asyncio.to_thread(at_terminal, b"y\n")).stdout.strip() == b"1"
 
 
 async def test_replay_lists_the_runs_that_new_code_would_lead_astray(app, tmp_path):

@@ -44,12 +44,6 @@ async def live(tmp_path: Path) -> AsyncIterator[Live]:
     await cluster.__aexit__()
 
 
-@pytest.fixture
-def lower_floor(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let members serve below the newest level, as they do after an upgrade from the previous release."""
-    monkeypatch.setattr("kvstore.common.levels.FLOOR", PREVIOUS_LEVEL)
-
-
 async def submit(member: LiveMember) -> None:
     """Submit a task through the stub, because the client would retry a refused request."""
     await TasksStub(member._channel).Submit(TaskSubmitRequest(tasks=[Task()]))
@@ -112,7 +106,6 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
     await until(lambda: levels(live) == {NEWEST}, "the level")
 
 
-@pytest.mark.usefixtures("lower_floor")
 async def test_cluster_bootstrapped_with_an_older_member_stays_at_its_feature_level(live: Live) -> None:
     first, second, _ = live.members.values()
     for member in (first, second):  # so that the leader sees an older peer, whichever member leads
@@ -128,7 +121,6 @@ async def test_cluster_bootstrapped_with_an_older_member_stays_at_its_feature_le
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("lower_floor")
 async def test_raising_the_level_waits_for_a_member_that_is_starting(live: Live) -> None:
     await create_as_older_release(live)
     await start(*live.members.values())
@@ -145,7 +137,6 @@ async def test_raising_the_level_waits_for_a_member_that_is_starting(live: Live)
     assert level == NEWEST
 
 
-@pytest.mark.usefixtures("lower_floor")
 async def test_one_member_with_the_setting_holds_the_feature_level(live: Live) -> None:
     await create_as_older_release(live)
     first, second, holder = live.members.values()

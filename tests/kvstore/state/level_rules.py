@@ -27,7 +27,10 @@ from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.commands import timers
 from kvstore.state.tasks.commands.indexing import has_index, needs_step
+from kvstore.state.tasks.commands.retries import NOT_CONFIRMED
 from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.schedules import read_schedule
 from kvstore.state.tasks.timer_rows import SECOND
 from kvstore.state.tasks.totals import bump_tokens
 from kvstore.state.txn import net_writes
@@ -496,3 +499,21 @@ async def leader_indexes_old_tasks(runs):
 @from_level(8)
 async def leader_counts_old_finished_tasks(runs):
     return needs_step(LedgerTotals(bytes=1, is_indexed=True), runs.store.feature_level)
+
+
+@from_level(12)
+async def paused_schedule_stays_paused(runs):
+    await runs.must(TaskCommand(set_schedule={"schedule": SCHEDULE | {"paused": True}}))
+    await runs.must(TaskCommand(set_schedule={"schedule": SCHEDULE}))
+    return read_schedule(TaskRows(runs.store), "s").paused
+
+
+@from_level(12)
+async def compensated_run_needs_a_confirmation(runs):
+    await runs.submit(Task(id="r", queue="q", is_workflow=True))
+    [attempt] = runs.assigned
+    entry = {"kind": "FAILED", "compensated_from": 1}
+    await runs.must(TaskCommand(complete={"id": "r", "token": attempt.number, "checkpoint": {"entry": entry}}))
+    await runs.must(TaskCommand(fail={"id": "r", "token": attempt.number, "is_final": True}))
+    [result] = await runs.state.apply(TaskCommand(retry={"id": "r"}))
+    return result == NOT_CONFIRMED

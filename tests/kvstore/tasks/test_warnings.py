@@ -65,11 +65,6 @@ async def test_transaction_that_a_duplicate_has_prevented(app, option, has_signa
 
 
 async def test_setting_a_schedule_warns_of_what_it_undoes_or_ignores(app):
-    await app.schedule("s", mail.task(), every=60, paused=True)
-    await app.schedule("s", mail.task(), every=60, paused=False)
-    await app.client.tasks.pause_schedule("s")
-    with pytest.warns(UserWarning, match="resumed the paused schedule s"):
-        await app.schedule("s", mail.task(), every=60)
     with pytest.warns(UserWarning, match="ignores the id mine"):
         await app.schedule("s", mail.using(id="mine").task(), every=60)
     app.declare_schedule("declared", mail.task(), every=60)

@@ -11,11 +11,11 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed
+from kvstore.client.errors import Compensated, NotFound, PreconditionFailed
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
 from kvstore.kvctl.commands.task.arguments import Astray, Key, OptionalId, TaskId, parse_filters
 from kvstore.kvctl.failures import Failure, usage
@@ -26,12 +26,6 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import TaskFilters
 
 BULK_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
-IDS_SHOWN: Final = 10
-
-
-class _DeadLetters(NamedTuple):
-    ids: list[str]
-    compensated_ids: list[str]  # those of `ids` that are workflow runs and have compensated
 
 
 async def task_signal(
@@ -66,14 +60,13 @@ async def task_retry(
         str,
         typer.Option(metavar="NAME|NUMBER", help="Run a finished workflow run again from this step or journal entry."),
     ] = "",
-    yes: Annotated[
-        bool, typer.Option("--yes", help="Resume workflow runs that have compensated without a question or a warning.")
-    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Also resume workflow runs that have compensated.")] = False,
 ) -> None:
     """Retry a dead-lettered or cancelled task, or all dead letters in a queue.
 
     Prints the number of retried tasks. Each task gets its full number of attempts again. A workflow run resumes from
-    its failed step. If it has compensated, a terminal is asked first, and a script gets a warning.
+    its failed step. One that has compensated needs --yes, or an answer on a terminal. --all skips and names such
+    runs, and then exits with 1.
 
     Examples:
 
@@ -87,31 +80,40 @@ async def task_retry(
     """
     filters = parse_filters("task retry", workflows=False, astray=astray, task_key=task_key)
     _check_selection("retry", id_, queue, select_all, filters)
+    if select_all and from_step:
+        raise usage("task retry: --from-step needs the ID of one run")
     if select_all:
-        dead_letters = await _list_dead_letters(session, queue, filters)
-        if from_step:
-            raise usage("task retry: --from-step needs the ID of one run")
-        count = await _retry_all(session, dead_letters, confirmed=yes)
+        await _retry_all(session, await _list_dead_letters(session, queue, filters), confirmed=yes)
     else:
         await _retry_one(session, id_, from_step, confirmed=yes)
-        count = 1
+
+
+async def _retry_all(session: Session, ids: list[str], *, confirmed: bool) -> None:
+    compensated_ids = []
+
+    async def retry(id_: str) -> None:
+        try:
+            await session.client.tasks.retry(id_, exact=True, confirmed=confirmed)
+        except Compensated:
+            compensated_ids.append(id_)
+
+    count = await _apply_to_all(retry, ids) - len(compensated_ids)
     session.show({"retried": count}, str(count))
-
-
-async def _retry_all(session: Session, dead_letters: _DeadLetters, *, confirmed: bool) -> int:
-    """Return the number of retried tasks. `confirmed` means that the user agrees to resume compensated runs."""
-    if not confirmed and dead_letters.compensated_ids:
-        _confirm_resume(dead_letters.compensated_ids)
-        confirmed = True
-    retry = partial(session.client.tasks.retry, exact=True, confirmed=confirmed)
-    return await _apply_to_all(retry, dead_letters.ids)
+    if compensated_ids:
+        names = ", ".join(map(escaped, sorted(compensated_ids)))
+        raise Failure(f"skipped the runs that have compensated, which only --yes resumes: {names}")
 
 
 async def _retry_one(session: Session, id_: str, from_step: str, *, confirmed: bool) -> None:
-    if not confirmed and await _has_compensated(session, id_):
-        _confirm_resume([id_])
-        confirmed = True
-    await session.client.tasks.retry(id_, exact=False, from_step=_parse_step(from_step), confirmed=confirmed)
+    retry = partial(session.client.tasks.retry, id_, exact=False, from_step=_parse_step(from_step))
+    try:
+        await retry(confirmed=confirmed)
+    except Compensated:
+        question = f"{escaped(id_)} has compensated, and resuming it does not undo that. Resume anyway?"
+        if not (sys.stdin.isatty() and typer.confirm(question, err=True)):
+            raise
+        await retry(confirmed=True)
+    session.show({"retried": 1}, "1")
 
 
 def _parse_step(text: str) -> int | str | None:
@@ -119,24 +121,6 @@ def _parse_step(text: str) -> int | str | None:
     if text.isdecimal():
         return int(text)
     return text or None
-
-
-async def _has_compensated(session: Session, id_: str) -> bool:
-    try:
-        task = await session.client.tasks.get(id_)
-    except PermissionDenied:  # a user may be allowed to retry a task without being allowed to read it
-        return False
-    return task.has_compensated
-
-
-def _confirm_resume(ids: list[str]) -> None:
-    """Warn that these runs have compensated. On a terminal, also prompt, and raise Failure if the user declines."""
-    names = ", ".join(map(escaped, ids[:IDS_SHOWN]))
-    if len(ids) > IDS_SHOWN:
-        names += f" and {len(ids) - IDS_SHOWN} more"
-    print(f"warning: resuming does not undo the compensation that has run in {names}", file=sys.stderr)
-    if sys.stdin.isatty() and not typer.confirm("Resume anyway?", err=True):
-        raise Failure("nothing was retried")
 
 
 async def task_dismiss(
@@ -164,7 +148,7 @@ async def task_dismiss(
         dead_letters = await _list_dead_letters(session, queue, filters)
         # This condition keeps a task from being dismissed if it has been retried since it was listed.
         dismiss = partial(session.client.tasks.dismiss, exact=True, if_state="failed")
-        count = await _apply_to_all(dismiss, dead_letters.ids)
+        count = await _apply_to_all(dismiss, dead_letters)
     else:
         await session.client.tasks.dismiss(id_, exact=False)
         count = 1
@@ -182,14 +166,13 @@ def _check_selection(action: str, id_: str, queue: str, select_all: bool, filter
         raise usage(f"task {action}: a filter is empty")
 
 
-async def _list_dead_letters(session: Session, queue: str, filters: "TaskFilters") -> _DeadLetters:
+async def _list_dead_letters(session: Session, queue: str, filters: "TaskFilters") -> list[str]:
     selection: TaskFilters = {**filters, "queue": queue, "state": "failed"}  # the API's name for dead-lettered
     tasks = session.client.tasks.find_all(**selection)
-    has_compensated = {task.id: task.has_compensated async for task in tasks}
-    ids = list(has_compensated)
+    ids = [task.id async for task in tasks]
     if filters:  # such a list has the newest task first
         ids.reverse()
-    return _DeadLetters(ids, compensated_ids=[id_ for id_ in ids if has_compensated[id_]])
+    return ids
 
 
 async def _apply_to_all(action: Callable[[str], Awaitable[None]], ids: list[str]) -> int:

@@ -152,7 +152,6 @@ async def _set_schedule(session: Session, name: str, queue: str, definition: _De
         cron=definition.cron,
         every=seconds(definition.every, "--every") if definition.every else 0,
         time_zone=definition.time_zone,
-        # Without --pause or --resume, pass None. The client then warns if it resumes a paused schedule.
         paused=actions.pause if actions.changes_pause else None,
         may_overlap=definition.may_overlap,
     )

@@ -36,6 +36,8 @@ def set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes
         lifecycle.schedules.check_unchanged(schedule.name, request.if_timer)
     if request.owner:
         _claim_for_owner(lifecycle, schedule, request.owner)
+    if lifecycle.level >= levels.EXPLICIT_RESUME:
+        keep_pause(request, lifecycle.schedules.get(schedule.name))
 
     response = TaskSetScheduleResponse()
     # Only a request without conditions can replace a schedule by accident, so it is told what it has changed.
@@ -47,6 +49,13 @@ def set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes
     lifecycle.mark_indexed_if_empty()
     lifecycle.schedules.set(schedule)
     return response.SerializeToString()
+
+
+def keep_pause(request: TaskSetScheduleRequest, replaced: TaskSchedule | None) -> None:
+    """A program that sets its schedule at each start does not undo an operator's pause."""
+    knows_of_pause = request.resume or request.if_timer
+    if replaced is not None and replaced.paused and not knows_of_pause:
+        request.schedule.paused = True
 
 
 def _claim_for_owner(lifecycle: Lifecycle, schedule: TaskSchedule, owner: str) -> None:

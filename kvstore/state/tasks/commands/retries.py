@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.errors import Code, KvError
+from kvstore.errors import COMPENSATED, Code, KvError
 from kvstore.pb.tasks_pb2 import (
     DONE,
     JournalEntry,
@@ -29,6 +29,10 @@ NOT_RETRYABLE: Final = KvError(
 IS_CLEARING: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: the subscription is still removing its old messages; try again in a moment"
 )
+NOT_CONFIRMED: Final = KvError(
+    Code.FAILED_PRECONDITION,
+    f"{COMPENSATED}, and resuming it does not undo that; confirm it with `confirmed`, or with --yes in kvctl",
+)
 
 
 def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) -> bytes:
@@ -46,13 +50,9 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
         _check_rerun(lifecycle, task, outcome, journal_head, request.from_entry)
     if outcome is None:
         return b""  # an empty response: the task is unfinished, so there is nothing to retry
-    if outcome.state == DONE and not is_rerun:
-        raise NOT_RETRYABLE.fresh()
-    if outcome.is_pruned:
-        raise KvError(Code.FAILED_PRECONDITION, "kvstore: the task cannot be retried, because it was pruned")
-    queue = lifecycle.ledger.queues.get(task.queue)
-    if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
-        raise IS_CLEARING.fresh()
+    _check_retryable(lifecycle, task, outcome, is_rerun=is_rerun)
+    if lifecycle.level >= levels.EXPLICIT_RESUME and lacks_confirmation(request, outcome, journal_head):
+        raise NOT_CONFIRMED.fresh()
 
     delete_outcome(lifecycle, task, outcome)
     is_astray = outcome.HasField("astray")
@@ -79,6 +79,14 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
     return response.SerializeToString()
 
 
+def lacks_confirmation(request: TaskRetryRequest, outcome: TaskEnd | None, journal_head: JournalHead | None) -> bool:
+    """Whether the request would, without saying so, resume a run behind steps that it has undone."""
+    if request.confirmed or outcome is None or journal_head is None:
+        return False
+    goes_on_compensating = outcome.HasField("astray") and not request.from_entry
+    return journal_head.has_compensated and outcome.state != DONE and not goes_on_compensating
+
+
 def _requeue(lifecycle: Lifecycle, task: Task, now: int) -> None:
     """Return a retried task to its group and to its queue, with its unique key if that is free."""
     # A group that allows failures has counted this task as finished. Its final task (`then`) must wait for it again.
@@ -97,6 +105,16 @@ def _requeue(lifecycle: Lifecycle, task: Task, now: int) -> None:
         wait_for_group(lifecycle, task)
     else:
         enqueue_task(lifecycle, task, now, start_at=now)
+
+
+def _check_retryable(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, *, is_rerun: bool) -> None:
+    if outcome.state == DONE and not is_rerun:
+        raise NOT_RETRYABLE.fresh()
+    if outcome.is_pruned:
+        raise KvError(Code.FAILED_PRECONDITION, "kvstore: the task cannot be retried, because it was pruned")
+    queue = lifecycle.ledger.queues.get(task.queue)
+    if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
+        raise IS_CLEARING.fresh()
 
 
 def _check_rerun(

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvstore.client import txn
-from kvstore.client.errors import PreconditionFailed
+from kvstore.client.errors import Compensated, PreconditionFailed
 from kvstore.tasks import App, InvalidOption, NonRetryable, TaskCancelled, TaskFailed, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows import sync
@@ -144,7 +144,7 @@ def test_signal_that_fits_two_classes_needs_the_union_from_its_sender():
 
 
 @pytest.mark.parametrize("cause", ["step", "function", "child", "none"])
-async def test_resuming_warns_only_if_the_run_has_compensated(app, cause, recwarn):
+async def test_resuming_needs_a_confirmation_only_if_the_run_has_compensated(app, cause):
     is_broken = True
 
     def ship():
@@ -172,9 +172,11 @@ async def test_resuming_warns_only_if_the_run_has_compensated(app, cause, recwar
             await handle.result(SECONDS)
         assert (await handle.info()).has_compensated == (cause != "none")
         is_broken = False
-        await handle.retry()
+        if cause != "none":
+            with pytest.raises(Compensated):
+                await handle.retry()
+        await handle.retry(confirmed=cause != "none")
         await handle.result(SECONDS)
-    assert len([one for one in recwarn if "has compensated" in str(one.message)]) == (cause != "none")
 
 
 async def test_rerun_repeats_the_chosen_step_and_what_followed_with_new_idempotency_keys(app):
