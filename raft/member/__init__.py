@@ -16,7 +16,6 @@ import asyncio
 import copy
 import inspect
 import re
-import warnings
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from os import PathLike
@@ -28,7 +27,7 @@ from raft.errors import ChangeRefused, ConfigError, DeadlineExceeded, Forked, No
 from raft.member.backup import Backup
 from raft.member.lifecycle import Environment, Lifecycle
 from raft.member.process import DaemonRuntime
-from raft.member.state import State, changes_keys, decode, decode_error, encode
+from raft.member.state import State, decode, decode_error, encode_exactly
 from raft.storage.file_system import OsFileSystem
 from raft.transport.grpc_network import GrpcNetwork, Tls
 from raft.types import NO_NODE
@@ -147,8 +146,7 @@ class Member(Generic[S]):
             raise NotLeader(f"{self.address} is not the leader of term {term!r}, and the command was not applied")
         cluster = self._life.cluster
         outbox = self._life.outbox
-        if changes_keys(command, data := encode(command)):
-            warnings.warn("JSON turns a key of this command into a string; use str(key) or pairs", stacklevel=2)
+        data = encode_exactly(command, "command")
         call = outbox.add(data, b"" if idempotency_key is None else str(idempotency_key).encode(), term)
         timer = None
         try:

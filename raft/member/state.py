@@ -80,6 +80,14 @@ def encode(value: Any) -> bytes:
     return b"j" + _to_json(value).encode()
 
 
+def encode_exactly(value: Any, what: str) -> bytes:
+    """Like `encode`, but also raise TypeError if a key of a dict would come back as a string."""
+    data = encode(value)
+    if changes_keys(value, data):
+        raise TypeError(f"JSON would turn a key of the {what} into a string; use str(key), or a list of pairs")
+    return data
+
+
 def changes_keys(value: Any, encoded: bytes | None = None) -> bool:
     """Whether JSON turns a key in `value` into a string. With `encoded`, most values need not be traversed."""
     if not isinstance(value, dict | list | tuple):

@@ -1,5 +1,6 @@
 """The gRPC network of raft/member: the transport, a unary call on the same port, and mutual TLS for both."""
 
+import asyncio
 import logging
 import socket
 import weakref
@@ -125,9 +126,16 @@ class GrpcNetwork(Network):
             channel = self._channel(f"http://{address}", CHANNEL_OPTIONS)
             self._channels[address] = self._pem, channel
         pem, channel = self._channels[address]
+        caller = asyncio.current_task()
+        cancellations = caller.cancelling() if caller else 0
         self._calls[channel] += 1
         try:
             response: bytes = await channel.unary_unary(f"/{SERVICE}/Call")(request)
+        except asyncio.CancelledError:
+            # gRPC cancels the calls of a channel that is closed, although nobody has cancelled their tasks.
+            if caller is None or caller.cancelling() > cancellations:
+                raise
+            raise ConnectionError("the member has stopped") from None
         except grpc.aio.AioRpcError as error:
             if pem != self._current_pem() and self._channels.get(address) == (pem, channel):
                 del self._channels[address]

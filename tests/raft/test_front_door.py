@@ -94,7 +94,7 @@ def test_replayed_exception_keeps_its_arguments(args):
     assert decode_error(encode_error(ValueError(*args))).args == tuple("{1}" if one == {1} else one for one in args)
 
 
-def test_keys_that_json_changes_cause_a_warning(raft_cluster, caplog):
+def test_key_that_json_changes_is_refused_in_a_command_and_logged_in_a_result(raft_cluster, caplog):
     class Counts(State):
         def apply(self, command):
             return {len(command): 1} if command else {"0": (1, 2)}
@@ -102,7 +102,7 @@ def test_keys_that_json_changes_cause_a_warning(raft_cluster, caplog):
     cluster = raft_cluster(Counts, size=1)
     assert (cluster.execute(A, ()), "JSON turns" in caplog.text) == ({"0": [1, 2]}, False)
     cluster.execute(A, [{"1": 2}])
-    with pytest.warns(UserWarning, match="a key of this command"):
+    with pytest.raises(TypeError, match="a key of the command"):
         cluster.execute(A, [{1: 2}])
     assert caplog.text.count("a key in a result") == 1
 

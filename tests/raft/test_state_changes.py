@@ -234,7 +234,7 @@ def restoring(restore, seats=list):
         (storing(lambda: monotonic() // 3600), 3, "clocks differ"),
         (restoring(lambda self, dump: dump["places"]), 1, "places"),
         (restoring(lambda self, dump: None), 1, "`restore` does not bring back"),
-        (restoring(lambda self, dump: vars(self).update(dump), dict), 1, "turned a key into a string"),
+        (restoring(lambda self, dump: vars(self).update(dump), dict), 1, "a key of the dump"),
         (storing(itertools.count().__next__), 3, r"not deterministic.*\['seats'\]"),
         (creating_sometimes(itertools.count()), 3, r"not deterministic.*\['flag'\]"),
         (storing(lambda: (1, 2)), 1, "cannot restore a tuple in Storing.seats"),
