@@ -35,7 +35,6 @@ from key_value.aio.stores.base import (
 from kvstore.client import Client
 from kvstore.client.durations import InvalidOption, duration_ms
 from kvstore.client.errors import ClientError, RequestTooLarge, Unavailable
-from kvstore.client.logs import warn
 from kvstore.contrib.errors import also_as
 from kvstore.contrib.key_paths import Scan, folder, map_concurrently, root, segment, text_of
 from kvstore.tasks.app import ClientOptions
@@ -44,7 +43,6 @@ from kvstore.tasks.connections import Connections
 P = ParamSpec("P")
 R = TypeVar("R")
 
-LIST_LIMIT: Final = 10_000  # the default of the library's own stores
 _TTL_MIN_SECONDS: Final = 0.001
 # The library's exception class for each error. The first matching entry applies.
 _ERRORS: Final[dict[type[Exception], type[Exception]]] = {
@@ -54,12 +52,6 @@ _ERRORS: Final[dict[type[Exception], type[Exception]]] = {
     ClientError: errors.KeyValueStoreError,
     UnicodeDecodeError: errors.DeserializationError,
 }
-
-
-def _cut_to_default_limit(names: list[str]) -> list[str]:
-    if len(names) > LIST_LIMIT:
-        warn(f"only the first {LIST_LIMIT} names are returned; pass a higher `limit`")
-    return names[:LIST_LIMIT]
 
 
 def _library_errors(method: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
@@ -183,23 +175,21 @@ class KvstoreStore(
     @_library_errors
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         prefix = self._prefix + folder(collection)
-        count_max = limit or LIST_LIMIT + 1  # the extra key shows whether the default limit cuts the list
-        scan = Scan(self._client, prefix, expected=count_max, keys_only=True)
+        scan = Scan(self._client, prefix, expected=limit or None, keys_only=True)
         keys: list[str] = []
-        while len(keys) < count_max:
+        while not limit or len(keys) < limit:
             kv = await anext(scan, None)
             if kv is None:
                 break
             keys.append(text_of(kv.key.removeprefix(prefix)))
-        return keys if limit else _cut_to_default_limit(keys)
+        return keys
 
     @_library_errors
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
         """List the collections by reading one key of each, and skipping its other keys."""
         scan = Scan(self._client, self._prefix, expected=1, keys_only=True)
         names: list[str] = []
-        count_max = limit or LIST_LIMIT + 1
-        while len(names) < count_max:
+        while not limit or len(names) < limit:
             kv = await anext(scan, None)
             if kv is None:
                 break
@@ -207,7 +197,7 @@ class KvstoreStore(
             name = text_of(collection)
             names.append(name)
             scan.skip(self._prefix + folder(name))
-        return names if limit else _cut_to_default_limit(names)
+        return names
 
     @_library_errors
     async def _delete_collection(self, *, collection: str) -> bool:

@@ -39,7 +39,6 @@ def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, is_result
             if not (is_in_task() and _should_wait(error, is_result)):
                 raise
             log.warning("task waits for the cluster", reason=error.message)
-        outcomes.note_retry()
         time.sleep(TASK_RETRY_SECONDS)
 
 

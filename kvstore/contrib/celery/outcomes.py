@@ -12,18 +12,18 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
-from queue import Full, Queue
+from queue import Queue
 from threading import Event, Thread
 from typing import Any, Final, TypeVar, final
 
 from celery.signals import worker_shutdown
+from celery.worker import state
 
 from kvstore.client.logs import Logger
 
 R = TypeVar("R")
 
 WAIT_SECONDS: Final = 1.0
-SHUTDOWN_SECONDS: Final = 10.0
 WRITES_MAX: Final = 10_000
 
 log = Logger(__name__)
@@ -81,16 +81,9 @@ def is_recording_late() -> bool:
     return outcome is not None and outcome.response.cancelled()
 
 
-def note_retry() -> None:
-    """Report that the cluster has not taken the caller's request."""
-    if is_recording():
-        recorder_of(os.getpid()).retries += 1
-
-
 @final
 class Recorder:
     def __init__(self) -> None:
-        self.retries = 0
         self._waiting: Queue[Outcome] = Queue(WRITES_MAX)
         self._newest_done: Event | None = None
         self._recorded = 0
@@ -102,11 +95,7 @@ class Recorder:
         """Make a write. While the cluster takes writes, wait for it, and raise its error if it is refused."""
         recorded = self._recorded
         seconds = 0 if recorded == self._stalled_at else WAIT_SECONDS
-        try:
-            self._waiting.put_nowait(outcome)
-        except Full:
-            log.error("too many outcomes wait for the cluster; dropping a write", task=outcome.task_id)
-            return
+        self._waiting.put(outcome)  # a full queue stops the main loop, so that it takes no further messages
         self._newest_done = outcome.done
         try:
             outcome.done.wait(seconds)
@@ -146,12 +135,10 @@ class Recorder:
             outcome.then(response)
 
     def _finish(self, **_: object) -> None:
-        """Wait for the deferred writes. After SHUTDOWN_SECONDS, give up at the first that the cluster does not take."""
-        if self._newest_done is None or self._newest_done.wait(SHUTDOWN_SECONDS):
-            return
-        retries = self.retries
-        while not self._newest_done.wait(WAIT_SECONDS):
-            if self.retries > retries:
+        """Wait for the deferred writes, as a warm shutdown waits for running tasks. A cold shutdown gives them up."""
+        while self._newest_done is not None and not self._newest_done.wait(WAIT_SECONDS):
+            # Celery stores an exit code here, which may be 0.
+            if state.should_terminate is not None and state.should_terminate is not False:
                 log.error("stopping although outcomes wait for the cluster", count=self._waiting.qsize() + 1)
                 return
 

@@ -388,8 +388,8 @@ def test_store_rejects_invalid_ttl_settings_with_a_clear_error(client):
     KvstoreStore(client, ttl={"default_ttl": 60, "refresh_on_read": False, "sweep_interval_minutes": 5})
 
 
-def test_search_warns_that_it_ignores_a_query(client):
-    with pytest.warns(UserWarning, match="no semantic search"):
+def test_search_refuses_a_query(client):
+    with pytest.raises(NotImplementedError, match="no semantic search"):
         KvstoreStore(client).search(("a",), query="pasta")
 
 
@@ -435,15 +435,14 @@ async def test_collection_names_and_keys_can_be_any_string(address, client):
     assert keys(client) == [b"keyvalue2/other"]
 
 
-async def test_listing_warns_if_the_default_limit_cuts_it(address, client, monkeypatch):
-    monkeypatch.setattr(keyvalue, "LIST_LIMIT", 2)
+async def test_listing_without_a_limit_is_complete(address, client, monkeypatch):
+    monkeypatch.setattr("kvstore.contrib.key_paths.PAGE_KEYS_WITHOUT_VALUES", 2)
     async with keyvalue.KvstoreStore(address) as store:
         for collection, names in (("a", ["1", "2", "3"]), ("b", ["1", "2"]), ("c", ["1"])):
             await store.put_many(names, [{}] * len(names), collection=collection)
         assert await store.keys("b") == await store.keys("a", limit=2) == ["1", "2"]
-        for listing in (store.keys("a"), store.collections()):
-            with pytest.warns(UserWarning, match="only the first 2"):
-                assert len(await listing) == 2
+        assert await store.keys("a") == ["1", "2", "3"]
+        assert await store.collections() == ["a", "b", "c"]
 
 
 async def test_batches_can_exceed_the_limits_of_a_txn(address, client):

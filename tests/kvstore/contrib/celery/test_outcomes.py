@@ -1,6 +1,7 @@
 """Tests that a task's outcome and its successors are recorded despite an outage or a full store."""
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from threading import current_thread
 from unittest.mock import AsyncMock, Mock
 
@@ -158,20 +159,41 @@ def test_only_the_writes_of_an_outcome_wait_for_the_end_of_an_outage(app, client
     assert {app.AsyncResult(id_).state for id_ in ("job", "next", "body")} == {"FAILURE"}
 
 
-def test_shutdown_gives_up_deferred_writes_only_if_the_cluster_does_not_take_them(app, client, monkeypatch):
+def test_no_deferred_write_is_dropped_by_a_full_queue_or_a_warm_shutdown(app, client, monkeypatch):
     monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0.01)
     monkeypatch.setattr(outcomes, "WAIT_SECONDS", 0.01)
-    monkeypatch.setattr(outcomes, "SHUTDOWN_SECONDS", 0)
+    monkeypatch.setattr(outcomes, "WRITES_MAX", 5)
+    outcomes.recorder_of.cache_clear()
     successors = [app.tasks["total"].s().set(task_id=f"next{number}") for number in range(50)]
-    request = received_request(app, chain=successors)
+    for chain in (successors, []):  # the first fills the queue, and the second is there at the shutdown
+        request = received_request(app, chain=chain)
+        client.delete("celery/results/job")
+        refuse = Mock(side_effect=NoSpace("full"))
+        with ThreadPoolExecutor() as pool:
+            with monkeypatch.context() as trouble:
+                trouble.setattr(results, "_under_way", refuse)
+                waiting = pool.submit(request.on_timeout, soft=False, timeout=1)
+                if not chain:
+                    waiting.result()
+                    waiting = pool.submit(worker_shutdown.send, None)
+                wait_for(lambda refuse=refuse: refuse.call_count > 20)
+                assert not waiting.done()
+            waiting.result()
+        worker_shutdown.send(None)
+        assert client.get("celery/results/", prefix=True).count == 51
+    outcomes.recorder_of.cache_clear()
+
+
+def test_cold_shutdown_does_not_wait_for_the_end_of_an_outage(app, monkeypatch):
+    monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(outcomes, "WAIT_SECONDS", 0.01)
     with monkeypatch.context() as trouble:
         trouble.setattr(results, "_under_way", Mock(side_effect=NoSpace("full")))
-        request.on_timeout(soft=False, timeout=1)
+        received_request(app).on_timeout(soft=False, timeout=1)
+        trouble.setattr("celery.worker.state.should_terminate", True)
         worker_shutdown.send(None)
-
-    app.AsyncResult("job").get(WAIT_SECONDS, propagate=False)
     worker_shutdown.send(None)
-    assert client.get("celery/results/", prefix=True).count == 51
+    assert app.AsyncResult("job").state == "FAILURE"
 
 
 @pytest.mark.skipif(VERSION < (5, 7), reason="it reads no state there")
