@@ -10,8 +10,7 @@ from typing import Final, Literal
 from kvstore.client import types
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.errors import DataLoss, Unimplemented, UpgradeRequired
-from kvstore.client.logs import warn
+from kvstore.client.errors import DataLoss, NoMajority, Unimplemented, UpgradeRequired
 from kvstore.pb import peer_pb2, rpc_pb2
 
 DEFRAGMENT_TIMEOUT_SECONDS: Final = 600.0
@@ -170,11 +169,12 @@ class ClusterCalls:
         return types.HashKv.of(await self._calls.read(lambda e: e.maintenance.HashKV, request, timeout, endpoint))
 
     async def snapshot(
-        self, endpoint: str | None = None, *, timeout: float = SNAPSHOT_TIMEOUT_SECONDS
+        self, endpoint: str | None = None, *, stale: bool = False, timeout: float = SNAPSHOT_TIMEOUT_SECONDS
     ) -> AsyncGenerator[types.SnapshotPart, None]:
         """Stream a snapshot of a member. Concatenate the `blob` of each part to obtain the snapshot file.
 
         endpoint: the address of the member, or None for any member.
+        stale: accept a member that cannot reach a majority, and may lack writes, instead of raising `NoMajority`.
         timeout: the seconds to wait for each part. The member builds the whole file before it sends the first part.
 
         Raises `DataLoss` if the checksum does not match, and `Unavailable` if the connection breaks. A download cannot
@@ -186,9 +186,8 @@ class ClusterCalls:
         last_blob = b""
         async with aclosing(stream.messages(timeout)) as messages:
             async for message in messages:
-                is_first_part = not last_blob
-                if is_first_part and _is_unconfirmed(message):
-                    warn("the member could not reach a majority, so its snapshot may lack writes")
+                if not stale:
+                    _check_confirmed(message, "snapshot")
                 part = types.SnapshotPart.of(message)
                 digest.update(last_blob)
                 last_blob = part.blob
@@ -197,11 +196,12 @@ class ClusterCalls:
             raise DataLoss("the received snapshot is corrupt or incomplete")
 
     async def backup(
-        self, endpoint: str | None = None, *, timeout: float = 60.0
+        self, endpoint: str | None = None, *, stale: bool = False, timeout: float = 60.0
     ) -> AsyncGenerator[types.SnapshotPart, None]:
         """Stream a complete, unencrypted backup of a member. Concatenate the `blob` of each part to obtain the file.
 
         endpoint: the address of the member, or None for any member.
+        stale: accept a member that cannot reach a majority, and may lack writes, instead of raising `NoMajority`.
         timeout: the seconds to wait for each part.
 
         A part's `remaining` counts the bytes of the store before compression. Raises `Unavailable` if the connection
@@ -210,8 +210,8 @@ class ClusterCalls:
         stream = await self._calls.open(lambda e: e.peers.Backup, peer_pb2.BackupRequest(), timeout, endpoint)
         async with aclosing(stream.messages(timeout)) as messages:
             async for message in messages:
-                if _is_unconfirmed(message):
-                    warn("the member could not reach a majority, so its backup may lack writes")
+                if not stale:
+                    _check_confirmed(message, "backup")
                 yield types.SnapshotPart.of(message)
 
     async def alarms(self, *, timeout: float | None = None) -> types.AlarmList:
@@ -256,9 +256,11 @@ class ClusterCalls:
         return types.Downgrade.of(await self._calls.mutate(lambda e: e.maintenance.Downgrade, request, timeout))
 
 
-def _is_unconfirmed(message: rpc_pb2.SnapshotResponse) -> bool:
-    """Return whether the member failed to confirm with a majority that it is up to date.
+def _check_confirmed(message: rpc_pb2.SnapshotResponse, what: str) -> None:
+    """Raise `NoMajority` if the member failed to confirm with a majority that it is up to date.
 
     The member reports that by omitting the cluster's id from the header.
     """
-    return message.HasField("header") and not message.header.cluster_id
+    if message.HasField("header") and not message.header.cluster_id:
+        advice = "try another member, or pass stale=True to get what this one has"
+        raise NoMajority(f"the member could not reach a majority, so its {what} may lack writes; {advice}")

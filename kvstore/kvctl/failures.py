@@ -112,6 +112,12 @@ def explain(error: errors.ClientError, reason: str = "") -> Failure:
         since = f"revision {error.compact_revision} on" if error.compact_revision else "a newer revision"
         return Failure(f"{error.message}; read from {since}, or see `kvctl history state --at REVISION`")
 
+    if isinstance(error, errors.NoMajority):
+        advice = "try another member, or add --stale to save what this one has"
+        return Failure(f"{error.message.partition(';')[0]}; {advice}", ExitCode.UNAVAILABLE)
+    if isinstance(error, errors.RevisionError) and error.message.endswith("partial=True"):
+        return Failure(error.message.removesuffix("partial=True") + "--partial")
+
     message = reason or error.message or error.code.name
     step = _next_step(error)
     code = ExitCode.ERROR

@@ -123,6 +123,8 @@ class BackupJob:
             key = await in_daemon_thread(server.backups.key)
             async with server.backups.frozen_copy(**self._labels) as frozen:
                 header = frozen.header
+                if not header.is_current:
+                    raise BackupError("the member could not reach a majority, so its backup may lack writes")
                 name = frozen.header.file_name
                 await in_daemon_thread(partial(disk.check_room, folder, header.store_bytes))
                 await in_daemon_thread(partial(Bucket(staging).put, name, frozen.encoded(key)))

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.backup.complete import codec
 from kvstore.backup.complete.archive import Archive
-from kvstore.client import Client
+from kvstore.client import Client, SyncClient, errors
 from kvstore.common import levels, room
 from kvstore.errors import KvError
 from kvstore.kvctl.main import build
@@ -21,6 +21,7 @@ from kvstore.mvcc.engine import Engine, open_read_only
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.data import backups
+from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
@@ -157,20 +158,45 @@ async def test_frozen_copy_of_a_stalled_backup_is_released(
             _ = [part async for part in first]
 
 
-async def test_backup_without_a_quorum_succeeds_with_a_warning(
+async def test_backup_without_a_quorum_fails_unless_a_stale_one_is_asked_for(
     tmp_path: Path, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def download_blocking(method: str) -> None:
+        with SyncClient(url) as client:
+            next(getattr(client, method)())
+
     monkeypatch.setattr("kvstore.server.replica.CONFIRM_SECONDS", 0.05)
     async with Live(tmp_path, 2) as live:
         await live.members["m2"].stop()
-        code, _, err = await kvctl("backup", "create", str(tmp_path / "a.db"), "--endpoints", live.members["m1"].url)
-        saved = await kvctl("snapshot", "save", str(tmp_path / "b.db"), "--endpoints", live.members["m1"].url)
-        async with Client(live.members["m1"].url) as client:
-            with pytest.warns(UserWarning, match="its backup may lack writes"):
-                _ = [part async for part in client.backup()]
-    assert (code, err) == (0, "Warning: member m1 could not reach a majority, so it may lack the newest writes.\n")
-    assert saved[0] == 0
-    assert "warning: the member could not reach a majority" in saved[2]
+        url = live.members["m1"].url
+        for command in (("backup", "create"), ("snapshot", "save")):
+            file = tmp_path / f"{command[0]}.db"
+            code, _, err = await kvctl(*command, str(file), "--endpoints", url)
+            assert (code, "--stale" in err, list(tmp_path.glob(f"{file.name}*"))) == (3, True, [])
+            code, _, _ = await kvctl(*command, str(file), "--endpoints", url, "--stale")
+            assert (code, file.exists()) == (0, True)
+        async with Client(url) as client:
+            for method in ("backup", "snapshot"):
+                with pytest.raises(errors.NoMajority, match="stale=True"):
+                    await anext(getattr(client, method)())
+                with pytest.raises(errors.NoMajority):
+                    await asyncio.to_thread(download_blocking, method)
+                assert [part async for part in getattr(client, method)(stale=True)]
+
+
+async def test_backup_job_without_a_quorum_fails_and_leaves_no_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = tmp_path / "backups"
+    async with Live(tmp_path, 2, backup_dir=folder) as live:
+        job = BackupJob(live.members["m1"].server)
+        await job.run(keep=1)
+        good = sorted(folder.glob("*.db"))
+        monkeypatch.setattr("kvstore.server.replica.CONFIRM_SECONDS", 0.05)
+        await live.members["m2"].stop()
+        with pytest.raises(codec.BackupError, match="majority"):
+            await job.run(keep=1)
+        assert sorted(folder.glob("*.db")) == good != []
 
 
 async def test_a_scheduled_backup_runs_while_the_store_is_full(tmp_path: Path) -> None:

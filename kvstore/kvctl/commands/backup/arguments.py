@@ -1,4 +1,4 @@
-"""The arguments that several backup subcommands take: a key file, and a file to write."""
+"""The arguments that several backup subcommands take, and the check of a file to write."""
 
 from pathlib import Path
 from typing import Annotated, TypeAlias
@@ -14,6 +14,9 @@ KeyFile: TypeAlias = Annotated[
         envvar="KVSTORE_BACKUP_KEY_FILE",
         help="File with the backup's encryption key. Create one with `openssl rand -hex 32`.",
     ),
+]
+Stale: TypeAlias = Annotated[
+    bool, typer.Option("--stale", help="Accept a member that cannot reach a majority, and may lack the newest writes.")
 ]
 
 

@@ -1,6 +1,5 @@
 """`kvctl backup create`: stream a complete backup from a member into a local file."""
 
-import warnings
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
@@ -13,7 +12,7 @@ from kvstore.backup.complete.archive import KIND, Header, Listed
 from kvstore.backup.complete.codec import Recoder, read_key
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import Unimplemented
-from kvstore.kvctl.commands.backup.arguments import KeyFile, check_output
+from kvstore.kvctl.commands.backup.arguments import KeyFile, Stale, check_output
 from kvstore.kvctl.commands.backup.output import print_result
 from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import escaped, say
@@ -27,6 +26,7 @@ async def backup_create(
     session: SimpleOrJson,
     file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
     key_file: KeyFile = None,
+    stale: Stale = False,
 ) -> None:
     """Save everything that the cluster holds: keys, history, messages, tasks, users and the retention policy.
 
@@ -45,7 +45,7 @@ async def backup_create(
         encryption_key = read_key(key_file)
         check_output(path, key_file)
         with disk.replacing(path) as out:
-            async with aclosing(session.client.backup()) as parts:
+            async with aclosing(session.client.backup(stale=stale)) as parts:
                 header = await _download(parts, out, path.parent, encryption_key)
             backup = Listed(file, size=out.tell(), header=header, is_encrypted=encryption_key is not None)
 
@@ -81,9 +81,6 @@ async def _download(
 
 async def _receive_first_part(parts: "AsyncIterator[SnapshotPart]") -> "SnapshotPart":
     try:
-        # Hide the client's warning. `backup_create` prints its own, from the file's header.
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "the member could not reach a majority")
-            return await anext(parts)
+        return await anext(parts)
     except Unimplemented:
         raise Failure("this member cannot create complete backups; use `kvctl snapshot save`") from None

@@ -9,7 +9,7 @@ import typer
 from kvstore.backup.complete import disk
 from kvstore.backup.complete.archive import Archive, is_backup
 from kvstore.cli.progress import Progress
-from kvstore.kvctl.commands.backup.arguments import check_output
+from kvstore.kvctl.commands.backup.arguments import Stale, check_output
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import say, size, write_fields
 from kvstore.kvctl.session import Session, SimpleOrJson
@@ -28,6 +28,7 @@ OMISSIONS_NOTE: Final = (
 async def snapshot_save(
     session: SimpleOrJson,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
+    stale: Stale = False,
 ) -> None:
     """Save a snapshot in etcd's format. For a complete copy of a kvstore cluster, use `kvctl backup create`.
 
@@ -45,7 +46,7 @@ async def snapshot_save(
         check_output(file)
     written = 0
     with reported(str(file)), disk.replacing(file) as out, Progress("save", total=None, in_bytes=True) as progress:
-        async with aclosing(session.client.snapshot()) as parts:
+        async with aclosing(session.client.snapshot(stale=stale)) as parts:
             async for part in parts:
                 if not written:  # the first part reveals the total size
                     disk.check_room(file.parent, len(part.blob) + part.remaining, "save the snapshot")
