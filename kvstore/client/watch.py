@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Final, Literal, Self, TypedDict
 
-from kvstore.client.errors import ClientError
+from kvstore.client.errors import ClientError, Compacted
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.client.watch_hub import WatchHub
 from kvstore.common import timeouts
@@ -151,11 +151,27 @@ class Watch:
             await self._arrived.wait()
 
         response = self._buffer.pop()
+        if self._request.prev_kv:
+            self._check_previous_values(response)
         has_room = self._buffer.event_count <= BUFFERED_EVENTS_MAX // 2
         if self._is_paused and has_room and not self._is_closed:
             self._is_paused = False
             self._hub.resume(self)
         return response
+
+    def _check_previous_values(self, response: WatchResponse) -> None:
+        """End the watch at an event that lacks its previous value, since it would look like the creation of its key."""
+        changed: set[tuple[bytes, int]] = set()  # a transaction can create a key, and change it again
+        for event in response.events:
+            kv = event.kv
+            had_value = event.type == "DELETE" or kv.create_revision < kv.mod_revision
+            if had_value and event.prev_kv is None and (kv.key, kv.mod_revision) not in changed:
+                reason = f"the previous value of the change at revision {kv.mod_revision} has been compacted"
+                self._error = Compacted(reason, compact_revision=kv.mod_revision + 1)
+                self._buffer = _Buffer()
+                self.close()
+                raise self._error
+            changed.add((kv.key, kv.mod_revision))
 
     async def events(self) -> AsyncIterator[Event]:
         """Iterate over individual events instead of responses."""

@@ -10,7 +10,8 @@ from typing import final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv
-from kvstore.mvcc.store import Reader
+from kvstore.mvcc.history.records import first_known
+from kvstore.mvcc.store import MvccStore, Reader
 
 
 @final
@@ -88,8 +89,17 @@ def stored_kv(reader: Reader, revision: int, sub: int) -> bytes:
     return event_kv(event)
 
 
-def prev_kv(reader: Reader, key: bytes, revision: int) -> bytes | None:
-    """The encoded KeyValue of `key` before `revision`; None if there was none, or if it is compacted."""
-    if revision - 1 < reader.compact_revision:
-        return None
-    return kv_at(reader, key, revision - 1)
+def has_prev_state(store: MvccStore, key: bytes, revision: int) -> bool:
+    """Whether the store knows the state of `key` before `revision`. After a compaction, only the history can."""
+    previous = revision - 1
+    if previous >= store.compact_revision:
+        return True
+    if store.versions_missing_until:  # the index of compacted revisions is being rebuilt
+        return False
+    # Before these revisions, the newest version that is left need not be the previous one.
+    return previous >= max(store.pruned.at(key), first_known(store))
+
+
+def prev_kv(store: MvccStore, key: bytes, revision: int) -> bytes | None:
+    """The encoded KeyValue of `key` before `revision`; None if there was none, or if the history lacks it."""
+    return kv_at(store, key, revision - 1) if has_prev_state(store, key, revision) else None

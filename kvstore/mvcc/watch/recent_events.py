@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import final
 
 from kvstore.common.key_ranges import contains
-from kvstore.mvcc.events import AppliedEvent, RevisionEvents
+from kvstore.mvcc.events import AppliedEvent, RevisionEvents, has_prev_state
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.limits import WatchLimits
@@ -66,8 +66,8 @@ class RecentEvents:
             matching = [change for change in revision_events.events if contains(low, high, change.key)]
             if not matching:
                 continue
-            if revision_events.revision <= self._store.compact_revision:  # prev_kv is compacted, so leave it out
-                matching = [_without_prev(change) for change in matching]
+            if revision_events.revision <= self._store.compact_revision:
+                matching = [self._as_stored(change, revision_events.revision) for change in matching]
             events = wire.encode_events(self._store, revision_events.revision, matching, watcher.variant)
             if not events:
                 continue
@@ -79,9 +79,11 @@ class RecentEvents:
             size += sum(map(len, events))
         return wire.Slice(encoded, up_to)
 
-
-def _without_prev(change: AppliedEvent) -> AppliedEvent:
-    return AppliedEvent(change.key, change.event, change.is_delete, prev=None)
+    def _as_stored(self, change: AppliedEvent, revision: int) -> AppliedEvent:
+        """Leave out a previous value that the store has lost, since all members must respond alike."""
+        if has_prev_state(self._store, change.key, revision):
+            return change
+        return AppliedEvent(change.key, change.event, change.is_delete, prev=None)
 
 
 def _size_of(revision_events: RevisionEvents) -> int:

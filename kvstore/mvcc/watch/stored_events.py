@@ -33,8 +33,9 @@ class StoredEvents:
     async def read(self, watcher: Watcher, up_to: int, meter: Meter) -> Slice:
         """Return the watcher's next slice, up to the revision `up_to`. Only a read of the store charges `meter`."""
         store = self._store
-        # A compaction removes previous values and an erasure removes values, so either outdates the cached slices.
-        cache_key = (watcher.bounds, watcher.next_revision, watcher.variant, store.compact_revision, store.erased)
+        # Pruning removes previous values, as may a compaction, and an erasure removes values.
+        removals = (store.compact_revision, store.pruned, store.erased)
+        cache_key = (watcher.bounds, watcher.next_revision, watcher.variant, removals)
         cached = self._cached_slices.get(cache_key)
         if cached is not None:
             return cached

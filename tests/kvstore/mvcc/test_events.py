@@ -27,7 +27,7 @@ async def test_compaction_at_a_delete_keeps_its_event_and_hides_the_key(tmp_path
         with state.store.view() as view:
             at = await range_(view, pb.RangeRequest(key=b"k", revision=deleted))
             assert at.count == 0
-        assert prev_kv(state.store, b"k", deleted) is None  # revision 3 is compacted
+        assert prev_kv(state.store, b"k", deleted) is not None  # revision 3 is compacted, but not pruned
         assert prev_kv(state.store, b"k", 5) is None  # the key did not exist at revision 4
         assert prev_kv(state.store, b"other", 5) is not None
         await compactor.run()

@@ -330,8 +330,7 @@ async def test_prev_kv_is_from_the_previous_revision_if_a_txn_changes_a_key_twic
     watched.close()
 
 
-async def test_prev_kv_from_before_the_compact_revision_is_omitted(tmp_path: Path) -> None:
-    """It is omitted even if it is still in memory, because all members must respond alike."""
+async def test_prev_kv_from_before_the_compact_revision_comes_from_the_history(tmp_path: Path) -> None:
     watched = Watched(tmp_path / "s")
     await watched.put((b"a", b"1"), (b"a", b"2"), (b"a", b"3"))
     await watched.compact(3)
@@ -344,7 +343,7 @@ async def test_prev_kv_from_before_the_compact_revision_is_omitted(tmp_path: Pat
     await watched.sync()
     for client in (memory, stored):
         (response,) = client.take()
-        assert [event.prev_kv.value for event in response.events] == [b"", b"2"]
+        assert [event.prev_kv.value for event in response.events] == [b"1", b"2"]
     watched.close()
 
 
@@ -379,7 +378,7 @@ async def test_the_delete_at_the_compaction_revision_is_seen(watched: Watched) -
     await watched.sync()
     [response] = client.take()
     assert [(e.type, e.kv.key) for e in response.events] == [(DELETE, b"k"), (PUT, b"other")]
-    assert not response.events[0].HasField("prev_kv"), "what was before is compacted"
+    assert response.events[0].prev_kv.value == b"1"
 
 
 async def test_slow_watcher_overtaken_by_compaction_is_canceled_and_never_skips_events(small: Watched) -> None:

@@ -78,8 +78,8 @@ async def compare_events(state: State, model: Model, handed_over: bool) -> None:
                 continue
             before = model.past[revision.revision - 1].get(event.key)
             assert event.prev == (before and before.SerializeToString()) or not handed_over
-            hidden = revision.revision - 1 < model.compacted
-            known = None if hidden or before is None else before.SerializeToString()
+            is_pruned = revision.revision <= first
+            known = None if is_pruned or before is None else before.SerializeToString()
             assert prev_kv(state.store, event.key, revision.revision) == known
 
 
