@@ -41,7 +41,7 @@ async def commit(
     transaction = ops.txn(when, key_operations, otherwise)  # a KeysTxnRequest only if an operation needs that
     if tasks:
         response = await _submit_with_transaction(calls, tasks, transaction, idempotency_key, timeout)
-        return _result_with_tasks(then, response)
+        return _result_with_tasks(then, transaction, response)
 
     send: Callable[..., Any] = partial(calls.mutate, own_key=idempotency_key)
     if ops.reads_only(transaction):
@@ -52,7 +52,7 @@ async def commit(
             call = with_etcd_hint(send(lambda e: e.keys.Txn, transaction, timeout))
         else:
             call = send(lambda e: e.kv.Txn, transaction, timeout)
-        return TxnResult.of(await call)
+        return TxnResult.of(await call, transaction)
 
 
 async def _submit_with_transaction(
@@ -89,12 +89,12 @@ def split_tasks(
     return requests, tasks
 
 
-def _result_with_tasks(then: Sequence[ops.Operation], response: TaskSubmitResponse) -> TxnResult:
+def _result_with_tasks(then: Sequence[ops.Operation], transaction: AnyTxn, response: TaskSubmitResponse) -> TxnResult:
     """Return the transaction's result, with a `SubmitResult` at the position of each task in `then`.
 
     For [put, task, get], the cluster returns the responses to [put, get], and the task's id in a separate list.
     """
-    result = txn_result(response)
+    result = txn_result(response, transaction)
     assert result is not None
     if not result.succeeded:
         return result
@@ -115,12 +115,12 @@ def txn_field(request: AnyTxn | None) -> dict[str, Any]:
     return {"txn": request}
 
 
-def txn_result(response: TaskSubmitResponse | TaskCompleteResponse) -> TxnResult | None:
+def txn_result(response: TaskSubmitResponse | TaskCompleteResponse, request: AnyTxn | None) -> TxnResult | None:
     """Return the result of the transaction that a submission or a completion has carried, if it had one."""
     if response.HasField("txn"):
-        result = TxnResult.of(response.txn)
+        result = TxnResult.of(response.txn, request)
     elif response.HasField("keys_txn"):
-        result = TxnResult.of(response.keys_txn)
+        result = TxnResult.of(response.keys_txn, request)
     else:
         return None
     return TxnResult(Header.of(response.header), result.succeeded, result.responses)

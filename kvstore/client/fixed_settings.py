@@ -1,8 +1,6 @@
-"""Warns of an assignment such as `client.endpoints = ...`, after which calls would still go to the old cluster."""
+"""Refuses an assignment such as `client.endpoints = ...`, after which calls would still go to the old cluster."""
 
 from typing import TYPE_CHECKING, Final
-
-from kvstore.client.logs import warn
 
 SETTINGS: Final = {"endpoints", "timeout", "dial_timeout", "tls", "user", "password", "token_file", "retry_writes"}
 
@@ -17,5 +15,5 @@ class FixedSettings:
         def __setattr__(self, name: str, value: object) -> None:
             # A program's subclass may have its own use for such an attribute.
             if name in SETTINGS and type(self).__module__.startswith("kvstore."):
-                warn(f"assigning `{name}` has no effect; {self._settings_advice}")
+                raise AttributeError(f"`{name}` cannot be assigned; {self._settings_advice}")
             super().__setattr__(name, value)

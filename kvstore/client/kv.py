@@ -78,11 +78,12 @@ class KeyCalls:
         is_small = not request.range_end or request.limit == 1
         read = self._calls.read_small if is_small else self._calls.read
         if not max_staleness:
-            return GetResult.of(await read(lambda e: e.kv.Range, request, timeout))
+            return GetResult.of(await read(lambda e: e.kv.Range, request, timeout), request.count_only)
         if request.serializable or not 0 < max_staleness < STALENESS_SECONDS_MAX:
             raise ValueError("max_staleness must be a positive number of seconds and cannot be used with serializable")
         staleness_header = ("max-staleness-ms", str(int(max_staleness * 1000)))
-        return GetResult.of(await read(lambda e: with_header(e.kv.Range, staleness_header), request, timeout))
+        response = await read(lambda e: with_header(e.kv.Range, staleness_header), request, timeout)
+        return GetResult.of(response, request.count_only)
 
     async def put(
         self,

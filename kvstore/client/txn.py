@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from numbers import Integral
-from typing import Any, Final, Literal, TypeAlias, TypedDict, Unpack, overload
+from typing import Any, Final, Literal, NoReturn, TypeAlias, TypedDict, Unpack, overload
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.task_ids import check_name
@@ -354,8 +354,30 @@ _TARGETS: Final[dict[_NumberField, "rpc_pb2.Compare.CompareTarget.ValueType"]] =
 }
 
 
-@dataclass(frozen=True, slots=True)
-class _Number:
+class _Comparable:
+    """Refuses Python's operators. Without this, `==` would return False instead of a comparison."""
+
+    __slots__ = ()
+    __hash__ = object.__hash__
+
+    def __eq__(self, other: object) -> NoReturn:
+        raise TypeError("write .equals(x) instead of == x")
+
+    def __ne__(self, other: object) -> NoReturn:
+        raise TypeError("write .not_equals(x) instead of != x")
+
+    def __gt__(self, other: object) -> NoReturn:
+        raise TypeError("write .greater(x) instead of > x; a transaction has no >=")
+
+    def __lt__(self, other: object) -> NoReturn:
+        raise TypeError("write .less(x) instead of < x; a transaction has no <=")
+
+    __ge__ = __gt__
+    __le__ = __lt__
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Number(_Comparable):
     """A numeric field of a key (0 if the key does not exist). For a range, every key must satisfy the comparison."""
 
     field: _NumberField
@@ -380,8 +402,8 @@ class _Number:
         return self._is(rpc_pb2.Compare.LESS, number)
 
 
-@dataclass(frozen=True, slots=True)
-class _Value:
+@dataclass(frozen=True, slots=True, eq=False)
+class _Value(_Comparable):
     """The value of a key, or of every key of a range. If there is no such key, the comparison is false."""
 
     key: bytes

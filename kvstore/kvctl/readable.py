@@ -4,6 +4,7 @@ A member refuses a range if any of it is forbidden. So for a user who may read o
 becomes two requests, whose results are merged.
 """
 
+from dataclasses import replace
 from typing import Any, Final
 
 from kvstore.auth.ranges import Ranges
@@ -30,7 +31,7 @@ async def get_readable(
         if limit > 0 and len(kvs) > limit:
             kvs = kvs[:limit]
             has_more = True
-        result = GetResult(result.header, kvs, has_more, result.count + part_result.count)
+        result = replace(result, kvs=kvs, more=has_more, count=result.count + part_result.count)
     return result
 
 

@@ -80,7 +80,7 @@ class ReportingCalls(TaskCallsBase):
         duplicates = [tasks[position] for position in response.duplicates]
         warn_if_reused(duplicates)
         ids = tuple(task.id for task in duplicates)
-        outcome = txn_result(response)
+        outcome = txn_result(response, txn)
         return Completed(response.completed, outcome, ids, response.unread_signals)
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:

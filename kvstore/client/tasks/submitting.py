@@ -44,7 +44,7 @@ class SubmittingCalls(TaskCallsBase):
         ids = tuple(response.ids[:])  # slicing a protobuf list is faster than iterating over it
         txn_outcome = None
         if txn is not None:
-            txn_outcome = txn_result(response)
+            txn_outcome = txn_result(response, txn)
 
         duplicates = tuple(tasks[position].id for position in response.duplicates)
         return Submitted(ids, response.repeated, txn_outcome, duplicates)

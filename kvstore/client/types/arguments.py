@@ -1,6 +1,6 @@
 """Converts the keys, values and ranges that callers give to the bytes of a request."""
 
-from typing import Final, TypeAlias, cast
+from typing import Final, TypeAlias
 
 Bytes: TypeAlias = str | bytes  # str is encoded as UTF-8
 
@@ -19,8 +19,6 @@ def to_bytes(data: Bytes) -> bytes:
 def _buffer_to_bytes(data: object) -> bytes:
     if isinstance(data, bytearray | memoryview):
         return bytes(data)
-    if data is None:  # protobuf treats None as an empty field, and programs rely on that
-        return cast(bytes, None)
     hint = "; pass a number as text, such as str(5)" if isinstance(data, int | float) else ""
     raise TypeError(f"a key or value must be str or bytes, not {type(data).__name__}{hint}")
 

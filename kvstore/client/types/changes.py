@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, cast
 
-from kvstore.client.logs import warn
 from kvstore.client.types.events import Event
 from kvstore.common import topics
 
@@ -107,7 +106,9 @@ class Message(_LazyChange):
     def of(cls, change: Change, attempt: int = 1, task: str = "", token: int = 0) -> Message:
         kv = change.event.kv
         if change.event.type == "DELETE" and topics.split_key(kv.key):
-            warn("this change is the deletion of a topic's key, and not a message; check `change.event.type`")
+            raise ValueError(
+                "this change is the deletion of a topic's key, and not a message; check `change.event.type`"
+            )
         return cls._decode(change, kv.key, kv.value, attempt, task, token)
 
     @classmethod

@@ -50,12 +50,17 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class GetResult:
-    """The result of `Client.get`."""
+    """The result of `Client.get`. It is true if it has a key, or with `count_only` if it has counted one."""
 
     header: Header
     kvs: tuple[KeyValue, ...]
     more: bool  # the limit truncated the result
     count: int  # the number of keys in the range, regardless of the limit
+    _is_count_only: bool = field(default=False, repr=False, compare=False)
+
+    def __bool__(self) -> bool:
+        # `count` also includes the keys that a filter by revision has left out.
+        return self.count > 0 if self._is_count_only else bool(self.kvs)
 
     @property
     def value(self) -> bytes | None:
@@ -63,9 +68,9 @@ class GetResult:
         return self.kvs[0].value if self.kvs else None
 
     @classmethod
-    def of(cls, message: rpc_pb2.RangeResponse) -> GetResult:
-        # Slicing a protobuf list is faster than iterating over it.
-        return cls(Header.of(message.header), tuple(map(KeyValue.of, message.kvs[:])), message.more, message.count)
+    def of(cls, message: rpc_pb2.RangeResponse, is_count_only: bool = False) -> GetResult:
+        kvs = tuple(map(KeyValue.of, message.kvs[:]))  # slicing a protobuf list is faster than iterating over it
+        return cls(Header.of(message.header), kvs, message.more, message.count, is_count_only)
 
 
 @dataclass(frozen=True, slots=True)

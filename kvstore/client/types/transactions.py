@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from kvstore.client.types.keys import DeleteResult, GetResult, Header, PutResult
 
 if TYPE_CHECKING:
+    from kvstore.common.transactions import AnyTxn
     from kvstore.pb import keys_pb2, rpc_pb2
 
 
@@ -79,15 +80,23 @@ class SignalResult:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """The result of `Client.txn`."""
+    """The result of `Client.txn`. It is true if the transaction has succeeded."""
 
     header: Header
     succeeded: bool
     responses: tuple[OpResult, ...]  # the results of the executed operations, in order
 
+    def __bool__(self) -> bool:
+        return self.succeeded
+
     @classmethod
-    def of(cls, message: rpc_pb2.TxnResponse | keys_pb2.KeysTxnResponse) -> TxnResult:
-        return cls(Header.of(message.header), message.succeeded, tuple(_op_result(op) for op in message.responses))
+    def of(cls, message: rpc_pb2.TxnResponse | keys_pb2.KeysTxnResponse, request: AnyTxn | None = None) -> TxnResult:
+        # Only the request shows which of its gets only count.
+        executed: Iterator[Any] = iter(())
+        if request is not None:
+            executed = iter(request.success if message.succeeded else request.failure)
+        responses = tuple(_op_result(response, next(executed, None)) for response in message.responses)
+        return cls(Header.of(message.header), message.succeeded, responses)
 
 
 OpResult: TypeAlias = (
@@ -104,10 +113,8 @@ OpResult: TypeAlias = (
 )
 
 _OP_RESULTS: Final[dict[str, Callable[[Any], OpResult]]] = {
-    "response_range": GetResult.of,
     "response_put": PutResult.of,
     "response_delete_range": DeleteResult.of,
-    "response_txn": TxnResult.of,
     "response_increment": IncrementResult.of,
     "response_append": AppendResult.of,
     "response_expire": ExpireResult.of,
@@ -116,6 +123,12 @@ _OP_RESULTS: Final[dict[str, Callable[[Any], OpResult]]] = {
 }
 
 
-def _op_result(message: rpc_pb2.ResponseOp | keys_pb2.KeysResponseOp) -> OpResult:
+def _op_result(
+    message: rpc_pb2.ResponseOp | keys_pb2.KeysResponseOp, request: rpc_pb2.RequestOp | keys_pb2.KeysOp | None
+) -> OpResult:
     kind = message.WhichOneof("response") or "response_txn"
+    if kind == "response_range":
+        return GetResult.of(message.response_range, request is not None and request.request_range.count_only)
+    if kind == "response_txn":
+        return TxnResult.of(message.response_txn, None if request is None else request.request_txn)
     return _OP_RESULTS[kind](getattr(message, kind))

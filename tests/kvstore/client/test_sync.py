@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import threading
-import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -221,15 +220,14 @@ def test_lock_can_be_tried(client: SyncClient) -> None:
         pass
 
 
-def test_assigning_endpoints_warns_unless_a_subclass_may_use_them(client: SyncClient, endpoint: str) -> None:
+def test_assigning_endpoints_raises_unless_a_subclass_may_use_them(client: SyncClient, endpoint: str) -> None:
     class Own(SyncClient):
         pass
 
     for target in (client, Client(endpoint), SyncApp(App(endpoint))):
-        with pytest.warns(UserWarning, match="assigning `endpoints` has no effect"):
+        with pytest.raises(AttributeError, match="`endpoints` cannot be assigned"):
             target.endpoints = endpoint
-    with warnings.catch_warnings(action="error"):
-        Own(endpoint).endpoints = endpoint
+    Own(endpoint).endpoints = endpoint
 
 
 def test_preloaded_app_has_no_thread_and_its_first_greenlets_share_one(endpoint: str) -> None:
