@@ -20,9 +20,8 @@ from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.errors import StaleAttempt
+from kvstore.client.errors import ClientError, StaleAttempt, Unavailable
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import warn
 from kvstore.client.tasks import Completed, TaskCalls
 from kvstore.client.topics.acks import AckBatcher, RecentAcks
 from kvstore.client.topics.dead_letters import DeadLetter, dead_letters
@@ -73,7 +72,7 @@ class Consumer:
 
     `KeyboardInterrupt`, cancellation, `Unavailable`, `SessionExpired`, `RateLimited`, `NoSpace` and `sys.exit` with a
     code of 0 or above 128 count against no message when they leave the block. Waiting out a rate limit costs no attempt
-    either. `failed` only warns for a message that is already acknowledged.
+    either. `failed` raises `ValueError` for a message that is already acknowledged.
 
     A handler may block its event loop: a background thread then renews the lease, unless the client has a
     `make_channel`. After `run_timeout`, or five minutes without one, the handler counts as hung, and its lease is left
@@ -197,14 +196,15 @@ class Consumer:
         Returns False and commits nothing if a condition is false, or if the message was reassigned because this
         consumer was too slow or unreachable. Use `has` to tell the two cases apart. A refused operation raises as in
         `Client.txn`, and the message stays with this consumer. If a response was lost and the outage has lasted over
-        a minute, the cluster no longer knows whether this call has committed; it then warns and returns False.
+        a minute, the cluster no longer knows whether this call has committed; it then raises `Unavailable`
+        with `outcome_unknown`.
 
         Of a list, all messages are acknowledged or none. If one was reassigned, the others return to the group too.
 
         They lose no attempt by that. If a condition is false, the consumer keeps them.
 
-        A second `done` of the same message or list counts as a retry: it returns True, and warns if its operations
-        differ. After a minute, it returns False.
+        A second `done` of the same message or list counts as a retry: it returns True, or False after a minute. With
+        other operations or tasks, it raises `ValueError`.
         """
         batch = _as_batch(message)
         writes, tasks = split_tasks(operations, tasks)
@@ -215,19 +215,38 @@ class Consumer:
 
         transaction = txn.txn(compares, writes) if writes or compares else None
         encoded_effects = [operation.SerializeToString() for operation in (*writes, *tasks)]
+        tokens = [item.token for item in batch]
+        digest = hash((*tokens, *encoded_effects))
+        # The cluster would take another `done` for a retry of the first one, and ignore its writes.
+        earlier_digests = {self._recent_acks.digests.get(token) for token in tokens} - {None}
+        if encoded_effects and earlier_digests - {digest}:
+            raise ValueError(ALREADY_DONE)
         # For a message that this consumer no longer has, `done` can succeed only by repeating an acknowledgement.
-        is_repeat = not self.has(batch)
+        is_forgotten = not earlier_digests and not self.has(batch)
+        unsent = [token for token in tokens if token not in self._recent_acks.digests]
+        for token in unsent:
+            self._recent_acks.note_sent(token, digest)
 
         first, *others = batch
         acks = [(other.task, other.token) for other in others]
-        tokens = [item.token for item in batch]
         complete = partial(self._tasks.complete, first.task, first.token, txn=transaction, tasks=tasks, acks=acks)
-        is_committed = await self._complete_with_retries(tokens, complete, has_effects=bool(encoded_effects))
-        if is_committed:
-            for token in tokens:
-                self._inbox.receiver.forget(token)
-            self._remember_done(tokens, encoded_effects, is_repeat=is_repeat)
-        return is_committed
+        try:
+            is_committed = await self._complete_with_retries(tokens, complete, has_effects=bool(encoded_effects))
+        except ClientError as error:
+            if not error.outcome_unknown:
+                self._recent_acks.note_refused(unsent)
+            raise
+        if not is_committed:
+            self._recent_acks.note_refused(unsent)
+            return False
+        if is_forgotten and encoded_effects:
+            self._recent_acks.note_refused(unsent)
+            raise ValueError(ALREADY_DONE)
+
+        for token in tokens:
+            self._inbox.receiver.forget(token)
+        self._recent_acks.tokens.extend(tokens)
+        return True
 
     async def _complete_with_retries(
         self, tokens: list[int], complete: Callable[[], Awaitable[Completed]], *, has_effects: bool
@@ -244,7 +263,8 @@ class Consumer:
             except StaleAttempt:  # a message is no longer assigned to this consumer
                 await self._give_up(tokens)
                 if has_effects and _may_be_forgotten(uncertain_since):
-                    warn("`done` returns False, but may have committed before an outage of over a minute")
+                    reason = "`done` may have committed before an outage of over a minute"
+                    raise Unavailable(reason, outcome_unknown=True) from None
                 return False
             except OUTAGE_ERRORS as error:
                 self._inbox.raise_if_client_closed()
@@ -259,15 +279,6 @@ class Consumer:
             self._inbox.receiver.forget(tokens[0])
         else:
             await asyncio.shield(self._inbox.receiver.release(tokens))
-
-    def _remember_done(self, tokens: list[int], encoded_effects: list[bytes], *, is_repeat: bool) -> None:
-        """Record a successful `done`. Warn if it repeats one with other writes, which the cluster has then ignored."""
-        self._recent_acks.tokens.extend(tokens)
-        digest = hash((*tokens, *encoded_effects))
-        if not is_repeat:
-            self._recent_acks.done_digests.append(digest)
-        elif encoded_effects and digest not in self._recent_acks.done_digests:
-            warn(ALREADY_DONE)
 
     async def ack(self, message: Message | Sequence[Message]) -> None:
         """Acknowledge a message without writes and without waiting for the cluster. Acknowledgements are batched.
@@ -304,13 +315,12 @@ class Consumer:
         batch = _as_batch(message)
         # A failure report could overtake an acknowledgement that waits to be sent.
         failing = [item for item in batch if not self._is_acknowledged(item)]
+        if failing:
+            self._spans.failed(message, error)
+            fail = partial(self._inbox.receiver.fail, error=error_text(error), is_final=final, delay=wait)
+            await asyncio.gather(*[fail(item.task, item.token) for item in failing])
         if len(failing) < len(batch):
-            warn(FAILED_TOO_LATE)
-        if not failing:
-            return
-        self._spans.failed(message, error)
-        fail = partial(self._inbox.receiver.fail, error=error_text(error), is_final=final, delay=wait)
-        await asyncio.gather(*[fail(item.task, item.token) for item in failing])
+            raise ValueError(FAILED_TOO_LATE)
 
     def _is_acknowledged(self, message: Message) -> bool:
         is_confirmed = not self.has(message) and message.token in self._recent_acks.tokens

@@ -24,7 +24,6 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable
 from kvstore.client.history import Time
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import warn
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import FAILED_TOO_LATE, error_text, failure_of
 from kvstore.client.topics.gaps import PendingGap
@@ -59,11 +58,11 @@ class Subscription:
     acknowledged. A subscriber whose lease has expired, and from which nobody has taken over, continues at the stored
     offset.
 
-    `done` takes 127 operations, because the offset is the 128th. `done` and `ack` warn if they pass a change whose
-    `done` returned False.
+    `done` takes 127 operations, because the offset is the 128th. After a `done` has failed, `done` and `ack` of a
+    later change raise `ValueError`, until you call `done` again, `failed` to retry the change, or `ack` to skip it.
 
     Unlike a consumer group, a subscriber of a topic also receives the deletions that users make of the topic's keys,
-    for which `Message.of` warns. It skips those that a nearly full store makes, which have the request id
+    which `Message.of` refuses. It skips those that a nearly full store makes, which have the request id
     "kvstore/reclaim" in the history. Watches, `follow` and subscriptions to keys see them. A snapshot file does not
     record who deleted a key, so a subscriber receives all deletions that were restored from one.
     """
@@ -241,8 +240,8 @@ class Subscription:
         lease has withdrawn the change. Use `has` to tell these cases apart.
         Raises `SessionExpired` if another subscriber has taken over.
 
-        Repeating the call for the latest change returns True, and warns if it has other operations or tasks. For an
-        earlier change, passing any raises `ValueError`.
+        Repeating the call for the latest change returns True, or raises `ValueError` if it has other operations or
+        tasks. For an earlier change, passing any raises `ValueError`.
         """
         writes, tasks = split_tasks(operations, tasks)
         return await self._subscriber.done(self._subscriber.validated_change(change), writes, compares, tasks)
@@ -281,7 +280,7 @@ class Subscription:
         wait = None if delay is None else duration_ms("delay", delay) / 1000
         delivered = self._subscriber.validated_change(change)
         if self._subscriber.is_acknowledged(delivered):
-            warn(FAILED_TOO_LATE)
+            raise ValueError(FAILED_TOO_LATE)
         self._spans.failed(delivered, error)
         await self._subscriber.failed(delivered, error_text(error), is_final=final, delay=wait)
 

@@ -4,7 +4,7 @@ An acknowledgement names a message by its task id and by the fencing token of it
 """
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
 from contextlib import suppress
 from functools import partial
 from typing import Final, final
@@ -23,15 +23,26 @@ log = Logger("kvstore.client.consumer")
 BATCH_SIZE_MAX: Final = 500
 RETRY_SECONDS: Final = 1.0
 RECENT_ACKS_MAX: Final = 10_000
+NO_WRITES: Final = 0  # the digest of an `ack`
 
 
 @final
 class RecentAcks:
-    """Lets a consumer warn of a `done` or a `failed` for a message that it has already acknowledged."""
+    """Lets a consumer refuse a `done` or a `failed` for a message that it has already acknowledged."""
 
     def __init__(self) -> None:
-        self.tokens: deque[int] = deque(maxlen=RECENT_ACKS_MAX)
-        self.done_digests: deque[int] = deque(maxlen=RECENT_ACKS_MAX)  # a hash of the token and writes of each `done`
+        self.tokens: deque[int] = deque(maxlen=RECENT_ACKS_MAX)  # those that the cluster has confirmed
+        # By token, a hash of the messages and writes of the acknowledgement that has committed, or still may.
+        self.digests: OrderedDict[int, int] = OrderedDict()
+
+    def note_sent(self, token: int, digest: int) -> None:
+        self.digests.setdefault(token, digest)
+        if len(self.digests) > RECENT_ACKS_MAX:
+            self.digests.popitem(last=False)
+
+    def note_refused(self, tokens: list[int]) -> None:
+        for token in tokens:
+            self.digests.pop(token, None)
 
 
 @final
@@ -47,6 +58,7 @@ class AckBatcher:
 
     def add(self, message: Message) -> None:
         self._pending.append((message.task, message.token))
+        self._recent.note_sent(message.token, NO_WRITES)
         if self._sender is None:
             self._sender = asyncio.create_task(self._send_all())
 

@@ -60,7 +60,7 @@ async def _read_message(client: HistoryCalls, task: TaskInfo) -> Message | None:
         async for change in client.history(task.payload, from_revision=int(revision), to_revision=int(revision)):
             kv = change.event.kv
             if change.sub == int(sub) and not kv.erased:
-                # `Message.of` would warn of a deletion, which can be a dead letter too.
+                # `Message.of` would refuse a deletion, which can be a dead letter too.
                 message = Message._decode(change, kv.key, kv.value, attempt=1, task="", token=0)
     return message
 

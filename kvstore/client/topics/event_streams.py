@@ -83,23 +83,17 @@ class EventStream:
                 raise
             if isinstance(error, VersionConflict):
                 raise VersionConflict(f"stream {self._name}", error.expected, error.actual) from None
-            # The operation needs more permissions than the puts do, and limits the name, the version and its search.
+            # The operation needs permission on the whole prefix, and limits the name, the version and its search.
             is_refused = isinstance(error, PermissionDenied | InvalidRequest | PreconditionFailed | Unimplemented)
             if is_refused or error.reason_code == Reason.NOT_APPLIED:
                 return None
             raise
         return cast(AppendResult, result.responses[0]).version
 
-    async def append(self, events: Sequence[Bytes], expected: int | None, *, stores_version: bool) -> int:
-        """Number the events here, append them, and return the new version.
-
-        stores_version: also keep the version in a key of its own, so that it survives the deletion of events.
-        """
+    async def append(self, events: Sequence[Bytes], expected: int | None) -> int:
+        """Number the events here, append them, and return the new version."""
         while True:  # the loop repeats only if a concurrent append has succeeded
-            stored_version = 0
-            version_revision = None
-            if stores_version:
-                stored_version, version_revision = await self._read_version_key()
+            stored_version, version_revision = await self._read_version_key()
             version = max(stored_version, await self._last_event())
 
             if expected is not None and expected != version:
@@ -109,19 +103,16 @@ class EventStream:
             if await self._write(events, version, version_revision):
                 return version + len(events)
 
-    async def _write(self, events: Sequence[Bytes], version: int, version_revision: int | None) -> bool:
+    async def _write(self, events: Sequence[Bytes], version: int, version_revision: int) -> bool:
         """Write the events after `version`. Returns False if another writer has come first.
 
-        version_revision: the `mod_revision` that the version key must still have, or None to leave that key alone.
+        version_revision: the `mod_revision` that the version key must still have.
         """
         commit = partial(self._client.txn, timeout=self._timeout)
         event_checks = [txn.version(self._event_key(version + 1)).equals(0)]
         event_puts = [txn.put(self._event_key(number), event) for number, event in enumerate(events, version + 1)]
-        version_checks = []
-        version_puts = []
-        if version_revision is not None:
-            version_checks.append(txn.mod_revision(self._version_key).equals(version_revision))
-            version_puts.append(txn.put(self._version_key, str(version + len(events))))
+        version_checks = [txn.mod_revision(self._version_key).equals(version_revision)]
+        version_puts = [txn.put(self._version_key, str(version + len(events)))]
 
         with suppress(TooManyOperations):
             result = await commit(event_checks + version_checks, event_puts + version_puts)
@@ -138,7 +129,11 @@ class EventStream:
 
     async def _read_version_key(self) -> tuple[int, int]:
         """Return the stored version, and the revision at which it was written. Both are 0 if the key is missing."""
-        result = await self._client.get(self._version_key, timeout=self._timeout)
+        try:
+            result = await self._client.get(self._version_key, timeout=self._timeout)
+        except PermissionDenied as error:
+            key = self._version_key.decode(errors="replace")
+            raise PermissionDenied(f"{error.message}: an append needs readwrite on the version key {key}") from None
         if not result.kvs:
             return 0, 0
         kv = result.kvs[0]

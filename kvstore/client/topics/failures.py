@@ -10,8 +10,8 @@ from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 
 log = Logger(__name__)
 
-ALREADY_DONE: Final = "the message is already acknowledged, so this `done` adds no operations or tasks"
-FAILED_TOO_LATE: Final = "the message is already acknowledged, so `failed` neither retries nor dead-letters it"
+ALREADY_DONE: Final = "the message is already acknowledged, so this `done` cannot commit other operations or tasks"
+FAILED_TOO_LATE: Final = "the message is already acknowledged, so `failed` can neither retry nor dead-letter it"
 PRUNED: Final = "the message was pruned from the history, or erased"
 # These exceptions stop a handler through no fault of its message, so they do not count as a failed attempt.
 BLAMELESS: Final = (

@@ -15,16 +15,14 @@ from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import (
     NotFound,
-    PermissionDenied,
     QuotaExceeded,
     Unimplemented,
     VersionConflict,
 )
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import warn
 from kvstore.client.topics.event_streams import EventStream
 from kvstore.client.types import Bytes, GetResult, StreamEvent, TxnResult, prefix_end
-from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
+from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.streams import EVENTS_MAX
 from kvstore.common.topics import id_key, split_key
 from kvstore.pb.keys_pb2 import TopicsRequest
@@ -214,7 +212,7 @@ class TopicCalls:
 
         It takes one call, however many writers the stream has. With etcd, or if one of the last three rules of
         `txn.append` is not met, the client numbers the events itself, which takes three calls, and three more whenever
-        another writer comes first. It warns if the user may not write the version key.
+        another writer comes first. Either way, the user needs `readwrite` on the version key.
         """
         txn.append(stream, *events)  # checks their types
         if expected is not None:
@@ -228,14 +226,7 @@ class TopicCalls:
             if last is not None:
                 return last
 
-        try:
-            return await event_stream.append(events, expected, stores_version=True)
-        except PermissionDenied:
-            # The version is stored under STREAM_KEYS, and the user may have access only to the events' own keys.
-            last = await event_stream.append(events, expected, stores_version=False)
-            version_key = f"{STREAM_KEYS.decode()}STREAM"
-            warn(f"without readwrite on {version_key}, the numbers of a stream's deleted events are reused")
-            return last
+        return await event_stream.append(events, expected)
 
     async def read_stream(
         self, stream: str, *, after: int = 0, limit: int = 0, page_size: int = 256, timeout: float | None = None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client, txn
+from kvstore.client import Client, SyncClient, txn
 from kvstore.client.errors import SessionExpired, Unavailable
 from kvstore.client.subscription import Subscription
 from kvstore.pb.tasks_pb2 import Task
@@ -16,8 +16,14 @@ from tests.support.waiting import until
 
 
 @pytest.fixture
-async def client(tmp_path: Path) -> AsyncIterator[Client]:
-    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
+async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
+    async with RunningMember(tmp_path / "state") as member:
+        yield member
+
+
+@pytest.fixture
+async def client(member: RunningMember) -> AsyncIterator[Client]:
+    async with Client(member.url) as client:
         yield client
 
 
@@ -139,17 +145,54 @@ async def test_lock_is_lost_when_its_client_closes(client: Client) -> None:
         assert lock.is_lost
 
 
+NEVER = [txn.version("no").greater(0)]
+
+
 @pytest.mark.parametrize("later", ["done", "ack"])
 @pytest.mark.parametrize("reaction", ["none", "done", "ack", "failed"])
-async def test_passing_a_change_whose_done_has_failed_warns(client: Client, reaction: str, later: str) -> None:
+async def test_passing_a_change_whose_done_has_failed_raises(client: Client, reaction: str, later: str) -> None:
     await client.txn(then=[txn.put(f"orders/{number}", "") for number in range(4)])
     async with client.subscribe("totals", "orders/", prefix=True, backoff=0.001) as orders:
         changes = aiter(orders)
         first = await anext(changes)
-        assert not await orders.done(first, compares=[txn.version("no").greater(0)])
+        assert not await orders.done(first, compares=NEVER)
         if reaction != "none":
             await (orders.failed(first, "conflict") if reaction == "failed" else getattr(orders, reaction)(first))
         await anext(changes)  # this one is acknowledged as a part of a batch
-        with pytest.warns(UserWarning, match="skipped a change") if reaction == "none" else nullcontext():
+        with pytest.raises(ValueError, match="would skip") if reaction == "none" else nullcontext():
             await getattr(orders, later)(await anext(changes))
+        if reaction == "none":
+            assert await orders.done(first, [txn.put("total", "1")])
         assert await orders.done(await anext(changes))
+
+
+@pytest.mark.parametrize("later", ["done", "ack"])
+@pytest.mark.parametrize("failure", ["comparison", "refusal"])
+async def test_concurrent_call_does_not_pass_a_done_that_fails(client: Client, failure: str, later: str) -> None:
+    await client.txn(then=[txn.put(f"orders/{number}", "") for number in range(2)])
+    arguments = {"compares": NEVER} if failure == "comparison" else {"operations": [txn.put("a"), txn.put("a")]}
+    async with client.subscribe("totals", "orders/", prefix=True) as orders:
+        changes = aiter(orders)
+        first, second = await anext(changes), await anext(changes)
+        calls = orders.done(first, **arguments), getattr(orders, later)(second)
+        _, outcome = await asyncio.gather(*calls, return_exceptions=True)
+        assert isinstance(outcome, ValueError)
+        assert orders.has(first)
+
+
+async def test_next_subscriber_receives_the_change_whose_done_has_failed(client: Client, member: RunningMember) -> None:
+    """The error is no fault of the later change, so that is not dead-lettered."""
+
+    def overlook_the_failure() -> None:
+        with SyncClient(member.url) as store, store.subscribe("totals", "orders/", prefix=True, retries=0) as orders:
+            for change in orders:
+                orders.done(change, compares=[] if change.sub else NEVER)
+                if change.sub:
+                    return
+
+    await client.txn(then=[txn.put(f"orders/{number}", "") for number in range(2)])
+    with pytest.raises(ValueError, match="would skip"):
+        await asyncio.to_thread(overlook_the_failure)
+    assert [letter async for letter in client.dead_letters("totals")] == []
+    async with client.subscribe("totals", "orders/", prefix=True) as orders:
+        assert (await anext(aiter(orders))).sub == 0

@@ -15,11 +15,10 @@ from typing import Final, final
 from kvstore.client import txn
 from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.errors import ClientError, RateLimited, Unavailable
-from kvstore.client.logs import warn
 from kvstore.client.task_ids import warn_if_reused
 from kvstore.client.tasks import Submitted, TaskCalls
 from kvstore.client.topics.failures import ALREADY_DONE, count_and_log_failure
-from kvstore.client.topics.ordered.stored_offset import StoredOffset
+from kvstore.client.topics.ordered.stored_offset import NO_OFFSET, StoredOffset
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.common.offsets import Offset, encode_offset
 from kvstore.pb.rpc_pb2 import Compare
@@ -49,8 +48,9 @@ class Committer:
         self._stored = stored
         self._compare_lock_held = compare_lock_held
         self._reload_offset = reload_offset
-        # The offset and the writes of the last `advance`, kept to recognise a repeated call.
-        self._last_commit: tuple[Offset, list[txn.Operation]] | None = None
+        # The newest offset that was sent, and the writes of each `advance` to it that has committed, or still may.
+        self._last_offset = NO_OFFSET
+        self._candidates: list[list[txn.Operation]] = []
         self._commit_mutex = asyncio.Lock()  # serializes commits, since each one compares the previous offset
 
     async def advance(
@@ -63,14 +63,32 @@ class Committer:
         """Commit an offset with the writes. Returns False if a comparison fails or the lock is lost."""
         async with self._commit_mutex:
             writes: list[txn.Operation] = [*operations, *tasks]
-            is_already_committed = offset <= self._stored.offset
-            if is_already_committed:
-                if writes:
-                    self._report_dropped_writes(offset, writes)
-                return True
+            if offset > self._stored.offset:
+                if offset != self._last_offset:
+                    self._last_offset = offset
+                    self._candidates = []
+                self._candidates.append(writes)
+                try:
+                    is_committed = await self._commit_with_retries(offset, operations, compares, tasks)
+                except ClientError:
+                    self._candidates.pop()
+                    raise
+                if not is_committed:
+                    self._candidates.pop()
+                    return False
+            elif writes and offset < self._stored.offset:
+                revision, _ = offset
+                raise ValueError(f"subscription offset has already advanced past the change at revision {revision}")
 
-            self._last_commit = (offset, writes)
-            return await self._commit_with_retries(offset, operations, compares, tasks)
+            if writes and not self._has_committed(offset, writes):
+                if self._candidates[1:] and self._candidates[-1] is writes:
+                    self._candidates.pop()
+                raise ValueError(ALREADY_DONE)
+            return True
+
+    def _has_committed(self, offset: Offset, writes: list[txn.Operation]) -> bool:
+        """Return whether the request that has stored `offset` had these writes. A cancelled `advance` may have won."""
+        return offset == self._last_offset and all(candidate == writes for candidate in self._candidates)
 
     async def _commit_with_retries(
         self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
@@ -92,17 +110,6 @@ class Committer:
                 await asyncio.sleep(RETRY_SECONDS)
                 await self._reload_offset()  # ends the loop if the commit was applied after all
         return True
-
-    def _report_dropped_writes(self, offset: Offset, writes: list[txn.Operation]) -> None:
-        """Report writes that are dropped because their offset is already committed.
-
-        Raises ValueError if a later offset is committed too. Otherwise warns, unless the writes repeat the last commit.
-        """
-        if offset < self._stored.offset:
-            revision, _ = offset
-            raise ValueError(f"subscription offset has already advanced past the change at revision {revision}")
-        if (offset, writes) != self._last_commit:
-            warn(ALREADY_DONE)
 
     async def _try_commit(
         self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
@@ -135,6 +142,7 @@ class Committer:
     async def _update_or_reload_offset(self, offset: Offset, value: bytes, succeeded: bool) -> None:
         if succeeded:
             self._stored.update(offset, value)
+            del self._candidates[:-1]  # earlier requests compare the previous offset, so they cannot succeed
         else:
             self._stored.last_sent = None
             await self._reload_offset()  # an earlier try may have moved the offset

@@ -18,7 +18,7 @@ from kvstore.client.errors import ClientError, PreconditionFailed, StaleAttempt
 from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.tasks.work import WorkStream
-from kvstore.client.topics.failures import PRUNED
+from kvstore.client.topics.failures import ALREADY_DONE, PRUNED
 from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.types import Change
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
@@ -35,6 +35,7 @@ class _Attempt:
     task_id: str
     token: int
     is_open: bool = True  # until the attempt is acknowledged, has failed, or is released
+    writes: list[txn.Operation] | None = None  # those of the acknowledgement that has committed, or still may
 
 
 @final
@@ -100,16 +101,29 @@ class Redelivery:
         self, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
         """Acknowledge `change` with these writes. Returns False if a comparison fails or the attempt is over."""
-        assert self._attempt is not None
+        attempt = self._attempt
+        assert attempt is not None
+        writes: list[txn.Operation] = [*operations, *tasks]
+        earlier_writes = attempt.writes
+        if earlier_writes is None:
+            attempt.writes = writes
+        elif writes and writes != earlier_writes:  # the cluster would take this for a retry, and ignore the writes
+            raise ValueError(ALREADY_DONE)
+
         request = txn.txn(compares, operations)
-        complete = partial(self._tasks.complete, self._attempt.task_id, self._attempt.token, txn=request, tasks=tasks)
-        send = keeping_keys(complete)
+        send = keeping_keys(partial(self._tasks.complete, attempt.task_id, attempt.token, txn=request, tasks=tasks))
         try:
             outcome = await self._turn.session.retry(send)
-        except StaleAttempt:
-            self._attempt.is_open = False
+        except ClientError as error:
+            if not error.outcome_unknown:
+                attempt.writes = earlier_writes
+            if not isinstance(error, StaleAttempt):
+                raise
+            attempt.is_open = False
             return False
-        self._attempt.is_open = not outcome.completed
+        if not outcome.completed:
+            attempt.writes = earlier_writes
+        attempt.is_open = not outcome.completed
         return outcome.completed
 
     async def fail(self, error: str, *, is_final: bool = False, delay: float | None = None) -> None:

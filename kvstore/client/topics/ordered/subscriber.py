@@ -58,6 +58,7 @@ class Subscriber:
         self._is_registered = self._subscription.id != 0
         self._position = Position(turn.committed_offset, is_first_turn=is_first_turn)
         self._redelivery = Redelivery(turn, tasks, self._subscription.name)
+        self._done_mutex = asyncio.Lock()  # a later commit must know whether the `done` before it has failed
 
         lock_watch = asyncio.create_task(turn.watch_lock())  # completes when the lock is lost
         self._background = [lock_watch]
@@ -92,8 +93,10 @@ class Subscriber:
         if recording_run_timeout is not None:
             await recording_run_timeout
         await self.turn.acks.flush()
-        if error and self.delivery.current_change is not None:
-            await self.failed(self.delivery.current_change, error, is_final=False)
+        change = self.delivery.current_change
+        # A change that cannot be committed because of an earlier one is not to blame.
+        if error and change is not None and not self.delivery.failed_commits.precede(offset_of(change)):
+            await self.failed(change, error, is_final=False)
         await self._redelivery.release()
         await self.delivery.attempts.close()
         await self.turn.release_lock()
@@ -144,19 +147,30 @@ class Subscriber:
 
         if self._is_redelivered(change):
             is_done = await self._redelivery.acknowledge(operations, compares, tasks)
-        elif self._position.is_withdrawn(change):
-            return False
         else:
-            offset = offset_of(change)
-            is_done = await self.turn.advance(offset, operations, compares, tasks)
-            if is_done:
-                self.delivery.failed_commits.note_commit(offset)
-            elif self.awaits_commit(change):  # a comparison has failed, so warn if a later commit skips the change
-                self.delivery.failed_commits.offsets.add(offset)
+            async with self._done_mutex:
+                is_done = await self._commit(change, operations, compares, tasks)
 
         if is_done:
             self.delivery.finish_handling(change)
         return is_done
+
+    async def _commit(
+        self, change: Change, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
+    ) -> bool:
+        if self._position.is_withdrawn(change):
+            return False
+        offset = offset_of(change)
+        failed_commits = self.delivery.failed_commits
+        if self.delivery.may_commit(change):
+            failed_commits.check_not_skipped(offset)
+        try:
+            return await self.turn.advance(offset, operations, compares, tasks)
+        finally:
+            if self.awaits_commit(change) and not self.is_acknowledged(change):
+                failed_commits.offsets.add(offset)
+            else:
+                failed_commits.offsets.discard(offset)
 
     def try_ack(self, change: Change | Message) -> bool:
         """Acknowledge `change` on the fast path if it was just delivered. Otherwise do nothing and return False."""
@@ -165,8 +179,8 @@ class Subscriber:
             return False
         if self.delivery.run_timer.sleeping_task is not None:
             return False  # `ack` must stop the timer
-        if self.delivery.failed_commits.offsets:
-            return False  # `ack` must warn if it skips one of these changes
+        if self.delivery.failed_commits.offsets or self._done_mutex.locked():
+            return False  # `ack` must not skip a change whose `done` fails
         if self.turn.is_over:
             return False
 
@@ -175,12 +189,17 @@ class Subscriber:
         return True
 
     async def ack(self, change: Change) -> None:
-        self.delivery.finish_handling(change)
         if self._is_redelivered(change):
+            self.delivery.finish_handling(change)
             await self._redelivery.acknowledge(operations=(), compares=(), tasks=())
-        elif self.delivery.may_commit(change):
-            self.turn.acks.add(offset_of(change))
-            self.delivery.failed_commits.note_commit(offset_of(change))
+            return
+        async with self._done_mutex:
+            if self.delivery.may_commit(change):
+                offset = offset_of(change)
+                self.delivery.failed_commits.check_not_skipped(offset)
+                self.delivery.failed_commits.offsets.discard(offset)
+                self.turn.acks.add(offset)
+            self.delivery.finish_handling(change)
 
     async def failed(self, change: Change, error: str, *, is_final: bool, delay: float | None = None) -> None:
         """Count a failed attempt, and deliver again from this change on. After its last attempt, dead-letter it."""
