@@ -14,7 +14,7 @@ import uvicorn
 from accounts import PREFIX, forget_owner, open_account, transfer
 from projection import Projection
 
-from kvstore.client.errors import KvstoreWarning
+from kvstore.client.errors import RevisionError
 from kvstore.tasks import App
 
 
@@ -86,7 +86,7 @@ def test_rebuild_finds_the_events_that_are_older_than_the_history():
             await app.client.stop_keeping_history(PREFIX)
             await prune(app.client)
             projection = Projection(app.client, database)
-            with pytest.warns(KvstoreWarning):
+            with pytest.raises(RevisionError):
                 await projection.catch_up()
             assert balances(database) == []
 

@@ -27,6 +27,9 @@ EMPTY_STORE_REVISION: Final = 1  # the first change creates revision 2
 Key: TypeAlias = Annotated[str, typer.Argument(help="The key. Default: all keys.", show_default=False)]
 User: TypeAlias = Annotated[str, typer.Option("--by", metavar="USER", help="Select only changes made by this user.")]
 Only: TypeAlias = Annotated[str, typer.Option(metavar="put|delete", help="Select only changes of this type.")]
+Partial: TypeAlias = Annotated[
+    bool, typer.Option("--partial", help="If a part of the history is missing, warn and go on, instead of failing.")
+]
 
 
 def point_option(flag: str, help_text: str) -> Any:

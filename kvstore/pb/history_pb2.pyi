@@ -143,7 +143,7 @@ class ReadHistoryResponse(_message.Message):
     last_revision: _builtins.int
     """The newest revision that the request covers."""
     warning: _builtins.str
-    """Set if the result may lack messages that the limit of a topic has dropped."""
+    """Set if the result lacks changes that were requested, or if its start lies in the future."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property

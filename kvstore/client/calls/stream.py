@@ -40,6 +40,9 @@ class Stream:
             self._pool.failed(self._endpoint)
             raise DeadlineExceeded(f"{self._endpoint.url} did not respond for {timeout:.1f} s") from None
 
+    def cancel(self) -> None:
+        self._call.cancel()
+
     async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:
         """Yield the messages, waiting up to `timeout` seconds for each."""
         try:

@@ -1,7 +1,7 @@
 """Follows the history: past changes, and then new ones. A failover causes neither gaps nor duplicates."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import final
@@ -10,7 +10,7 @@ from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoints import wait_for_quota
 from kvstore.client.calls.sick.silence import SILENT_SECONDS
 from kvstore.client.errors import DeadlineExceeded, QuotaExceeded, RevisionError, Unavailable
-from kvstore.client.logs import warn
+from kvstore.client.history.missing import Report
 from kvstore.client.types import Change
 from kvstore.pb import history_pb2 as pb
 
@@ -23,12 +23,11 @@ class CaughtUp:
 
 
 async def follow_lists(
-    calls: Calls, request: pb.FollowRequest, timeout: float, seen: int = 0, report: Callable[[str], object] = warn
+    calls: Calls, request: pb.FollowRequest, timeout: float, report: Report, seen: int = 0
 ) -> AsyncGenerator[list[Change | CaughtUp], None]:
     """Yield the items of `Client.follow`, in one list per response message.
 
     seen: a revision that the cluster is known to have reached.
-    report: called with the warning of each message.
     """
     progress = _Progress(cluster_revision=seen)
     follower = _Follower(calls, request, timeout)

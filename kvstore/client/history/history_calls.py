@@ -1,6 +1,6 @@
 """The client's calls that read the history and set its retention policy."""
 
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import aclosing
 from datetime import timedelta
 from typing import Literal, TypeAlias
@@ -8,10 +8,10 @@ from typing import Literal, TypeAlias
 from kvstore.client.calls import Calls
 from kvstore.client.history.changes import read_changes
 from kvstore.client.history.following import CaughtUp, follow_lists
-from kvstore.client.history.retention import HistoryRetention, KeptHistory
+from kvstore.client.history.missing import report_for
+from kvstore.client.history.retention import HistoryRetention, KeptHistory, PolicyChange
 from kvstore.client.history.states import Differences, Past, PastKeys, differences_in, keys_in
 from kvstore.client.history.times import Time, nanoseconds
-from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, Change, key_range, to_bytes
 from kvstore.common.topics import topic_key
 from kvstore.pb import history_pb2 as pb
@@ -43,6 +43,7 @@ class HistoryCalls:
         from_time: Time | None = None,
         to_time: Time | None = None,
         after: Change | tuple[int, int] | None = None,
+        partial: bool | None = None,
     ) -> AsyncIterator[Change]:
         """Iterate over past changes, oldest first, including compacted ones that are retained. Not in etcd.
 
@@ -56,11 +57,11 @@ class HistoryCalls:
         user: return only changes made by this user.
         only: "PUT" or "DELETE" to return only changes of that type.
         after: start after this change or (revision, sub), for pagination.
+        partial: if changes are known to be missing, True returns what is left with a warning, and False raises
+            `RevisionError`. The default is True for a read from the beginning, and False for one with a start.
 
-        If the connection breaks, the stream resumes on another member.
-
-        It warns if it continues after a revision that lies in the future, or that a restore with `--bump-revision` has
-        skipped, because the reader may have seen changes that are lost.
+        A start that the retention policy has pruned always raises `RevisionError`. If the connection breaks, the stream
+        resumes on another member.
         """
         first, end = _selected_range(key, range_end, prefix, from_key)
         request = pb.ReadHistoryRequest(
@@ -77,7 +78,10 @@ class HistoryCalls:
             to_time=nanoseconds(to_time),
             after=_wire_offset(after),
         )
-        return read_changes(self._calls, request, limit, timeout or self._calls.timeout)
+        if partial is None:
+            has_start = from_revision > 1 or from_time is not None or (after is not None and not backwards)
+            partial = not has_start
+        return read_changes(self._calls, request, limit, timeout or self._calls.timeout, report_for(partial=partial))
 
     async def state_at(
         self,
@@ -93,6 +97,7 @@ class HistoryCalls:
         serializable: bool = False,
         timeout: float | None = None,
         only_readable: bool = False,
+        partial: bool = False,
     ) -> PastKeys:
         """Read keys as of a past revision or time, even before the compact revision. Not in etcd.
 
@@ -103,6 +108,7 @@ class HistoryCalls:
         keys_only: omit the values.
         serializable: read the member's local state, which may be stale.
         timeout: the seconds to wait for each part of the response.
+        partial: if a topic's limit has pruned some of the keys, omit them and warn, instead of raising `RevisionError`.
 
         Iterate over the result with `async for`. Its `revision` is the revision that was read.
         """
@@ -118,7 +124,7 @@ class HistoryCalls:
             serializable=serializable,
         )
         timeout = timeout or self._calls.timeout
-        kvs = Past(self._calls, lambda e: e.history.StateAt, request, timeout, keys_in)
+        kvs = Past(self._calls, lambda e: e.history.StateAt, request, timeout, keys_in, report_for(partial=partial))
         head = await kvs.open()
 
         # Pin the request to this revision, so that a stream that is reopened after a failure reads the same state.
@@ -141,6 +147,7 @@ class HistoryCalls:
         serializable: bool = False,
         timeout: float | None = None,
         only_readable: bool = False,
+        partial: bool = False,
     ) -> Differences:
         """Return the keys that were changed, created or deleted between two points in time. Not in etcd.
 
@@ -151,6 +158,7 @@ class HistoryCalls:
         limit: the maximum number of keys, or 0 for no limit. The result's `items.more` is True if keys were omitted.
         serializable: read the member's local state, which may be stale.
         timeout: the seconds to wait for each part of the response.
+        partial: if a topic's limit has pruned some of the keys, omit them and warn, instead of raising `RevisionError`.
 
         Iterate over the result with `async for`. Its `from_revision` and `to_revision` are the compared revisions.
         """
@@ -167,7 +175,9 @@ class HistoryCalls:
             serializable=serializable,
         )
         timeout = timeout or self._calls.timeout
-        items = Past(self._calls, lambda e: e.history.Diff, request, timeout, differences_in)
+        items = Past(
+            self._calls, lambda e: e.history.Diff, request, timeout, differences_in, report_for(partial=partial)
+        )
         head = await items.open()
 
         # Pin the request to these revisions, so that a stream that is reopened after a failure compares the same
@@ -185,33 +195,35 @@ class HistoryCalls:
 
     async def set_history_retention(
         self,
-        size: int | None = None,
-        age: timedelta | None = None,
+        size: float | None = None,
+        age: timedelta | float | None = None,
         *,
         prefixes: Mapping[str, timedelta] | Mapping[bytes, timedelta] | None = None,
+        remove_prefixes: Iterable[Bytes] = (),
+        replace: bool = False,
         timeout: float | None = None,
     ) -> HistoryRetention:
-        """Replace the retention policy. Changes beyond its limits are pruned permanently, oldest first.
+        """Change the retention policy. Whatever is not given stays as it is.
 
-        size: the limit in bytes for compacted changes. With 0, changes are pruned as soon as they are compacted.
-        age: the maximum age of a change.
+        size: the limit in bytes for compacted changes, or `math.inf` for none. With 0, changes are pruned as soon as
+            they are compacted.
+        age: the maximum age of a change, as a `timedelta` or in seconds, or `math.inf` for none.
         prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies. `size` may prune
             these keys sooner; only `keep_history` prevents that.
+        remove_prefixes: the prefixes that lose their own age, so that `age` or a shorter prefix applies to their keys.
+        replace: remove whatever is not given. Alone, it retains everything.
 
-        A limit or a prefix that is left out is removed, so without arguments everything is retained. Revisions that
-        have not been compacted are never pruned. If a policy with limits drops the age of a prefix, the call warns,
-        unless it has `prefixes={}`.
+        Changes beyond the limits are pruned permanently, oldest first. Revisions that have not been compacted are never
+        pruned.
         """
-        seconds = None if age is None else round(age.total_seconds())
-        budget = pb.HistoryBudget(bytes=size, age_seconds=seconds)
-        if prefixes:
-            for prefix, prefix_age in prefixes.items():
-                budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(prefix_age.total_seconds()))
-
-        has_limit = size is not None or age is not None
-        if prefixes or (has_limit and prefixes is None):
-            _warn_of_dropped_prefixes(await self.history_retention(timeout=timeout), budget)
-        return await self._retention(pb.HistoryBudgetRequest(budget=budget), timeout)
+        change = PolicyChange(size, age, prefixes or {}, remove_prefixes)
+        if replace:
+            current = pb.HistoryBudget()
+        elif change.is_empty:
+            raise ValueError("give a limit to change, or replace=True to remove all limits")
+        else:
+            current = (await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)).budget
+        return await self._retention(pb.HistoryBudgetRequest(budget=change.applied_to(current)), timeout)
 
     async def set_unread_retention(self, size: int, *, timeout: float | None = None) -> HistoryRetention:
         """Set how much history is kept beyond the retention policy for messages that subscriptions have not read.
@@ -275,6 +287,7 @@ class HistoryCalls:
         only: ChangeKind | None = None,
         timeout: float | None = None,
         only_readable: bool = False,
+        partial: bool = False,
     ) -> AsyncGenerator[Change | CaughtUp, None]:
         """Iterate over past changes, then `CaughtUp`, then new changes as they happen. Not in etcd.
 
@@ -284,11 +297,11 @@ class HistoryCalls:
         user: return only changes made by this user.
         only: "PUT" or "DELETE" to return only changes of that type.
         timeout: the seconds without a reachable member after which `Unavailable` is raised.
+        partial: if changes are known to be missing, go on with a warning, instead of raising `RevisionError`.
 
         After a failover, the stream resumes without gaps or duplicates. If the user's quota has no room for the
-        stream, the start raises `QuotaExceeded`, whereas a stream that resumes waits for room. Raises `RevisionError`
-        if changes were pruned, or if the cluster's revision has gone back. It warns if only a topic's limit has pruned,
-        if it starts at the first change and earlier ones are gone, or if `from_revision` lies in the future.
+        stream, the start raises `QuotaExceeded`, whereas a stream that resumes waits for room. A start that the
+        retention policy has pruned always raises `RevisionError`, and so does a revision of the cluster that goes back.
         """
         first, end = _selected_range(key, range_end, prefix, from_key)
         request = pb.FollowRequest(
@@ -300,7 +313,8 @@ class HistoryCalls:
             user=user,
             kind=_wire_kind(only),
         )
-        async with aclosing(follow_lists(self._calls, request, timeout or self._calls.timeout)) as lists:
+        report = report_for(partial=partial)
+        async with aclosing(follow_lists(self._calls, request, timeout or self._calls.timeout, report)) as lists:
             async for items in lists:
                 for item in items:
                     yield item
@@ -328,14 +342,3 @@ def _wire_offset(after: Change | tuple[int, int] | None) -> pb.Place | None:
         return pb.Place(revision=after.revision, sub=after.sub)
     revision, sub = after
     return pb.Place(revision=revision, sub=sub)
-
-
-def _warn_of_dropped_prefixes(old: HistoryRetention, new: pb.HistoryBudget) -> None:
-    kept = {rule.prefix for rule in new.prefixes}
-    dropped = [
-        f"{prefix.decode(errors='replace')}={age / timedelta(hours=1):g}h"
-        for prefix, age in old.prefixes.items()
-        if prefix not in kept
-    ]
-    if dropped:
-        warn(f"the new retention policy removes these ages of prefixes: {', '.join(dropped)}")

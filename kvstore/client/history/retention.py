@@ -1,9 +1,12 @@
 """The retention policy of the history."""
 
+import math
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TypeAlias, final
 
+from kvstore.client.types import Bytes, to_bytes
 from kvstore.pb import history_pb2 as pb
 
 Ages: TypeAlias = dict[bytes, timedelta]
@@ -56,3 +59,35 @@ class HistoryRetention:
             kept=tuple(KeptHistory(kept.prefix, kept.from_revision, kept.bytes) for kept in message.kept),
             kept_bytes=message.kept_bytes,
         )
+
+
+@final
+class PolicyChange:
+    """The arguments of `Client.set_history_retention`. None leaves a limit as it is, and `math.inf` removes it."""
+
+    def __init__(
+        self,
+        size: float | None,
+        age: timedelta | float | None,
+        prefixes: Mapping[str, timedelta] | Mapping[bytes, timedelta],
+        remove_prefixes: Iterable[Bytes],
+    ) -> None:
+        if isinstance(remove_prefixes, str | bytes):
+            raise ValueError("remove_prefixes must be a list of prefixes")
+        limits = {"bytes": size, "age_seconds": age.total_seconds() if isinstance(age, timedelta) else age}
+        self._limits = {field: limit for field, limit in limits.items() if limit is not None}
+        self._ages = {to_bytes(prefix): round(own_age.total_seconds()) for prefix, own_age in prefixes.items()}
+        self._removed = set(map(to_bytes, remove_prefixes))
+        if self._removed & self._ages.keys():
+            raise ValueError("a prefix cannot be in both prefixes and remove_prefixes")
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._limits or self._ages or self._removed)
+
+    def applied_to(self, current: pb.HistoryBudget) -> pb.HistoryBudget:
+        ages = {rule.prefix: rule.age_seconds for rule in current.prefixes if rule.prefix not in self._removed}
+        rules = [pb.PrefixAge(prefix=prefix, age_seconds=age) for prefix, age in (ages | self._ages).items()]
+        limits = {field: getattr(current, field) for field in ("bytes", "age_seconds") if current.HasField(field)}
+        finite = {field: round(limit) for field, limit in (limits | self._limits).items() if limit != math.inf}
+        return pb.HistoryBudget(prefixes=rules, **finite)

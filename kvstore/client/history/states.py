@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar, final
 from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.errors import Unavailable
-from kvstore.client.logs import warn
+from kvstore.client.history.missing import Report
 from kvstore.client.range_streams import RangeCursor
 from kvstore.client.types import KeyValue
 from kvstore.pb import history_pb2 as pb
@@ -49,12 +49,14 @@ class Past(Generic[T]):
         request: Any,
         timeout: float,
         items: Callable[[Any], Iterable[T]],
+        report: Report,
     ) -> None:
         self._calls = calls
         self._method = method  # selects the RPC: History.StateAt or History.Diff
         self._request = request  # a StateAtRequest or a DiffRequest
         self._timeout = timeout
         self._decode_items = items  # `keys_in` or `differences_in`
+        self._report = report
         self._cursor = RangeCursor(request)
         self._unread_stream: Stream | None = None  # opened, but not yet taken by an iteration
         self.more = False  # set after iteration if the limit truncated the result
@@ -62,8 +64,12 @@ class Past(Generic[T]):
     async def open(self) -> Any:
         """Open the stream and return its first message, which names the revisions being read."""
         stream = await self._calls.open(self._method, self._request, self._timeout)
+        try:
+            self._report(stream.message.warning)
+        except BaseException:
+            stream.cancel()
+            raise
         self._unread_stream = stream
-        warn(stream.message.warning)
         return stream.message
 
     async def __aiter__(self) -> AsyncIterator[T]:

@@ -128,7 +128,7 @@ async def follow_past_gaps(
             known_revision = cursor.request.from_revision - 1  # the cluster has reached at least this revision
             # A stream from the beginning starts wherever pruning has got to, even if that is since the last query.
             may_have_skipped = cursor.starts_before(_FIRST_CHANGE)
-            stream = follow_lists(calls, cursor.request, calls.timeout, known_revision, _ignore_warning)
+            stream = follow_lists(calls, cursor.request, calls.timeout, _ignore_warning, known_revision)
             async with aclosing(stream) as batches:
                 async for batch in batches:
                     if may_have_skipped and (await _query_pruning(calls, name, cursor.offset)).HasField("gap"):

@@ -10,7 +10,7 @@ from kvstore.client.types import Change, Message
 from kvstore.common.durations import parse_duration
 from kvstore.common.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
-from kvstore.kvctl.changes import from_arguments, iso_time, point_option
+from kvstore.kvctl.changes import Partial, from_arguments, iso_time, point_option
 from kvstore.kvctl.commands.access.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of
@@ -71,6 +71,7 @@ async def topic_follow(
     session: SimpleOrJson,
     topic: Annotated[str, typer.Argument(help="The name of the topic.")],
     from_: Annotated[str, point_option("--from", "First print the messages since this point")] = "",
+    partial: Partial = False,
 ) -> None:
     """Print new messages on a topic, until Ctrl-C.
 
@@ -93,7 +94,7 @@ async def topic_follow(
         # Without --from, start after the current revision. This read only serves to learn that revision.
         current = await session.client.get(topic_prefix)
         start = {"from_revision": current.header.revision + 1}
-    async for item in session.client.follow(topic_prefix, prefix=True, **start, only="PUT"):
+    async for item in session.client.follow(topic_prefix, prefix=True, **start, only="PUT", partial=partial):
         if isinstance(item, Change):
             message = Message.of(item)
             session.show(message_json(message), message_line(message))

@@ -17,7 +17,7 @@ from kvstore.mvcc.history.records import (
     skipped_warning,
     snapshot_warning,
 )
-from kvstore.mvcc.history.start import future_warning
+from kvstore.mvcc.history.start import future_warning, start_warning
 from kvstore.mvcc.meta_rows import REVISION_EMPTY
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import EMPTY_RANGE
@@ -51,8 +51,12 @@ async def read_changes(
     current_warning = partial(pruned_warning, store, first_revision, readable_ranges)
     last_batch_had_changes = False
     has_found_changes = False
-    async with aclosing(with_heartbeats(read_history(store, request, readable_ranges))) as batches:
+    read = read_history if first_revision > REVISION_EMPTY else _read_from_beginning
+    async with aclosing(with_heartbeats(read(store, request, readable_ranges))) as batches:
         async for changes in batches:  # None is a heartbeat
+            if isinstance(changes, str):
+                yield make_response(warning=changes)
+                continue
             last_batch_had_changes = bool(changes)
             has_found_changes |= last_batch_had_changes
             yield make_response(changes=changes or (), warning=current_warning())
@@ -64,6 +68,30 @@ async def read_changes(
         warning = current_warning()
         if warning:
             yield make_response(warning=warning)
+
+
+async def _read_from_beginning(
+    store: MvccStore, request: pb.ReadHistoryRequest, key_ranges: list[Bounds]
+) -> AsyncGenerator[list[pb.Change] | str, None]:
+    """Yield the lists of changes, and a warning at the place where older changes are missing."""
+    count = 0
+    async with aclosing(read_history(store, request, key_ranges)) as batches:
+        async for changes in batches:
+            # The check follows the first read, since pruning may move the beginning until then.
+            if not count and not request.backwards and (warning := await start_warning(store, 0, key_ranges)):
+                yield warning
+            count += len(changes)
+            yield changes
+
+    if count and not request.backwards:
+        return
+    stops_at_limit = 0 < request.limit <= count
+    if stops_at_limit or request.to_revision <= REVISION_EMPTY:
+        return
+    if not count:
+        _check_end_is_retained(store, request, key_ranges)
+    if warning := await start_warning(store, 0, key_ranges):
+        yield warning
 
 
 async def follow_changes(

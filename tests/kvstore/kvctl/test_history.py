@@ -257,7 +257,7 @@ async def test_retention_policy_is_set_shown_and_enforced(kvctl: Kvctl, member: 
     assert "Only compacted revisions" in (await kvctl("history", "retention", "--size", "0")).err
     await member.server.space.prune_history()
     [found] = (await kvctl("history", "retention", "-w", "json")).documents
-    assert (found["size"], found["age_seconds"], found["first_revision"]) == (0, None, 4)
+    assert (found["size"], found["age_seconds"], found["first_revision"]) == (0, 30 * 86_400, 4)
     for refused in (("state", "--at", "3"), ("diff", "--from", "3"), ("log", "--from", "3")):
         outcome = await kvctl("history", *refused)
         assert "the history begins at revision 4, made " in outcome.err
@@ -275,6 +275,37 @@ async def test_retention_policy_is_set_shown_and_enforced(kvctl: Kvctl, member: 
         ("--none", "--size", "1GB"),
     ):
         assert (await kvctl("history", "retention", *wrong)).code
+
+
+async def test_retention_changes_only_what_is_named(kvctl: Kvctl) -> None:
+    async def policy_after(*options: str) -> tuple[int | None, int | None, int]:
+        [found] = (await kvctl("history", "retention", *options, "-w", "json")).documents
+        return found["size"], found["age_seconds"], len(found["prefixes"])
+
+    await policy_after("--size", "1GB", "--prefix", "audit/=52w")
+    assert await policy_after("--age", "1h") == (10**9, 3600, 1)
+    assert await policy_after("--prefix", "locks/=1h") == (10**9, 3600, 2)
+    assert await policy_after("--size", "none", "--remove-prefix", "locks/") == (None, 3600, 1)
+    assert await policy_after("--age", "none") == (None, None, 1)
+    assert await policy_after("--size", "1GB", "--replace") == (10**9, None, 0)
+
+
+async def test_pruned_changes_fail_an_export_and_are_mentioned_by_a_log(
+    kvctl: Kvctl, member: RunningMember, tmp_path: Path
+) -> None:
+    await kvctl("history", "retention", "--size", "0")
+    await member.server.space.prune_history()
+    for command in (("history", "c/a"), ("history", "log", "c/a")):
+        outcome = await kvctl(*command)
+        assert (outcome.code, outcome.out, "are missing" in outcome.err) == (0, "", True)
+    assert (await kvctl("history", "log", "d")).err == (await kvctl("history", "verify")).err == ""
+
+    file = tmp_path / "changes.jsonl"
+    for command in (("export", str(file)), ("follow", "--from", "1")):
+        outcome = await kvctl("history", *command)
+        assert (outcome.code, "--partial" in outcome.err, file.exists()) == (1, True, False)
+    assert "exported 3 changes" in (await kvctl("history", "export", str(file), "--partial")).out
+    assert "exported 1 changes" in (await kvctl("history", "export", str(file), "d")).out
 
 
 async def test_retention_keeps_prefixes_and_topics_apart_from_the_policy(kvctl: Kvctl) -> None:

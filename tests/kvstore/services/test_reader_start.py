@@ -1,11 +1,12 @@
 """A reader gets all that it has asked for, or is told. One that has missed nothing is told nothing."""
 
+import asyncio
 from contextlib import aclosing
 
 import pytest
 
-from kvstore.client import CaughtUp, Client, txn
-from kvstore.client.errors import KvstoreWarning
+from kvstore.client import CaughtUp, Client, SyncClient, txn
+from kvstore.client.errors import KvstoreWarning, RevisionError
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.topics import ORDERS, prune, publish
 
@@ -14,10 +15,22 @@ client = small_windows.client  # a fixture
 pytestmark = pytest.mark.filterwarnings("error::kvstore.client.errors.KvstoreWarning")
 
 
-async def follow(client: Client, start: int) -> None:
-    async with aclosing(client.follow(ORDERS, prefix=True, from_revision=start)) as items:
+async def follow(client: Client, start: int, **options: bool) -> None:
+    async with aclosing(client.follow(ORDERS, prefix=True, from_revision=start, **options)) as items:
         while not isinstance(await anext(items), CaughtUp):
             pass
+
+
+async def follow_a_part(client: Client, start: int) -> None:
+    await follow(client, start, partial=True)
+
+
+async def history(client: Client, start: int, **options: bool) -> None:
+    _ = [change async for change in client.history(ORDERS, prefix=True, from_revision=start, **options)]
+
+
+async def history_backwards(client: Client, start: int) -> None:
+    await history(client, start, backwards=True)
 
 
 async def seek(client: Client, _start: int) -> None:
@@ -33,7 +46,11 @@ async def consume(client: Client, start: int) -> None:
     await client.set_subscription(f"group{start}", topic="orders", from_revision=start or None)
 
 
-READERS = [(reader, start) for reader in (follow, seek, subscribe, consume) for start in (0, 1)]
+READERS = [
+    (reader, start)
+    for reader in (follow_a_part, history, history_backwards, seek, subscribe, consume)
+    for start in (0, 1)
+]
 
 
 @pytest.mark.parametrize("trace", ["live", "replaced", "deleted", "replaced at the horizon"])
@@ -52,6 +69,25 @@ async def test_every_reader_from_the_beginning_is_told_of_pruned_changes(member,
     for reader, start in READERS:
         with pytest.warns(KvstoreWarning, match="older than the history"):
             await reader(client, start)
+    for start in (0, 1):
+        with pytest.raises(RevisionError, match="older than the history"):
+            await follow(client, start)
+        with pytest.raises(RevisionError, match="older than the history"):
+            await history(client, start, partial=False)
+    assert len([change async for change in client.history(ORDERS, prefix=True, backwards=True, limit=2)]) == 2
+
+
+async def test_blocking_client_fails_for_pruned_changes(member, client) -> None:
+    def read() -> None:
+        with SyncClient(member.url) as store:
+            with pytest.raises(RevisionError, match="partial=True"):
+                next(store.follow(ORDERS, prefix=True))
+            with pytest.warns(KvstoreWarning, match="older than the history"):
+                assert list(store.history(ORDERS, prefix=True)) == []
+
+    await publish(client, range(2))
+    await prune(member, client)
+    await asyncio.to_thread(read)
 
 
 async def test_no_reader_is_told_of_the_pruning_of_other_keys(member, client) -> None:
@@ -63,19 +99,19 @@ async def test_no_reader_is_told_of_the_pruning_of_other_keys(member, client) ->
         await reader(client, start)
 
 
-async def test_follow_from_the_future_warns(member, client) -> None:
+async def test_follow_from_the_future_raises(member, client) -> None:
     next_revision = member.server.store.current_revision + 1
     await follow(client, next_revision)
-    with pytest.warns(KvstoreWarning, match="future"):
+    with pytest.raises(RevisionError, match="future"):
         await follow(client, next_revision + 1)
 
 
-async def test_history_from_the_future_warns(client) -> None:
+async def test_history_from_the_future_raises(client) -> None:
     revision = (await client.put("a", "x")).header.revision
     for start in ({"after": (revision, 0)}, {"from_revision": revision + 1}):
         await anext(client.history(**start), None)
     for start in ({"after": (revision + 1, 0)}, {"from_revision": revision + 2}):
-        with pytest.warns(KvstoreWarning, match="future"):
+        with pytest.raises(RevisionError, match="future"):
             await anext(client.history(**start), None)
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import warnings
-from datetime import timedelta
 from io import BytesIO
 from itertools import product
 from pathlib import Path
@@ -15,6 +14,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import CaughtUp, Client, KvstoreWarning, Message, SyncClient, consumer, errors, txn
 from kvstore.client.history import follow_lists
+from kvstore.client.logs import warn
 from kvstore.client.task_ids import new_id
 from kvstore.common.idempotency import warn_of_empty_key
 from kvstore.kvctl.commands.history.export import csv_rows
@@ -84,7 +84,7 @@ async def test_writes_make_no_second_request(client: Client) -> None:
         await client.auth.user_delete("ann")
 
 
-async def test_wider_readers_are_warned_of_dropped_messages(
+async def test_wider_readers_fail_for_dropped_messages_unless_they_accept_a_part(
     member: RunningMember, client: Client, limiter: SpaceJobs
 ) -> None:
     await client.set_topic_limits("orders", max_messages=1)
@@ -93,34 +93,37 @@ async def test_wider_readers_are_warned_of_dropped_messages(
     await limiter.drop_messages()
     last = await prune(member, client)
 
-    async def history(revision: int) -> None:
-        [one async for one in client.history(from_revision=revision, to_revision=revision)]
+    async def history(revision: int, **options: bool) -> None:
+        [one async for one in client.history(from_revision=revision, to_revision=revision, **options)]
 
-    async def follow(revision: int) -> None:
-        async for one in client.follow(from_revision=revision):
+    async def follow(revision: int, **options: bool) -> None:
+        async for one in client.follow(from_revision=revision, **options):
             if isinstance(one, CaughtUp):
                 return
 
-    async def state(revision: int) -> None:
-        [one async for one in await client.state_at(revision=revision)]
+    async def state(revision: int, **options: bool) -> None:
+        [one async for one in await client.state_at(revision=revision, **options)]
 
-    async def diff(revision: int) -> None:
-        [one async for one in await client.diff(from_revision=revision or 1)]
+    async def diff(revision: int, **options: bool) -> None:
+        [one async for one in await client.diff(from_revision=revision or 1, **options)]
 
-    async def seek(revision: int) -> None:
-        await client.set_subscription("all", topic="*", from_revision=revision)
-
-    for query in (history, follow, state, diff, seek):
+    for query in (history, follow, state, diff):
         await query(0)
         await query(last)
-        with pytest.warns(UserWarning, match="may be missing"):
+        with pytest.raises(errors.RevisionError, match="may be missing"):
             await query(3)
+        with pytest.warns(UserWarning, match="may be missing"):
+            await query(3, partial=True)
+    for revision in (0, last):
+        await client.set_subscription("all", topic="*", from_revision=revision)
+    with pytest.warns(UserWarning, match="may be missing"):
+        await client.set_subscription("all", topic="*", from_revision=3)
     assert [one async for one in client.history("config", from_revision=2)]
 
 
 async def test_follow_raises_if_the_revision_has_gone_back(client: Client) -> None:
     with pytest.raises(errors.RevisionError, match="gone back from revision 9"):
-        await anext(follow_lists(client._calls, FollowRequest(key=b"a", from_revision=10), 5, seen=9))
+        await anext(follow_lists(client._calls, FollowRequest(key=b"a", from_revision=10), 5, warn, seen=9))
 
 
 @both_kinds
@@ -140,13 +143,13 @@ async def test_a_new_topic_for_a_group_without_a_seek_warns(client: Client) -> N
 
 
 @both_kinds
-async def test_a_second_done_with_other_writes_warns(client: Client, kind: str) -> None:
+async def test_a_second_done_with_other_writes_raises(client: Client, kind: str) -> None:
     await publish(client, range(1))
     async with getattr(client, kind)("mail", topic="orders") as messages:
         message = await anext(aiter(messages))
         for operations in ([txn.put("a")], [txn.put("a")], []):
             assert await messages.done(message, operations)
-        with pytest.warns(UserWarning, match="already acknowledged"):
+        with pytest.raises(ValueError, match="already acknowledged"):
             await messages.done(message, [txn.put("b")])
 
 
@@ -186,7 +189,7 @@ async def test_a_full_append_keeps_the_version_of_its_stream(client: Client) -> 
         await client.delete("s/", prefix=True)
 
 
-async def test_an_append_without_access_to_the_version_warns(member: RunningMember, client: Client) -> None:
+async def test_an_append_without_access_to_the_version_is_refused(member: RunningMember, client: Client) -> None:
     for user in ("root", "ann"):
         await client.auth.user_add(user, "secret")
         await client.auth.role_add(user)
@@ -194,17 +197,18 @@ async def test_an_append_without_access_to_the_version_warns(member: RunningMemb
     await client.auth.role_grant_permission("ann", "readwrite", "s/", prefix=True)
     await client.auth.enable()
     async with Client(member.url, user="ann", password="secret") as ann:
-        with pytest.warns(KvstoreWarning, match="are reused") as caught:
-            assert await ann.append("s", "event") == 1
-        assert caught[0].filename == __file__
+        with pytest.raises(errors.PermissionDenied, match="kvstore/streams/s"):
+            await ann.append("s", "event")
+        assert (await ann.get("s/", prefix=True)).count == 0
 
 
 async def test_kvctl_prints_a_warning_of_the_client(member: RunningMember, capsys: pytest.CaptureFixture[str]) -> None:
-    async def assign(session: Any) -> None:
-        session.client.timeout = 1
+    async def look_up(session: Any) -> None:
+        await session.client.set_subscription("mail", topic="orders")
+        await anext(session.client.dead_letters("mail", "typo"), None)
 
-    assert await asyncio.to_thread(run_reporting, assign, "", {"endpoints": member.url}, {}) == 0
-    assert capsys.readouterr().err.startswith("warning: assigning `timeout` has no effect")
+    assert await asyncio.to_thread(run_reporting, look_up, "", {"endpoints": member.url}, {}) == 0
+    assert capsys.readouterr().err.startswith("warning: skipped: typo")
 
 
 @pytest.mark.parametrize("front", FRONTS)
@@ -250,11 +254,11 @@ async def test_a_deletion_is_no_message(client: Client) -> None:
     await client.delete("kvstore/topics/orders/a")
     published, deleted = [one async for one in client.history("kvstore/topics/orders/a")]
     assert Message.of(published).value == b"1"
-    with pytest.warns(UserWarning, match="not a message"):
+    with pytest.raises(ValueError, match="not a message"):
         Message.of(deleted)
 
 
-async def test_done_warns_if_it_may_have_committed_before_a_long_outage(client: Client) -> None:
+async def test_done_raises_if_it_may_have_committed_before_a_long_outage(client: Client) -> None:
     lost = errors.Unavailable("the response was lost")
     lost.outcome_unknown = True
     await client.publish("orders", "1")
@@ -262,8 +266,9 @@ async def test_done_warns_if_it_may_have_committed_before_a_long_outage(client: 
         message = await anext(aiter(messages))
         with mock.patch.object(type(client.tasks), "complete", side_effect=[lost, errors.StaleAttempt("gone")] * 2):
             assert not await messages.done(message, [txn.put("a")])
-            with mock.patch.object(consumer, "REMEMBERED_SECONDS", 0), pytest.warns(UserWarning, match="may have"):
-                assert not await messages.done(message, [txn.put("a")])
+            with mock.patch.object(consumer, "REMEMBERED_SECONDS", 0), pytest.raises(errors.Unavailable) as raised:
+                await messages.done(message, [txn.put("a")])
+    assert raised.value.outcome_unknown
 
 
 @pytest.mark.parametrize("is_known", [False, True])
@@ -345,16 +350,3 @@ async def test_altered_csv_cells_are_reported(client: Client, capsys: pytest.Cap
             async for change in client.history("a"):
                 add(change)
         assert ("formulas" in capsys.readouterr().err) == (value == "=1")
-
-
-async def test_a_policy_warns_of_the_prefixes_that_it_drops(client: Client) -> None:
-    day = timedelta(days=1)
-    await client.set_history_retention(prefixes={"audit/": day, "locks/": day})
-    with pytest.warns(KvstoreWarning, match="prefixes: audit/=24h$"):
-        await client.set_history_retention(prefixes={b"locks/": 2 * day})
-    with pytest.warns(KvstoreWarning, match="prefixes: locks/=48h$"):
-        await client.set_history_retention(size=0)
-    with warnings.catch_warnings(action="error", category=KvstoreWarning):
-        for policy in ({}, {"age": day, "prefixes": {}}):
-            await client.set_history_retention(prefixes={"audit/": day})
-            await client.set_history_retention(**policy)

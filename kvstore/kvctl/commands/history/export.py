@@ -18,6 +18,7 @@ from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import (
     Key,
     Only,
+    Partial,
     User,
     change_type,
     from_arguments,
@@ -66,6 +67,7 @@ async def history_export(
     to: Annotated[str, point_option("--to", "Stop at this point")] = "",
     by: User = "",
     only: Only = "",
+    partial: Partial = False,
 ) -> None:
     """Export changes to a JSON Lines, CSV or Parquet file.
 
@@ -88,6 +90,7 @@ async def history_export(
         **to_arguments(to),
         user=by,
         only=change_type(only),
+        partial=partial,
     )
     with replacing(str(file)) as out, open_writer(out) as write_change:
         async for change in changes:

@@ -13,6 +13,7 @@ from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import (
     Key,
     Only,
+    Partial,
     User,
     at_arguments,
     change_type,
@@ -57,7 +58,9 @@ async def history(
     kvctl history config/ --prefix --from 3 --to 9 -w table
     """
     keys = readable_key_arguments("history", key, prefix=prefix)
-    changes = session.client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
+    changes = session.client.history(
+        **keys, from_revision=from_revision, to_revision=to_revision, limit=limit, partial=True
+    )
     await print_changes(session, changes)
 
 
@@ -95,6 +98,7 @@ async def history_log(
         user=by,
         only=change_type(only),
         after=position,
+        partial=True,
     )
     last, count = await print_changes(session, changes)
     if last is not None and count == limit:
@@ -117,6 +121,7 @@ async def history_state(
     at: Annotated[str, point_option("--at", "Print the keys as of this point")] = "",
     keys_only: Annotated[bool, typer.Option("--keys-only", help="Print only the keys.")] = False,
     limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
+    partial: Partial = False,
 ) -> None:
     """Print the keys as of a revision or a time, even one before the last compaction.
 
@@ -133,6 +138,7 @@ async def history_state(
         **at_arguments(at),
         keys_only=keys_only,
         limit=limit,
+        partial=partial,
     )
     if not session.is_json:
         say(f"As of {revision_text(past.revision, past.time_ns)}")
@@ -160,6 +166,7 @@ async def history_diff(
     prefix: Prefix = False,
     to: Annotated[str, point_option("--to", "The second point (default: now)")] = "",
     limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
+    partial: Partial = False,
 ) -> None:
     """Print the keys whose values differ between two points, even before the last compaction.
 
@@ -176,6 +183,7 @@ async def history_diff(
         **from_arguments(from_, is_state=True),
         **to_arguments(to),
         limit=limit,
+        partial=partial,
     )
     if session.write_out is WriteOut.SIMPLE:
         say(f"--- {revision_text(diff.from_revision, diff.from_time_ns)}")
@@ -204,6 +212,7 @@ async def history_follow(
     from_: Annotated[str, point_option("--from", "First print the changes since this point")] = "",
     by: User = "",
     only: Only = "",
+    partial: Partial = False,
 ) -> None:
     """Print new changes as they happen, until Ctrl-C.
 
@@ -222,7 +231,7 @@ async def history_follow(
         current = await session.client.state_at(**keys, keys_only=True, limit=1)
         start = {"from_revision": current.revision + 1}
     # An item is a change, or the notice that all past changes have been delivered.
-    async for item in session.client.follow(**keys, **start, user=by, only=change_type(only)):
+    async for item in session.client.follow(**keys, **start, user=by, only=change_type(only), partial=partial):
         if isinstance(item, Change):
             print_change(session, item)
         elif session.is_json:

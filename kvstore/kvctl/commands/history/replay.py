@@ -35,7 +35,7 @@ async def history_replay(
     sqlite3 friday.sqlite "SELECT count(*) FROM keys WHERE CAST(key AS TEXT) LIKE 'config/%'"
     """
     # This read only serves to resolve --at to a revision.
-    state = await session.client.state_at(**at_arguments(at), keys_only=True, limit=1)
+    state = await session.client.state_at(**at_arguments(at), keys_only=True, limit=1, partial=True)
     with new_replica(file) as replica:
         await replica.rebuild(session.client, state.revision)
         await replica.add_ttls(session.client, state.revision)
@@ -70,7 +70,7 @@ async def history_verify(
 
     kvctl history verify --cluster
     """
-    state = await session.client.state_at(**at_arguments(at))
+    state = await session.client.state_at(**at_arguments(at), partial=True)
     store_digest = await _hash_keys(state)
     change_count = await _check_replay(session, state.revision, store_digest)
 
@@ -101,7 +101,7 @@ async def _check_replay(session: Session, revision: int, store_digest: Digest) -
     with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
         await replica.rebuild(session.client, revision)
         if str(replica.digest()) != str(store_digest):
-            state = await session.client.state_at(revision=revision)
+            state = await session.client.state_at(revision=revision, partial=True)
             key = await _first_differing_key(state, replica)
             raise Failure(f"replaying the changes does not reproduce revision {revision}: {quote(key)} differs")
     return replica.change_count

@@ -110,7 +110,8 @@ async def _find_start_revisions(client: "Client", target_revision: int) -> _Star
 
 async def _history_start(client: "Client", first_retained_revision: int) -> int | None:
     """Return the oldest revision from which changes can be replayed, or None if the history has no changes."""
-    oldest_changes = [change async for change in client.history(limit=1)]
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # the client warns that older ones are pruned
+        oldest_changes = [change async for change in client.history(limit=1)]
     if not oldest_changes:
         return None
     return max(oldest_changes[-1].revision, first_retained_revision)
@@ -145,7 +146,7 @@ class Replica:
 
     async def _replay_after(self, client: "Client", starts: _StartRevisions, revision: int) -> None:
         """Replay the changes up to `revision` that the copied keys do not reflect yet."""
-        changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision)
+        changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision, partial=True)
         # The client warns that some messages were pruned. They are not needed, because the keys of topics were
         # copied at a later revision.
         with warnings.catch_warnings(action="ignore", category=UserWarning):
@@ -156,7 +157,7 @@ class Replica:
         # The client warns if topics are incomplete at this revision. That is harmless, because their keys are then
         # skipped here and copied at `starts.topic_keys`.
         with warnings.catch_warnings(action="ignore", category=UserWarning):
-            kvs = await client.state_at(prefix, prefix=True, revision=revision)
+            kvs = await client.state_at(prefix, prefix=True, revision=revision, partial=True)
         async for kv in kvs:
             is_copied_later = starts.of_key(kv.key) > revision  # only a topic's key can be
             if not is_copied_later:
@@ -203,7 +204,9 @@ class Replica:
         """
         self._database.executescript("CREATE TABLE ttls (key BLOB PRIMARY KEY, seconds REAL) WITHOUT ROWID; BEGIN")
         # A diff against the empty store lists every key with its TTL, which is 0 for no TTL and None if unknown.
-        async for difference in await client.diff(from_revision=EMPTY_STORE_REVISION, to_revision=revision):
+        async for difference in await client.diff(
+            from_revision=EMPTY_STORE_REVISION, to_revision=revision, partial=True
+        ):
             if difference.after_ttl != 0:
                 self._database.execute("INSERT INTO ttls VALUES (?, ?)", (difference.key, difference.after_ttl))
         self._database.execute("COMMIT")

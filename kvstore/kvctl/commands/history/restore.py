@@ -130,7 +130,7 @@ def _print_plan(session: Session, changes: "list[Difference]", skipped: Counter[
 
 async def _make_plan(client: "Client", prefix: bytes, past: _Point) -> _Plan:
     """Plan the changes that undo everything since a point. Raises Failure if they cannot be made."""
-    diff = await client.diff(prefix, prefix=True, **past.as_start())
+    diff = await client.diff(prefix, prefix=True, **past.as_start(), partial=True)  # it restores no messages
     changes: list[Difference] = []
     skipped: Counter[str] = Counter()
     async for difference in diff:
@@ -193,7 +193,9 @@ async def _report_ttl_differences(client: "Client", prefix: bytes, past: _Point,
 async def _read_ttls(client: "Client", prefix: bytes, point: _Point) -> dict[tuple[bytes, int], float]:
     """Return the known TTLs at a point, as a mapping from (key, hash of the value) to seconds."""
     # A diff against the empty store lists every key with its TTL.
-    diff = await client.diff(prefix, prefix=True, from_revision=EMPTY_STORE_REVISION, **point.as_end(), limit=KEYS_MAX)
+    diff = await client.diff(
+        prefix, prefix=True, from_revision=EMPTY_STORE_REVISION, **point.as_end(), limit=KEYS_MAX, partial=True
+    )
     ttls = {}
     async for difference in diff:
         kv = difference.after

@@ -1,9 +1,11 @@
 """`kvctl history retention`: show or set how much history is kept."""
 
+import math
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
@@ -19,17 +21,20 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 if TYPE_CHECKING:
     from kvstore.client.history import HistoryRetention
 
+T = TypeVar("T")
+
 
 async def history_retention(
     session: SimpleOrJson,
     size: Annotated[
         str,
         typer.Option(
-            metavar="BYTES", help="Prune history beyond this size, such as 10GB; 0 keeps no compacted history."
+            metavar="BYTES",
+            help="Prune history beyond this size, such as 10GB, or `none`; 0 keeps no compacted history.",
         ),
     ] = "",
     age: Annotated[
-        str, typer.Option(metavar="AGE", help="Prune history older than this, in whole hours: 12h, 30d, 4w.")
+        str, typer.Option(metavar="AGE", help="Prune history older than this, in whole hours: 12h, 30d, 4w, or `none`.")
     ] = "",
     prefix: Annotated[
         list[str] | None,
@@ -37,6 +42,10 @@ async def history_retention(
             metavar="PREFIX=AGE", help="Use a different age for keys with this prefix, such as audit/=52w. Repeatable."
         ),
     ] = None,
+    remove_prefix: Annotated[
+        list[str] | None, typer.Option(metavar="PREFIX", help="Remove the age of this prefix. Repeatable.")
+    ] = None,
+    replace: Annotated[bool, typer.Option("--replace", help="Remove the limits and ages that are not given.")] = False,
     none: Annotated[bool, typer.Option("--none", help="Keep all history.")] = False,
     unread_size: Annotated[
         str,
@@ -59,9 +68,8 @@ async def history_retention(
 ) -> None:
     """Show or set the history retention policy, and show how much history is stored.
 
-    The policy applies only to compacted revisions. They are pruned permanently on all members, oldest first. Setting
-    any option replaces the whole policy, except for --unread-size and the options for keeping, which stand alone.
-    --size also prunes a prefix that has an age, but never one that is kept.
+    The policy applies only to compacted revisions. They are pruned permanently on all members, oldest first. An
+    option changes only what it names. --size also prunes a prefix that has an age, but never one that is kept.
 
     Examples:
 
@@ -73,18 +81,25 @@ async def history_retention(
 
     kvctl history retention --keep accounts/ --keep-topic ledger
     """
-    has_limits = any((size, age, prefix))
+    has_limits = any((size, age, prefix, remove_prefix))
     if none and has_limits:
         raise usage("history retention: --none cannot be combined with other options")
-    max_bytes = parse_size(size) if size else None
-    max_age = parse_age(age) if age else None
+    if replace and not has_limits:
+        raise usage("history retention: --replace needs the new limits; --none keeps all history")
+    max_bytes = _parse_limit(size, parse_size)
+    max_age = _parse_limit(age, parse_age)
     prefixes = _parse_prefixes(prefix or [])
+    removed = set(map(os.fsencode, remove_prefix or []))
+    if removed & prefixes.keys():
+        raise usage("history retention: --prefix and --remove-prefix name the same prefix")
 
     await _change_kept(session, keep or [], keep_topic or [], stop_keeping or [])
     if unread_size:
         await session.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
     if has_limits or none:  # --none sets a policy without limits
-        retention = await session.client.set_history_retention(max_bytes, max_age, prefixes=prefixes or None)
+        retention = await session.client.set_history_retention(
+            max_bytes, max_age, prefixes=prefixes, remove_prefixes=removed, replace=replace or none
+        )
         if not none:
             say("Only compacted revisions are pruned; see `kvctl compact` and --auto-compaction-retention.")
     else:
@@ -93,7 +108,7 @@ async def history_retention(
     if session.is_json:
         write_json(_retention_json(retention))
     else:
-        _write_retention(session, retention)
+        _write_retention(retention)
 
 
 async def _change_kept(session: Session, prefixes: list[str], topics: list[str], to_stop: list[str]) -> None:
@@ -136,9 +151,8 @@ def _seconds(duration: timedelta | None) -> int | None:
     return None if duration is None else int(duration.total_seconds())
 
 
-def _write_retention(session: Session, retention: "HistoryRetention") -> None:
-    # The line begins with the name by which the user called this subcommand: `retention`, or its alias `budget`.
-    write(f"{session.name}: {_policy_text(retention)}")
+def _write_retention(retention: "HistoryRetention") -> None:
+    write(f"retention: {_policy_text(retention)}")
     for key, age in retention.prefixes.items():
         write(f"  keys that begin with {quote(key)}: {_age_text(age)}")
     if retention.prefixes and retention.size is not None:
@@ -156,6 +170,12 @@ def _write_retention(session: Session, retention: "HistoryRetention") -> None:
         has_limit = retention.size is not None or retention.age is not None
         advice = "enlarge it, or keep less" if has_limit else "set a retention policy: --size 10GB"
         write(f"its disk will be full in about {_age_text(retention.disk_full)}; {advice}")
+
+
+def _parse_limit(text: str, parse: Callable[[str], T]) -> T | float | None:
+    if not text:  # the option was omitted
+        return None
+    return math.inf if text == "none" else parse(text)
 
 
 def parse_size(text: str, option_name: str = "--size") -> int:

@@ -7,6 +7,7 @@ from contextlib import aclosing, nullcontext
 import pytest
 
 from kvstore.client import CaughtUp, Client
+from kvstore.client.errors import RevisionError
 from kvstore.embedded import Member
 from tests.kvstore.server.recovery.support import restore
 
@@ -19,8 +20,8 @@ def warns(text):
 
 async def check_reads(client, warning, **start):
     with warns(warning):
-        _ = [change async for change in client.history(**start)]
-    with warns(warning):
+        _ = [change async for change in client.history(**start, partial=True)]
+    with pytest.raises(RevisionError, match=warning) if warning else nullcontext():
         async with aclosing(client.follow(**start)) as items:
             while not isinstance(await anext(items), CaughtUp):
                 pass

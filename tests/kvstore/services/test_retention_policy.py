@@ -1,0 +1,45 @@
+"""A change of the retention policy leaves alone what it does not name."""
+
+import asyncio
+import math
+from datetime import timedelta
+
+import pytest
+
+from kvstore.client import Client, SyncClient
+from tests.kvstore.services.member import RunningMember
+
+DAY = timedelta(days=1)
+
+
+async def test_limits_and_prefixes_are_set_and_removed_one_by_one(client: Client) -> None:
+    async def policy_after(**change: object) -> tuple[object, ...]:
+        policy = await client.set_history_retention(**change)
+        return policy.size, policy.age, policy.prefixes
+
+    await policy_after(size=7, prefixes={"a/": DAY})
+    assert await policy_after(age=DAY) == (7, DAY, {b"a/": DAY})
+    assert await policy_after(prefixes={"b/": DAY, "a/": 2 * DAY}) == (7, DAY, {b"a/": 2 * DAY, b"b/": DAY})
+    assert await policy_after(size=math.inf, remove_prefixes=["a/"]) == (None, DAY, {b"b/": DAY})
+    assert await policy_after(age=math.inf) == (None, None, {b"b/": DAY})
+    assert await policy_after(size=0, replace=True) == (0, None, {})
+
+
+@pytest.mark.parametrize(
+    "change", [{}, {"prefixes": {}}, {"remove_prefixes": "a/"}, {"prefixes": {"a/": DAY}, "remove_prefixes": [b"a/"]}]
+)
+async def test_unclear_change_is_refused(client: Client, change: dict[str, object]) -> None:
+    before = await client.set_history_retention(7, prefixes={"a": DAY})
+    with pytest.raises(ValueError, match=r"replace|remove_prefixes"):
+        await client.set_history_retention(**change)
+    after = await client.history_retention()
+    assert (after.size, after.prefixes) == (before.size, before.prefixes)
+
+
+async def test_blocking_client_keeps_the_other_limits(member: RunningMember) -> None:
+    def change() -> int | None:
+        with SyncClient(member.url) as client:
+            client.set_history_retention(size=7)
+            return client.set_history_retention(age=DAY).size
+
+    assert await asyncio.to_thread(change) == 7
