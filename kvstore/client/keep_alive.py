@@ -1,24 +1,29 @@
 """Keeps one lease alive, by renewing it every third of its TTL. `LeaseHub` sends the renewals to the cluster.
 
 A lease is lost when the server reports that it has expired, or when a full TTL has passed since the last confirmed
-renewal. The server may have revoked it by then, so the holder of a lock must stop.
+renewal was sent. The server may have revoked it by then, so the holder of a lock must stop. `is_lost` reads the clock
+itself, because no timer runs while the event loop is blocked.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from types import TracebackType
 from typing import Final, Self
 
 from kvstore.client import types
 from kvstore.client.errors import ClientError, NotFound, Unavailable
-from kvstore.client.lease_hub import LeaseHub
+from kvstore.client.lease_hub import LeaseHub, lease_time
 from kvstore.common import timeouts
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
 RENEWALS_PER_TTL: Final = 3
 RESPONSE_SECONDS_MAX: Final = 2.0  # maximum time to wait for a response before also trying another member
+# The event loop's timers stand still while the machine sleeps, so the expiry is checked at least this often.
+EXPIRY_CHECK_SECONDS_MAX: Final = 1.0
+EXPIRY_CHECK_SECONDS_MIN: Final = 0.001
 
 
 class KeepAlive:
@@ -39,6 +44,7 @@ class KeepAlive:
         self._is_closed = False
         # Whether a full TTL without a response counts as a loss. A `Session` that outlasts outages turns this off.
         self._expires_locally = True
+        self._valid_until = math.inf  # the `lease_time` before which the lease cannot expire
         self._is_renewal_pending = False
         self._changed = asyncio.Event()  # set by a renewal, by the loss of the lease, and by `close`
         self._lost = asyncio.Event()
@@ -49,6 +55,7 @@ class KeepAlive:
     async def __aenter__(self) -> Self:
         self._is_entered = True
         self._is_closed = False
+        self._valid_until = math.inf
         self._changed.clear()
         self._hub.add(self)
         try:
@@ -72,7 +79,18 @@ class KeepAlive:
     @property
     def is_lost(self) -> bool:
         """Whether the lease may have expired."""
-        return self._lost.is_set()
+        return (not self._is_closed and self._has_run_out) or self._lost.is_set()
+
+    @property
+    def _has_run_out(self) -> bool:
+        return lease_time() >= self._valid_until
+
+    @property
+    def _loss(self) -> str:
+        """Why the lease was lost, or "" if it was not."""
+        if self._error is not None:
+            return self._error.message
+        return f"no keep-alive response for {self.ttl} s; the lease may have expired" if self.is_lost else ""
 
     async def lost(self) -> None:
         """Wait until `is_lost` is True. Leaving the block does not end the wait."""
@@ -97,6 +115,8 @@ class KeepAlive:
 
     def close(self) -> None:
         """Stop renewing the lease. It lasts for the rest of its TTL."""
+        if self.is_lost:
+            self._lost.set()
         self._hub.remove(self)
         self._is_closed = True
         self._changed.set()
@@ -107,27 +127,38 @@ class KeepAlive:
             if timer is not None:
                 timer.cancel()
 
+    def _check_expiry(self) -> None:
+        if self._has_run_out:
+            self.lose(Unavailable(self._loss))
+        else:
+            self._check_expiry_later()
+
+    def _check_expiry_later(self) -> None:
+        seconds = min(max(self._valid_until - lease_time(), EXPIRY_CHECK_SECONDS_MIN), EXPIRY_CHECK_SECONDS_MAX)
+        self._expiry_timer = asyncio.get_running_loop().call_later(seconds, self._check_expiry)
+
     # ---- called by LeaseHub ----
 
     def send_renewal(self) -> None:
         self._is_renewal_pending = True
         self._hub.send(self.lease)
 
-    def on_response(self, message: rpc_pb2.LeaseKeepAliveResponse, sent_at: float | None = None) -> None:
+    def on_response(self, message: rpc_pb2.LeaseKeepAliveResponse, sent_at: float) -> None:
         ttl = message.TTL
         if not ttl:  # a TTL of 0 means that the lease does not exist
             self.lose(NotFound(LEASE_NOT_FOUND.message))
             return
+        if self._has_run_out:  # the program may have read `is_lost` already, so the loss is final
+            self._check_expiry()
+            return
 
         self._is_renewal_pending = False
-        loop = asyncio.get_running_loop()
-        if sent_at is None:
-            sent_at = loop.time()
         self._cancel_timers()
-        self._renewal_timer = loop.call_at(sent_at + ttl / RENEWALS_PER_TTL, self.send_renewal)
+        renew_in = sent_at + ttl / RENEWALS_PER_TTL - lease_time()
+        self._renewal_timer = asyncio.get_running_loop().call_later(renew_in, self.send_renewal)
         if self._expires_locally:
-            expired = Unavailable(f"no keep-alive response for {ttl} s; the lease may have expired")
-            self._expiry_timer = loop.call_at(sent_at + ttl, self.lose, expired)
+            self._valid_until = sent_at + ttl
+            self._check_expiry_later()
 
         self.ttl = ttl
         self.last = types.LeaseKept.of(message)
@@ -136,8 +167,10 @@ class KeepAlive:
 
     def lose(self, error: ClientError) -> None:
         self._error = error
-        self.close()
         self._lost.set()
+        if isinstance(error, NotFound):
+            self._valid_until = -math.inf
+        self.close()
 
     @property
     def is_renewal_pending(self) -> bool:

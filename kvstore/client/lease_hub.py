@@ -18,10 +18,16 @@ from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.resumption import Resumption
 from kvstore.client.errors import ClientError, Unavailable
+from kvstore.common.boot_clock import time_since_boot
 from kvstore.pb import rpc_pb2
 
 POLL_SECONDS: Final = 0.25
 STREAMS_MAX: Final = 4  # beyond this many streams without a response, the oldest is closed
+
+
+def lease_time() -> float:
+    """Read, in seconds, the clock for leases. They also expire while this machine sleeps."""
+    return time_since_boot() / 1e9
 
 
 class Renewer(Protocol):
@@ -49,7 +55,7 @@ class _Renewals:
         self._outbox: asyncio.Queue[int] = asyncio.Queue()
 
     def send(self, lease: int) -> None:
-        self.sent_at.setdefault(lease, []).append(asyncio.get_running_loop().time())
+        self.sent_at.setdefault(lease, []).append(lease_time())
         self._outbox.put_nowait(lease)
 
     async def requests(self) -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:

@@ -22,6 +22,7 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.backup.etcd.save import SnapshotFiles
+from kvstore.common.boot_clock import time_since_boot
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import KvError
 from kvstore.mvcc.history.pruning import Compactor
@@ -48,7 +49,7 @@ from kvstore.server.maintenance.expiry import KeyExpiry
 from kvstore.server.maintenance.local_erasure import LocalErasure
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
-from kvstore.server.members.clocks import Clocks, time_since_boot
+from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import GrpcLeaderCalls, LeaderCalls
 from kvstore.server.members.levels.first_level import FirstLevel

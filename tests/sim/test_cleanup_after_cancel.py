@@ -91,7 +91,7 @@ def test_release_ends_when_its_client_is_closed():
                 async with asyncio.timeout(1), client.lock("jobs"):
                     member.process.pause()
         await asyncio.sleep(5)
-        assert not [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "delete"]
+        assert not [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "clean_up"]
 
     simulate(script, members=1)
 

@@ -18,11 +18,10 @@ class RecipeCalls:
 
         ttl: the seconds after which the lease expires if this process becomes unreachable.
 
-        Several locks and elections can share one session.
+        Several locks and elections can share one session. The end of the block raises `SessionExpired` if the lease was
+        lost, unless the program has seen that.
         """
-        session = Session(cast(KeysAndLeases, self), ttl)
-        session._warns_of_unseen_loss = True
-        return session
+        return Session(cast(KeysAndLeases, self), ttl)
 
     def lock(
         self, name: Bytes, ttl: int = LOCK_TTL, *, session: Session | None = None, timeout: Duration | None = None
@@ -30,7 +29,8 @@ class RecipeCalls:
         """Return a distributed lock, which is granted to one client at a time in order of arrival.
 
         `async with` waits for the lock, and releases it at the end of the block. It raises `SessionExpired` if the
-        lease is lost while waiting.
+        lease is lost while waiting, or if the lock was lost before the block ended and the program has not seen that.
+        A thread or task that enters a lock that it holds gets `RuntimeError`, or `LockTimeout` if there is a `timeout`.
 
         name: the name of the lock. `etcdctl lock` and other etcd clients contend for the same lock.
         ttl: the seconds after which the lock is released if its holder becomes unreachable.

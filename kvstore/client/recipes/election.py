@@ -13,88 +13,79 @@ As with locks, a partitioned leader may not know yet that it has been replaced.
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
-from types import TracebackType
-from typing import Self
+from typing import Final
 
-from kvstore.client.errors import ClientError, NotLeader
+from kvstore.client.errors import NotLeader, SessionExpired
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import Logger, warn
 from kvstore.client.recipes import lock_queue
-from kvstore.client.recipes.lock_queue import Contender, LockBase
+from kvstore.client.recipes.callers import Caller, identify
+from kvstore.client.recipes.lock_base import RESIGNED, LockBase
+from kvstore.client.recipes.lock_queue import Contender, quoted
 from kvstore.client.recipes.session import SESSION_TTL, Session
-from kvstore.client.types import Bytes, KeyValue, to_bytes
+from kvstore.client.types import Bytes, KeyValue
 
-log = Logger(__name__)
+NOT_LEADER: Final = "election: not leader"
 
 
 class Election(LockBase):
-    """A leader election, returned by `Client.election`. Campaigning needs `async with`; observing does not."""
+    """A leader election, returned by `Client.election`. Campaigning needs `async with`; observing does not.
+
+    The object is one candidate, and one thread or task is in its block at a time. Leaving resigns. It raises
+    `SessionExpired` if the leadership was lost, unless `is_lost`, `lost` or an error has reported that.
+    """
 
     def __init__(
         self, client: KeysAndLeases, name: Bytes, ttl: int = SESSION_TTL, session: Session | None = None
     ) -> None:
         super().__init__(client, name, ttl, session)
-        self._client = client
+        self._was_entered = False
 
-    async def __aenter__(self) -> Self:
-        self._has_told_loss = False  # becomes True when `is_lost` or `lost` reports a loss to the program
-        if self._own_session:
-            await self._session.__aenter__()
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        try:
-            with suppress(ClientError):  # if resigning fails, the key is deleted with the session
-                await self.resign()
-        finally:
-            if self._own_session:
-                await self._session.__aexit__(kind, error, traceback)
+    async def _enter(self, caller: Caller) -> None:
+        if self in caller.blocks:
+            raise RuntimeError(f"this thread or task has already entered the election {quoted(self._name)}")
+        await self._begin_block(caller)
+        self._was_entered = True
 
     async def campaign(self, value: Bytes) -> None:
-        """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""
-        if self._contender is None:
-            name = to_bytes(self._name)
-            if name in self._session._lock_names:
-                warn(f"this session already campaigns in {name!r}, so both lead; call `election` with a new session")
-            self._session._lock_names.append(name)
+        """Wait, without a timeout, until this candidate is elected. If it leads already, update its value.
 
-        contender = Contender(self._session, self._name)
-        contender.may_have_key = self._contender is not None  # if this campaign fails, it resigns the earlier one too
-        self._contender = contender
-        try:
-            await contender.win(value)
-        except BaseException:
-            with suppress(ClientError):
-                await self.resign()
-            raise
+        Raises `SessionExpired` if the lease is lost, and `NotLeader` if the candidate resigns or its block ends first.
+        """
+        await self._campaign(value, identify(asyncio.current_task()))
+
+    async def _campaign(self, value: Bytes, caller: Caller) -> None:
+        if self._was_entered and self._caller is None:  # nothing would resign any more
+            raise NotLeader(RESIGNED)
+        for outer in caller.blocks:
+            if outer is not self and outer._session is self._session and outer._is_ahead_of(self):
+                raise RuntimeError(f"this thread or task already holds {outer._title} with the same session")
+        await self._acquire(value)
 
     async def proclaim(self, value: Bytes) -> None:
         """Update the leader's value. Raises `NotLeader` if this candidate is not the leader."""
-        if self._contender is None or not await self._contender.put(value):
-            raise self._not_held()
+        claim = self._claim
+        if claim is None or not claim.is_won:
+            raise NotLeader(NOT_LEADER)
+        try:
+            is_leader = await claim.contender.put(value)
+        except SessionExpired:
+            self._see_loss()
+            raise
+        if not is_leader:
+            if self._claim is claim:
+                self._see_loss()
+            await self._abandon(claim)
+            raise NotLeader(NOT_LEADER)
 
     async def resign(self) -> None:
-        """Give up leadership to the next candidate. Does nothing if this candidate is not the leader.
+        """Give up leadership to the next candidate, or end a waiting `campaign`. Otherwise, do nothing.
 
         If this call is cancelled, the resignation goes on in the background.
         """
-        contender = self._contender
-        if contender is None:
-            return
-        self._contender = None
-        self._session._lock_names.remove(to_bytes(self._name))
-
-        was_elected = contender.header is not None
-        has_lost_leadership = was_elected and self._session.is_lost
-        if has_lost_leadership and not self._has_told_loss:
-            log.warning("the leadership was lost before resigning; another client may lead", election=self._name)
         try:
-            await contender.delete()
-        except asyncio.CancelledError:
-            self._session._clean_up_later(contender.delete)
+            await self._release()
+        except SessionExpired:
+            self._see_loss()
             raise
 
     async def leader(self) -> KeyValue | None:
@@ -107,5 +98,12 @@ class Election(LockBase):
         async for result in lock_queue.observe(self._client, self._name):
             yield result.kvs[0]
 
-    def _not_held(self) -> NotLeader:
-        return NotLeader("election: not leader")
+    @property
+    def _title(self) -> str:
+        return f"the leadership of {quoted(self._name)}"
+
+    @property
+    def _held(self) -> Contender:
+        if self._claim is None or not self._claim.is_won:
+            raise NotLeader(NOT_LEADER)
+        return self._claim.contender

@@ -9,28 +9,32 @@ protected resource can reject a stale holder.
 """
 
 import asyncio
-from contextlib import AsyncExitStack, suppress
-from types import TracebackType
-from typing import Final, Self
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final
 
 from kvstore.client.durations import Duration, duration_ms
-from kvstore.client.errors import ClientError
+from kvstore.client.errors import LockTimeout
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import Logger, warn
-from kvstore.client.recipes.lock_queue import Contender, LockBase
+from kvstore.client.recipes.callers import Caller
+from kvstore.client.recipes.lock_base import LockBase
+from kvstore.client.recipes.lock_queue import Contender, quoted
 from kvstore.client.recipes.session import Session
-from kvstore.client.types import Bytes, Header, to_bytes
+from kvstore.client.types import Bytes, Header
+from kvstore.common import timeouts
 
 LOCK_TTL: Final = 10  # seconds, as in etcdctl
-
-log = Logger(__name__)
 
 
 class Lock(LockBase):
     """A distributed lock, returned by `Client.lock`. Entering acquires it, and leaving releases it.
 
-    Entering raises `LockTimeout` after `timeout`, and `SessionExpired` if the session is lost while waiting. Each
-    contender needs a session of its own.
+    Entering raises `LockTimeout` after `timeout`, and `SessionExpired` if the session is lost while waiting. Leaving
+    raises `SessionExpired` if the lock was lost, unless `is_lost` or `lost` has reported that.
+
+    Threads and tasks that share this object or its session take turns. The attributes are those of the latest holder,
+    so read them within the block.
     """
 
     def __init__(
@@ -44,33 +48,33 @@ class Lock(LockBase):
     ) -> None:
         super().__init__(client, name, ttl, session)
         self._timeout = None if timeout is None else duration_ms("timeout", timeout) / 1000
-        self._stack = AsyncExitStack()
+        self._holder: Contender | None = None
 
-    async def __aenter__(self) -> Self:
-        name = to_bytes(self._name)
-        locks = self._session._lock_names
-        if name in locks:
-            warn(f"this session already uses the lock {name!r}, so both enter it; call `lock` with a new session")
+    async def _enter(self, caller: Caller) -> None:
+        for outer in caller.blocks:
+            if outer is self or (outer._client is self._client and outer._is_ahead_of(self)):
+                error = RuntimeError if self._timeout is None else LockTimeout
+                raise error(f"{self._title} would never be free, because this thread or task holds {outer._title}")
 
-        self._has_told_loss = False  # becomes True when `is_lost` or `lost` reports a loss to the program
-        async with AsyncExitStack() as stack:
-            locks.append(name)
-            stack.callback(locks.remove, name)
-            if self._own_session:
-                await stack.enter_async_context(self._session)
-            contender = self._contender = Contender(self._session, self._name)
-            stack.push_async_callback(_release, contender)
-            await contender.win(timeout=self._timeout)
-            self._stack = stack.pop_all()  # the lock is held, so leave the cleanup to `__aexit__`
-        return self
+        limit = partial(self._limit_wait, asyncio.get_running_loop().time())
+        await self._begin_block(caller, limit)
+        try:
+            self._holder = await self._acquire(limit=limit)
+        except BaseException:
+            await self._leave()
+            raise
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if self._session.is_lost and not self._has_told_loss:
-            message = "the lock was lost before its block ended; another client may have held it"
-            log.warning(message, lock=self._name, reason=self._session._loss)
-        await self._stack.aclose()
+    @asynccontextmanager
+    async def _limit_wait(self, began: float) -> AsyncIterator[None]:
+        waited = asyncio.get_running_loop().time() - began
+        limit = timeouts.timeout(None if self._timeout is None else self._timeout - waited)
+        try:
+            async with limit:
+                yield
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise LockTimeout(f"{self._title} was not free within {self._timeout:g} s") from None
 
     @property
     def header(self) -> Header:
@@ -78,15 +82,12 @@ class Lock(LockBase):
         assert self._held.header is not None
         return self._held.header
 
-    def _not_held(self) -> Exception:
-        return RuntimeError("the lock has not been entered")
+    @property
+    def _title(self) -> str:
+        return f"the lock {quoted(self._name)}"
 
-
-async def _release(contender: Contender) -> None:
-    """Release the lock even if the caller is cancelled. Errors are ignored, since the caller may be gone."""
-
-    async def delete() -> None:
-        with suppress(ClientError):  # if the delete fails, the key is deleted with the session
-            await contender.delete()
-
-    await asyncio.shield(delete())
+    @property
+    def _held(self) -> Contender:
+        if self._holder is None:
+            raise RuntimeError("the lock has not been entered")
+        return self._holder

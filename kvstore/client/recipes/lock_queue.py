@@ -12,15 +12,22 @@ revision, and the session finishes that release before it joins the queue again.
 """
 
 import asyncio
-from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final, Literal, TypeAlias
 
 from kvstore.client import txn
 from kvstore.client.calls.kept_keys import keeping_keys
-from kvstore.client.errors import CLIENT_CLOSED, ClientError, Compacted, LeaseNotFound, LockTimeout, SessionExpired
+from kvstore.client.errors import (
+    CLIENT_CLOSED,
+    ClientError,
+    Compacted,
+    LeaseNotFound,
+    PreconditionFailed,
+    SessionExpired,
+    Unimplemented,
+)
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import Session, SessionLeaseNotFound
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, TxnResult, to_bytes
@@ -28,6 +35,9 @@ from kvstore.client.watch import Watch
 from kvstore.common import timeouts
 
 _OLDEST_KEY: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
+EXPIRY_MARGIN_SECONDS: Final = 0.1  # how long after the end of a key's TTL a waiter looks again
+
+WaitLimit: TypeAlias = Callable[[], AbstractAsyncContextManager[None]]  # encloses each wait for another holder
 
 
 class Contender:
@@ -36,39 +46,28 @@ class Contender:
     def __init__(self, session: Session, name: Bytes) -> None:
         self._session = session
         self._client = session.client
-        self._prefix = _prefix_of(name)
+        self._prefix = prefix_of(name)
         self.key = b"%b%x" % (self._prefix, session.lease)
         self.revision = 0  # the revision that created the key, once the contender has joined
         self.header: Header | None = None  # header of the response that confirmed first place in the queue
         self._unsettled_join: Callable[[], Awaitable[TxnResult]] | None = None  # it may still create the key
-        self.may_have_key = False
+        self._may_have_key = False
+        self._is_deletion_unsettled = False  # a release of unknown outcome may have deleted the key
         self._deleting = asyncio.Lock()
 
-    async def win(self, value: Bytes = b"", timeout: float | None = None) -> None:
-        """Wait until this contender is first in the queue. Call `delete` when giving up.
-
-        Raises `SessionExpired`, or `LockTimeout` after `timeout` seconds behind other contenders.
-        """
-        await self._session.run(self._win(to_bytes(value), timeout))
-
-    async def _win(self, value: bytes, timeout: float | None) -> None:
-        header, holder = await self._join(value)
+    async def win(self, value: Bytes = b"", limit: WaitLimit = nullcontext) -> None:
+        """Wait until this contender is first in the queue. Call this in `Session.run`, and `delete` when giving up."""
+        header, holder = await self._join(to_bytes(value))
         if holder.key == self.key:
             self.header = header
             return
 
-        limit = timeouts.timeout(timeout)
-        try:
-            async with limit:
-                await self._wait_first()
-        except TimeoutError:
-            if not limit.expired():
-                raise
-            name = self._prefix.removesuffix(b"/").decode(errors="replace")
-            raise LockTimeout(f"the lock {name!r} was not free within {timeout:g} s") from None
+        await self._patience_with(holder)
+        async with limit():
+            await self._wait_first()
 
         # The contender's own key may have expired during the wait.
-        own = await self._session.retry(partial(self._client.get, self.key))
+        own = await self._session._retry(partial(self._client.get, self.key))
         if not own.kvs or own.kvs[0].create_revision != self.revision:
             raise SessionExpired("the session expired while waiting")
         self.header = own.header
@@ -81,7 +80,7 @@ class Contender:
         is_absent = txn.create_revision(self.key).equals(0)
         put = txn.put(self.key, value, lease=self._session.lease)
         reads = [txn.get(self.key), txn.get(self._prefix, **_OLDEST_KEY)]
-        self.may_have_key = True
+        self._may_have_key = True
         result = await self._send_join(keeping_keys(partial(self._client.txn, [is_absent], [put, *reads], reads)))
 
         *_, own_read, holder_read = result.responses  # both branches end with `reads`
@@ -95,7 +94,7 @@ class Contender:
     async def _send_join(self, join: Callable[[], Awaitable[TxnResult]]) -> TxnResult:
         self._unsettled_join = join
         try:
-            result = await self._session.retry(join)
+            result = await self._session._retry(join)
         except ClientError as error:
             self._unsettled_join = None
             if isinstance(error, LeaseNotFound):
@@ -108,90 +107,84 @@ class Contender:
         """Wait until the queue has no key that is older than this contender's."""
         predecessor_options = _OLDEST_KEY | {"order": "descend", "max_create_revision": self.revision - 1}
         while True:
-            ahead = await self._session.retry(partial(self._client.get, self._prefix, **predecessor_options))
+            ahead = await self._session._retry(partial(self._client.get, self._prefix, **predecessor_options))
             if not ahead.kvs:
                 return
-            await self._session.retry(partial(wait_deleted, self._client, ahead.kvs[0].key, ahead.header.revision))
+            predecessor = ahead.kvs[0]
+            wait = partial(wait_deleted, self._client, predecessor.key, ahead.header.revision, only=None)
+            with suppress(TimeoutError):
+                async with timeouts.timeout(await self._patience_with(predecessor)):
+                    await self._session._retry(wait)  # a put ends the wait too, since it may take the key's lease
+
+    async def _patience_with(self, ahead: KeyValue) -> float | None:
+        """Return the seconds after which to look at a key again, if any. Raises if the key would stay for ever."""
+        if ahead.lease:
+            return None
+        with suppress(Unimplemented):  # etcd has no TTLs
+            ttl = await self._session._retry(partial(self._client.ttl, ahead.key))
+            if ttl is not None:
+                return ttl + EXPIRY_MARGIN_SECONDS  # no watch tells of the removal of a TTL
+
+        is_unchanged = txn.mod_revision(ahead.key).equals(ahead.mod_revision)
+        if not (await self._session._retry(partial(self._client.txn, [is_unchanged]))).succeeded:
+            return EXPIRY_MARGIN_SECONDS
+        raise PreconditionFailed(
+            f"the key {quoted(ahead.key)} has no lease and no TTL, so it would block {quoted(self._prefix[:-1])} for "
+            "ever; delete the key, or give the lock or election a name under which no data is stored"
+        )
 
     async def put(self, value: Bytes) -> bool:
         """Change the value. Returns False if the contender's key has been deleted since it joined the queue."""
         is_same_key = [txn.create_revision(self.key).equals(self.revision)]
         put = txn.put(self.key, value, lease=self._session.lease)
-        result = await self._session.retry(keeping_keys(partial(self._client.txn, is_same_key, [put])))
+        result = await self._session._retry(keeping_keys(partial(self._client.txn, is_same_key, [put])))
         return result.succeeded
 
-    async def delete(self) -> None:
-        """Leave the queue. If this fails, the key is deleted when the session ends or joins this queue again."""
+    async def delete(self) -> bool | None:
+        """Leave the queue. If this fails, the key is deleted when the session ends or joins this queue again.
+
+        Returns whether the key was still there, or None if that is unknown.
+        """
         releases = self._session._releases
         async with self._deleting:
-            if not self.may_have_key:
-                return
+            if not self._may_have_key:
+                return None
             releases[self.key] = self.delete
             revision = self.revision or await self._find_revision()
-            if revision:
-                is_same_key = [txn.create_revision(self.key).equals(revision)]
-                await self._session.retry(partial(self._client.txn, is_same_key, [txn.delete(self.key)]))
-            self.may_have_key = False
+            had_key = await self._session._retry(partial(self._delete_key, revision)) if revision else False
+            self._may_have_key = False
             releases.pop(self.key, None)
+            return had_key
+
+    async def _delete_key(self, revision: int) -> bool | None:
+        try:
+            result = await self._client.txn([txn.create_revision(self.key).equals(revision)], [txn.delete(self.key)])
+        except ClientError as error:
+            self._is_deletion_unsettled |= error.outcome_unknown
+            raise
+        return None if self._is_deletion_unsettled and not result.succeeded else result.succeeded
 
     async def _find_revision(self) -> int:
         """Return the create revision of the key after a join that was cancelled or has failed, or 0 without a key."""
         if self._unsettled_join is not None:
             await self._send_join(self._unsettled_join)  # after this repeat, the cluster ignores the first copy
-        own = await self._session.retry(partial(self._client.get, self.key))
+        own = await self._session._retry(partial(self._client.get, self.key))
         return own.kvs[0].create_revision if own.kvs else 0
-
-
-class LockBase(ABC):
-    """The base class of Lock and Election. It holds a contender, and a session that is private or shared."""
-
-    def __init__(self, client: KeysAndLeases, name: Bytes, ttl: int, session: Session | None) -> None:
-        """Use `session`, which must outlive this object, or create a session with `ttl` if it is None."""
-        self._own_session = session is None
-        self._session = Session(client, ttl) if session is None else session
-        self._name = name
-        self._contender: Contender | None = None
-        self._has_told_loss = False  # the program has learned of the loss, so it need not be logged
-
-    @property
-    def key(self) -> bytes:
-        """The holder's key. It exists while the lock or leadership is held, which a transaction can check."""
-        return self._held.key
-
-    @property
-    def revision(self) -> int:
-        """The fencing token: the revision that created the key. Every later holder has a higher one."""
-        return self._held.revision
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether the lease may have expired, so that another client may have taken over."""
-        self._has_told_loss = self._session.is_lost
-        return self._has_told_loss
-
-    async def lost(self) -> None:
-        """Wait until `is_lost` is True. Leaving the block does not end the wait."""
-        await self._session.lost()
-        self._has_told_loss = True
-
-    @property
-    def _held(self) -> Contender:
-        if self._contender is None:
-            raise self._not_held()
-        return self._contender
-
-    @abstractmethod
-    def _not_held(self) -> Exception: ...
 
 
 async def first(client: KeysAndLeases, name: Bytes) -> GetResult:
     """Return the oldest key, whose owner holds the lock or is the leader."""
-    return await client.get(_prefix_of(name), **_OLDEST_KEY)
+    return await client.get(prefix_of(name), **_OLDEST_KEY)
 
 
-async def wait_deleted(client: KeysAndLeases, key: bytes, revision: int) -> None:
-    """Wait until a key that existed at `revision` is deleted. Also returns if later revisions were compacted."""
-    async with client.watch(key, start_revision=revision + 1, only="DELETE") as watch:
+async def wait_deleted(
+    client: KeysAndLeases, key: bytes, revision: int, only: Literal["DELETE"] | None = "DELETE"
+) -> None:
+    """Wait until a key that existed at `revision` is deleted. Also returns if later revisions were compacted.
+
+    only: None to return after a put too.
+    """
+    async with client.watch(key, start_revision=revision + 1, only=only) as watch:
         try:
             await anext(watch)
         except Compacted:
@@ -207,7 +200,7 @@ async def observe(client: KeysAndLeases, name: Bytes) -> AsyncIterator[GetResult
         holders = await first(client, name)
         start = holders.header.revision + 1
         if not holders.kvs:  # wait for a first contender
-            async with client.watch(_prefix_of(name), prefix=True, only="PUT", start_revision=start) as watch:
+            async with client.watch(prefix_of(name), prefix=True, only="PUT", start_revision=start) as watch:
                 with suppress(Compacted):
                     await anext(watch, None)
             continue
@@ -232,8 +225,12 @@ async def _values_until_deleted(watch: Watch) -> AsyncIterator[GetResult]:
                 yield GetResult(response.header, (event.kv,), more=False, count=1)
 
 
-def _prefix_of(name: Bytes) -> bytes:
+def prefix_of(name: Bytes) -> bytes:
     return to_bytes(name) + b"/"
+
+
+def quoted(name: Bytes) -> str:
+    return repr(to_bytes(name).decode(errors="replace"))
 
 
 def _only_kv(result: Any) -> KeyValue:

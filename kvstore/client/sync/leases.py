@@ -6,15 +6,19 @@
 Each class wraps an asyncio object, its `_target`, which lives on the event loop of a background thread.
 """
 
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from kvstore.client.lease import KeepAlive
+from kvstore.client.recipes.callers import identify
 from kvstore.client.recipes.election import Election
 from kvstore.client.recipes.lock import Lock
+from kvstore.client.recipes.lock_base import LockBase
 from kvstore.client.recipes.session import Session
-from kvstore.client.sync.wrappers import BlockingContext, blocking, iterate, iterating
-from kvstore.client.types import Header, LeaseKept
+from kvstore.client.sync.wrappers import BlockingContext, blocking, iterate, iterating, named_like
+from kvstore.client.types import Bytes, Header, LeaseKept
 from kvstore.common import timeouts
 
 
@@ -27,6 +31,7 @@ class _CanBeLost(Protocol):
 
 
 L = TypeVar("L", bound=_CanBeLost)
+H = TypeVar("H", bound=LockBase)
 
 
 class _Leased(BlockingContext[L], Generic[L]):
@@ -73,7 +78,14 @@ class SyncSession(_Leased[Session]):
         return self._target.lease
 
 
-class SyncLock(_Leased[Lock]):
+class _Held(_Leased[H]):
+    """The base of locks and elections. Each call is a new task on the loop, so the thread stands for the caller."""
+
+    def _entering(self, target: LockBase) -> Callable[[], Coroutine[Any, Any, object]]:
+        return partial(target._enter, identify(threading.current_thread()))
+
+
+class SyncLock(_Held[Lock]):
     """The blocking form of `Lock`."""
 
     @property
@@ -92,10 +104,14 @@ class SyncLock(_Leased[Lock]):
         return self._target.header
 
 
-class SyncElection(_Leased[Election]):
+class SyncElection(_Held[Election]):
     """The blocking form of `Election`."""
 
-    campaign = blocking(Election.campaign)
+    @named_like(Election.campaign)
+    def campaign(self, value: Bytes) -> None:
+        thread, election = self._reach()
+        thread.run(election._campaign(value, identify(threading.current_thread())))
+
     proclaim = blocking(Election.proclaim)
     resign = blocking(Election.resign)
     leader = blocking(Election.leader)

@@ -105,11 +105,12 @@ class BlockingContext(Blocking[C_co]):
 
     def __enter__(self) -> Self:
         thread, target = self._reach()
+        entering = self._entering(target)
         is_entered = False
 
         async def enter() -> None:
             nonlocal is_entered
-            await target.__aenter__()
+            await entering()
             is_entered = True
 
         try:
@@ -121,6 +122,10 @@ class BlockingContext(Blocking[C_co]):
                 self.__exit__(type(error), error, error.__traceback__)
             raise
         return self
+
+    def _entering(self, target: Any) -> Callable[[], Coroutine[Any, Any, object]]:
+        """Return the function that enters the target. This method runs in the caller's thread."""
+        return cast(Callable[[], Coroutine[Any, Any, object]], target.__aenter__)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

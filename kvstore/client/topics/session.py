@@ -111,8 +111,8 @@ class SubscriptionSession(Session):
     async def _grant(self) -> int:
         return await retry_rate_limited(super()._grant)
 
-    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        return await super().retry(lambda: retry_rate_limited(call))
+    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+        return await super()._retry(lambda: retry_rate_limited(call))
 
     async def pause(self) -> None:
         """Yield to the event loop. If the lease may have expired, wait until it is renewed, lost or given up."""

@@ -16,7 +16,7 @@ from kvstore.kvctl.session import NoTable, Session
 
 if TYPE_CHECKING:
     from kvstore.client import Lock
-    from kvstore.client.recipes.lock_queue import LockBase
+    from kvstore.client.recipes.lock_base import LockBase
 
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
@@ -57,9 +57,14 @@ async def run_unless_stopped(stop_signal: StopSignal, work: Coroutine[Any, Any, 
     return await task
 
 
+def _watch_lease(held: "LockBase") -> "asyncio.Task[None]":
+    """Return a task that ends with the lease. Unlike `lost`, it leaves the release to report a loss that comes late."""
+    return asyncio.create_task(held._session._wait_until_lost())
+
+
 async def _hold_until_stopped(stop_signal: StopSignal, held: "LockBase", message: str) -> None:
     """Wait for a signal. If the lease is lost first, raise Failure with the message and the cause."""
-    task = asyncio.create_task(held.lost())
+    task = _watch_lease(held)
     try:
         await wait_for_any(task, stop_signal)
     finally:
@@ -125,7 +130,7 @@ async def run_locked(acquired_lock: "Lock", command: list[str], stop_signal: Sto
     except OSError as error:
         raise Failure(f"{command[0]}: {error.strerror}") from None
     exited = asyncio.create_task(process.wait())
-    lost = asyncio.create_task(acquired_lock.lost())
+    lost = _watch_lease(acquired_lock)
     await wait_for_any(exited, lost, stop_signal)
     if stop_signal.done():
         # SIGINT is not forwarded, because the terminal sends it to the command too.

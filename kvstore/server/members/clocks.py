@@ -19,7 +19,6 @@ entry, it holds its first entry back until a majority agrees on the time, or for
 """
 
 import asyncio
-import time
 from typing import Final, final
 
 import structlog
@@ -51,11 +50,6 @@ NO_AGREEMENT: Final = KvError(
     Code.FAILED_PRECONDITION,
     "kvstore: no majority of the voters agrees on the time; set their clocks and start the voters that are down",
 )
-
-
-def time_since_boot() -> int:
-    """Read the kernel's monotonic clock that includes the machine's sleep. On macOS, that is CLOCK_MONOTONIC."""
-    return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 @final

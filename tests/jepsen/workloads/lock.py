@@ -19,7 +19,7 @@ from typing import Any
 import grpc.aio
 
 from kvstore.client import txn
-from kvstore.client.errors import ClientError
+from kvstore.client.errors import ClientError, SessionExpired
 from kvstore.pb import rpc_pb2, v3lock_pb2, v3lock_pb2_grpc
 from tests.jepsen.workloads.base import Client, NotDone, Workload
 from tests.support.consistency.history import CALL_SECONDS
@@ -63,7 +63,8 @@ class Lock(Workload):
                 await self._use(client, name, lock.key, 0.0)
         finally:
             client.writer.line(client.process, "invoke", "unlock", name, None, lost=held is None or lock.is_lost)
-            await lock.__aexit__(None, None, None)
+            with suppress(SessionExpired):  # the checker finds out by itself whether the lock was lost
+                await lock.__aexit__(None, None, None)
             client.writer.line(client.process, "ok", "unlock", name, None)
 
     async def _by_service(self, client: Client, rng: random.Random, name: str) -> None:

@@ -62,11 +62,13 @@ async def test_either_response_to_a_late_renewal_counts_and_the_other_stream_is_
 
 @pytest.mark.parametrize(("winner", "is_lost"), [(0, True), (1, False)])
 async def test_ttl_counts_from_the_request_that_got_the_response(winner, is_lost, monkeypatch):
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(lease_hub, "time_since_boot", lambda: loop.time() * 1e9)  # `skip_ahead` moves this clock
     async with hedged_renewal(monkeypatch, seconds_between=TTL / 4) as (lease, members):
         members[winner].streams[0].release()
         await until(lambda: lease.renewals)
         skip_ahead(0.8 * TTL)
-        await until(lambda: lease.is_renewal_pending)
+        await until(lambda: lease.is_renewal_pending or lease.is_lost)
         assert lease.is_lost is is_lost
 
 

@@ -1,7 +1,6 @@
 """Tests the client's locks and elections, alone and together with the Lock and Election services."""
 
 import asyncio
-import gc
 from typing import Any
 from unittest.mock import patch
 
@@ -10,7 +9,7 @@ import pytest
 
 from kvstore.client import Client, GetResult, errors, txn
 from kvstore.client.recipes.election import Election
-from kvstore.client.recipes.lock import Lock, _release
+from kvstore.client.recipes.lock import Lock
 from kvstore.pb.v3election_pb2 import CampaignRequest, ResignRequest
 from kvstore.pb.v3election_pb2_grpc import ElectionStub
 from kvstore.pb.v3lock_pb2 import LockRequest, UnlockRequest
@@ -80,32 +79,6 @@ async def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster) -> None
             assert again.key == b"l/two/%x" % session.lease
         assert await queued(client, "l/two/", 0) == [], "given back before the session ends"
         assert not session.is_lost
-
-
-async def test_failed_release_is_not_logged_after_its_caller_was_cancelled() -> None:
-    told: list[dict[str, Any]] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
-    leaving = asyncio.Event()
-    over = asyncio.Event()
-
-    class Cut:
-        """A contender whose key cannot be deleted, because no member responds."""
-
-        async def delete(self) -> None:
-            leaving.set()
-            await over.wait()
-            raise errors.SessionExpired("the session ended while no member answered")
-
-    task = asyncio.create_task(_release(Cut()))  # type: ignore[arg-type]
-    await leaving.wait()
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
-    over.set()
-    while len(asyncio.all_tasks()) > 1:
-        await asyncio.sleep(0)
-    gc.collect()
-    assert not told
 
 
 async def test_holder_and_waiter_are_notified_when_their_sessions_are_lost(cluster: Cluster) -> None:
@@ -233,7 +206,7 @@ async def test_lock_with_a_timeout_leaves_the_queue_unless_it_is_free(cluster: C
         lock = client.lock("l/timed", session=session, timeout=seconds)
         async with client.lock("l/timed", timeout=seconds):
             with pytest.raises(errors.LockTimeout, match="'l/timed' was not free"):
-                await lock.__aenter__()
+                await asyncio.create_task(enter(lock))
             assert (await client.get("l/timed/", prefix=True)).count == 1
         async with lock:
             assert await queued(client, "l/timed/", 1) == [lock.key]
@@ -245,4 +218,4 @@ async def test_another_timeout_is_not_reported_as_a_busy_lock(cluster: Cluster) 
     async with Client(cluster.endpoints) as client, client.lock("l/other"):
         failing = patch("kvstore.client.recipes.lock_queue.Contender._wait_first", side_effect=TimeoutError("other"))
         with failing, pytest.raises(TimeoutError, match=r"^other$"):
-            await client.lock("l/other").__aenter__()
+            await asyncio.create_task(enter(client.lock("l/other")))

@@ -153,8 +153,8 @@ def test_forked_child_can_use_the_client_without_disturbing_the_parent(client: S
         assert client.get(lock.key).count == 1
 
 
-def test_ctrl_c_cancels_waiting_for_a_lock_and_leaves_the_queue(client: SyncClient) -> None:
-    with client.lock("lock"):
+def test_ctrl_c_cancels_waiting_for_a_lock_and_leaves_the_queue(client: SyncClient, endpoint: str) -> None:
+    with SyncClient(endpoint) as rival, rival.lock("lock"):
         main = threading.main_thread().ident
         assert main is not None
 

@@ -148,6 +148,18 @@ def test_command_is_stopped_when_the_lock_is_lost(cluster: Cluster) -> None:
     assert process.stderr.read().startswith("Error: the lock was lost")
 
 
+def test_loss_that_only_the_release_finds_fails_the_command(cluster: Cluster) -> None:
+    delete = f'{program("kvctl")} --endpoints={cluster.endpoints[0]} del "$ETCD_LOCK_KEY" >/dev/null'
+    kvctl(cluster, "lock", "gone", "--", "sh", "-c", delete).failed(1, "'gone' was lost before its block ended")
+
+
+def test_ordinary_key_under_the_name_is_reported(cluster: Cluster) -> None:
+    assert kvctl(cluster, "put", "orders/first", "paid").code == 0
+    kvctl(cluster, "lock", "orders", "true").failed(1, "'orders/first' has no lease")
+    kvctl(cluster, "elect", "orders", "me").failed(1, "'orders/first' has no lease")
+    assert queued(cluster, b"orders/") == [b"orders/first"]
+
+
 def test_kvctl_and_etcdctl_elect_one_leader(cluster: Cluster) -> None:
     observer = start(cluster, "kvctl", "elect", "boss", "-l")
     others = start(cluster, "etcdctl", "elect", "-l", "boss")

@@ -53,15 +53,6 @@ async def test_a_wait_for_a_loss_may_begin_after_the_block(client: Client) -> No
         assert lock.is_lost
 
 
-async def test_two_locks_of_one_name_and_session_warn(client: Client) -> None:
-    async with client.session() as session:
-        async with client.lock("a", session=session), client.lock("b", session=session):
-            with pytest.raises(UserWarning, match="already uses the lock"):
-                await client.lock("a", session=session).__aenter__()
-        async with client.lock("a", session=session):
-            pass
-
-
 async def test_an_expired_key_is_not_streamed(member: RunningMember, client: Client) -> None:
     await client.put("a/1", ttl=1)
     await client.put("a/1", keep_ttl=True)
@@ -234,21 +225,6 @@ async def test_a_txn_logs_a_reused_task_unless_its_id_was_chosen(client: Client)
         assert [one["task"] for one in logs if "submitted before" in one["event"]] == expected
 
 
-@pytest.mark.parametrize("look", ["never", "too early", "is_lost", "lost"])
-async def test_leaving_a_lost_lock_is_logged_unless_the_program_knows(member: RunningMember, look: str) -> None:
-    with capture_logs() as logs:
-        async with Client(member.url) as client:
-            async with client.lock("kept"):
-                pass
-            async with client.session(ttl=1) as session, client.lock("lost", session=session) as lock:
-                assert look != "too early" or not lock.is_lost
-                await client.lease_revoke(session.lease)
-                await (lock if look == "lost" else session).lost()
-                assert look != "is_lost" or lock.is_lost
-    expected = [] if "lost" in look else ["lost"]
-    assert [one["lock"] for one in logs if "lock was lost" in one["event"]] == expected
-
-
 async def test_a_deletion_is_no_message(client: Client) -> None:
     await client.publish("orders", "1", key="a")
     await client.delete("kvstore/topics/orders/a")
@@ -269,46 +245,6 @@ async def test_done_raises_if_it_may_have_committed_before_a_long_outage(client:
             with mock.patch.object(consumer, "REMEMBERED_SECONDS", 0), pytest.raises(errors.Unavailable) as raised:
                 await messages.done(message, [txn.put("a")])
     assert raised.value.outcome_unknown
-
-
-@pytest.mark.parametrize("is_known", [False, True])
-async def test_leaving_a_lost_election_is_logged_unless_the_program_knows(client: Client, is_known: bool) -> None:
-    with capture_logs() as logs:
-        async with client.election("kept") as election:
-            await election.campaign("a")
-        async with client.session(ttl=1) as session, client.election("lost", session=session) as election:
-            await election.campaign("a")
-            await client.lease_revoke(session.lease)
-            await (election if is_known else session).lost()
-    assert [one["election"] for one in logs if "leadership was lost" in one["event"]] == ([] if is_known else ["lost"])
-
-
-async def test_two_candidates_of_one_election_and_session_warn(client: Client) -> None:
-    async with client.session() as session, client.election("a", session=session) as second:
-        async with client.election("a", session=session) as first:
-            await first.campaign("1")
-            await first.campaign("2")
-            with pytest.raises(UserWarning, match="both lead"):
-                await second.campaign("3")
-        await second.campaign("3")
-
-
-@pytest.mark.parametrize("look", ["never", "is_lost", "lost", "run"])
-async def test_leaving_a_lost_session_is_logged_unless_the_program_knows(client: Client, look: str) -> None:
-    with capture_logs() as logs:
-        async with client.session():
-            pass
-        async with client.session() as session:
-            assert not session.is_lost
-            assert session._kept is not None
-            session._kept.lose(errors.NotFound("expired"))
-            assert look != "is_lost" or session.is_lost
-            if look == "lost":
-                await session.lost()
-            if look == "run":
-                with pytest.raises(errors.SessionExpired):
-                    await session.run(asyncio.sleep(60))
-    assert sum("session was lost" in one["event"] for one in logs) == (look == "never")
 
 
 async def test_grpcio_after_a_fork_is_logged_once(member: RunningMember, caplog: pytest.LogCaptureFixture) -> None:

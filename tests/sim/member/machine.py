@@ -76,6 +76,7 @@ def simulated_machine(loop: SimLoop, tcp: Tcp, threads: Threads, seed: int) -> I
         patch("kvstore.tasks.threads.Threads.start", start_thread),
         patch("time.sleep", threads.sleep),
         patch("time.monotonic", loop.time),
+        patch("kvstore.client.lease_hub.time_since_boot", lambda: loop.time() * SECOND),
         patch("time.time_ns", lambda: WALL + loop.now),
         patch("time.time", lambda: (WALL + loop.now) / SECOND),
         patch("os.getpid", lambda: 1),  # a subscriber stores these two

@@ -80,7 +80,7 @@ class Turn:
 
     async def begin(self) -> None:
         """Wait until this subscriber is the active one, and read the offset."""
-        await self._lock.win(f"{socket.gethostname()}:{os.getpid()}")
+        await self.session.run(self._lock.win(f"{socket.gethostname()}:{os.getpid()}"))
         assert self._lock.header is not None
         self.start_revision = self._lock.header.revision
         await self._reload_offset_or_end()
