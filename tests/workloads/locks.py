@@ -1,7 +1,8 @@
 """A lock has one holder, in the order of arrival, and passes on when its holder dies.
 
 The client's recipes and the Lock and Election RPCs contend for the same locks. A program holds a lock from the return
-of its call until it begins to release it, unless it is told of a loss.
+of its call until it begins to release it, unless it is told of a loss. Some tasks share a lock object or a session, and
+some holders block their event loop.
 """
 
 import asyncio
@@ -9,7 +10,7 @@ from collections import Counter
 from contextlib import suppress
 from functools import partial
 from itertools import cycle
-from typing import Any, final
+from typing import Any, Final, final
 
 from grpc.aio import AioRpcError
 
@@ -25,18 +26,24 @@ from kvstore.pb.v3lock_pb2_grpc import LockStub
 from kvstore.rpc import make_channel
 from tests.workloads.base import OUTAGES, Workload, persistently
 
+BLOCKING_SHARE: Final = 0.1
+
 Holder = Session | Lock | Election
 
 
 @final
 class Locks(Workload):
     name = "locks"
-    marks = ("lock_held", "lock_lost", "lock_timed_out")
+    marks = ("lock_held", "lock_lost", "lock_timed_out", "lock_shared", "lock_lost_while_blocked")
 
     async def run(self) -> None:
         self.tokens = Counter[str]()  # the highest fencing token of each lock
+        # For each lock, a holder's token and the true time at which its `is_lost` was false after a block. In the
+        # simulator, the other programs get to that time only later.
+        self.beliefs: dict[str, tuple[int, float]] = {}
         self.arrivals: dict[bytes, int] = {}  # the create revision with which each key was first seen in its queue
         self.ways = self.rng.sample([Contender.lock, Contender.lock_alone, Contender.elect, Contender.elect_alone], 2)
+        self.ways.append(Contender.share)
         self.ways += [Contender.lock_by_rpc, Contender.campaign_by_rpc] * self.rng.choice([1, 1, 3])
         self._names = ["locks/a", "locks/a1"]  # one name is a prefix of the other
         self._observed = (0, 0)  # the create and mod revisions of the first lock's holder
@@ -113,14 +120,28 @@ class Contender:
         self._testbed.note(f"{key!r} holds with the token {token}")
         self._workload.mark("lock_held")
         tokens[self._name] = max(tokens[self._name], token)
+        believer, until = self._workload.beliefs.get(self._name, (0, 0.0))
+        is_beside_believer = believer < token and self._testbed.now() < until and "drift" not in self._testbed.faults
+        self._expect(
+            not is_beside_believer, f"a blocked holder has lost its lock, but `is_lost` is false\n{key!r} holds"
+        )
         with suppress(Compacted):
             token = await self._check_queue(holder, key, token, acquired_at)
+        if token and not self._testbed.is_gentle and self._rng.random() < BLOCKING_SHARE:
+            self._block(holder, token)
         for _ in range(self._rng.choice([1, 2, 5, 30])):
             if 0 < token < tokens[self._name]:
                 await self._expect_loss(holder, f"{key!r} holds with {token}, and another with {tokens[self._name]}")
             await asyncio.sleep(0.1)
         await self._check_queue(holder, key, token)
         self._testbed.note(f"{key!r} releases")
+
+    def _block(self, holder: Holder, token: int) -> None:
+        until = self._testbed.block(self._rng.choice([1, 5]))
+        if holder.is_lost:
+            self._workload.mark("lock_lost_while_blocked")
+        else:
+            self._workload.beliefs[self._name] = (token, until)
 
     async def _check_queue(self, holder: Holder, key: bytes, token: int, revision: int = 0) -> int:
         """Check that the holder's key is the oldest, and return its fencing token."""
@@ -165,6 +186,33 @@ class Contender:
                 await election.campaign("candidate")
                 await self._hold(election, election.key, election.revision)
                 limit.reschedule(asyncio.get_running_loop().time() + self._rng.choice([0, 0.002, 0.5]))
+
+    async def share(self, session: Session) -> None:
+        """Three tasks share a lock object, a session, or both. Even after a loss, only one of them is inside."""
+        shares_session, shares_object = self._rng.choice([(True, False), (False, True), (True, True)])
+        new_lock = partial(self._client.lock, self._name, self._ttl, session=session if shares_session else None)
+        shared_lock = new_lock(timeout=self._rng.choice([0.5, None, None]))
+        inside: list[int] = []
+
+        async def take_turn() -> None:
+            with suppress(LockTimeout, TimeoutError):
+                async with (
+                    asyncio.timeout(self._rng.choice([0.002, 0.5, None, None, None])) as limit,
+                    shared_lock if shares_object else new_lock() as lock,
+                ):
+                    limit.reschedule(None)
+                    self._expect(not inside, f"two tasks that share a lock or a session are inside\n{inside}")
+                    self._workload.mark("lock_shared")
+                    inside.append(lock.revision)
+                    try:
+                        await self._hold(lock, lock.key, lock.revision, lock.header.revision)
+                    finally:
+                        inside.pop()
+
+        for outcome in await asyncio.gather(*(take_turn() for _ in range(3)), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+        await self._check_release(session)
 
     # These recipes use their session twice, so that the cleanup after one call can meet the next call's key.
 

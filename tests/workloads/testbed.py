@@ -22,6 +22,10 @@ class Testbed(ABC):
     def now(self) -> float:
         """Return the true time in seconds."""
 
+    def block(self, seconds: float) -> float:
+        """Block the calling process's event loop if other programs can run meanwhile. Return the true time after it."""
+        return self.now()
+
     @abstractmethod
     def client_settings(self, user: str) -> dict[str, Any]:
         """Return arguments for a `Client` or an `App`: endpoints, a timeout and, if the run has users, a login."""

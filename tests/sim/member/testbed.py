@@ -44,6 +44,11 @@ class SimTestbed(Testbed):
     def now(self) -> float:
         return self.world.loop.now / SECOND
 
+    def block(self, seconds: float) -> float:
+        process = self.world.loop.current
+        process.be_busy(int(seconds * SECOND))
+        return process.busy_until / SECOND
+
     def complain(self, text: str) -> None:
         self.world.complain(text)
 
