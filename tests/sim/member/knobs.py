@@ -21,7 +21,7 @@ _WATCHES: Final = {
 }
 _KNOBS: Final = {
     "kvstore.server.server._watch_limits": lambda config: replace(_watch_limits(config), **_WATCHES),
-    "kvstore.server.data.sharing.LARGE_PIECE_BYTES": 2048,
+    "kvstore.server.data.sharing.PIECE_BYTES": 2048,
     "kvstore.mvcc.deletes.BIG_DELETE": 1,
     "kvstore.mvcc.deletes._CHUNK": 1,
     "kvstore.mvcc.group.deletion_writer.FILE_KEYS_MIN": 1,
