@@ -14,7 +14,6 @@ from grpc.aio import AioRpcError, insecure_channel
 
 from kvstore.client.errors import InvalidRequest, NoSpace, NotFound
 from kvstore.client.recipes.session import Session
-from kvstore.common import levels
 from kvstore.errors import NO_LEADER, TOO_MANY_REQUESTS
 from kvstore.pb.tasks_pb2 import Task, TaskGetRequest, TaskState
 from kvstore.pb.tasks_pb2_grpc import TasksStub
@@ -165,8 +164,6 @@ async def test_results_have_their_declared_types(worker: Worker) -> None:
 
 
 async def test_large_group_is_submitted_atomically(member: RunningMember) -> None:
-    await app.submit(double.using(queue="other"), 1)
-    assert member.server.store.feature_level >= levels.DELIVERY
     tasks = [anything.task("x" * 4000)] * 600
     with pytest.raises(InvalidRequest, match="priority"):
         await app.submit_group([*tasks, Task(priority=256)], anything)

@@ -46,7 +46,6 @@ async def test_only_a_journal_with_entries_is_read(app, monkeypatch):
     async def greeting(waits):
         return await wf.wait_for("name") if waits else await wf.step(double, 1)
 
-    await app.client.raise_feature_level()
     fresh = await app.submit(greeting.using(id="fresh"), False)
     signalled = await app.submit(greeting.using(id="signalled"), True)
     await signalled.signal("name", "Ada")
@@ -67,7 +66,6 @@ async def test_a_prefetched_run_that_is_cancelled_runs_no_step(app):
     async def holding(name):
         await wf.step(hold, name)
 
-    await app.client.raise_feature_level()
     first = await app.submit(holding, "first")
     second = await app.submit(holding, "second")
     async with working(app, concurrency=1, prefetch=1):
