@@ -226,7 +226,7 @@ class AppTransaction(EntryPoint):
         asyncio.run(change())
 
     async def commit(self, app, add, id_):
-        async with app.transaction() as change:
+        async with app.transaction(must_commit=False) as change:  # a repetition commits nothing
             add(change)
             change.submit(app.task(name="idle", queue="idle")(lambda: None).using(id=id_))
 
