@@ -38,7 +38,10 @@ DIFFERENT_RPCS = {
     "etcdserverpb.KV/Txn": (
         "A transaction without operations is linearizable; etcd answers it from the member's own state"
     ),
-    "etcdserverpb.Watch/Watch": "An open watch is closed when its user loses the permission to read its keys",
+    "etcdserverpb.Watch/Watch": (
+        "An open watch is closed when its user loses the permission to read its keys. A compacted `prev_kv` comes from "
+        "the history"
+    ),
     "etcdserverpb.Maintenance/Snapshot": "Marks the file as 3.6, which has the same format, so that 3.6 can restore it",
 }
 

@@ -492,6 +492,12 @@ KNOWN: Final = {
     "watch at delete": Known(
         "A watch from a compact revision that was a delete", "Omits the delete (etcd#19179)", "Delivers the delete"
     ),
+    "compacted prev_kv": Known(
+        "The prev_kv of an event at the compact revision",
+        "Omits it",
+        "Takes it from the history, unless that is pruned",
+        references=ALL,
+    ),
 }
 
 

@@ -82,14 +82,6 @@ FOUND: dict[str, Case] = {
         Step("Range", pb.RangeRequest(key=b"a", revision=-1)),
         Step("Txn", pb.TxnRequest(success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"a", revision=-1))])),
     ],
-    # The value before the first event has been compacted.
-    "prev_kv of a watch from the compact revision": [
-        Step("Put", pb.PutRequest(key=b"a", value=b"1")),
-        Step("Put", pb.PutRequest(key=b"a", value=b"2")),
-        Step("Compact", pb.CompactionRequest(revision=BASE + 2)),
-        watch(key=b"a", prev_kv=True, start_revision=BASE + 2),
-        END,
-    ],
     # prev_kv comes from the previous revision, not from the previous change within the same revision.
     "put and delete of a key in one revision": [
         watch(key=b"\0", range_end=b"\0", prev_kv=True),

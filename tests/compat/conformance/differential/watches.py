@@ -145,6 +145,9 @@ class Stream:
         if start == play.compact_revision and self._witness.deletes_at(start):
             play.coverage.excused["watch at delete"] += 1
             return
+        if start and start == play.compact_revision and create.prev_kv:
+            play.coverage.excused["compacted prev_kv"] += 1
+            return
         if start < 0:
             if not self._opened_by.user:  # with a user, the permission check comes first
                 self._refuse_negative(request)
