@@ -51,15 +51,13 @@ async def read_changes(
     current_warning = partial(pruned_warning, store, first_revision, readable_ranges)
     last_batch_had_changes = False
     has_found_changes = False
-    read = read_history if first_revision > REVISION_EMPTY else _read_from_beginning
-    async with aclosing(with_heartbeats(read(store, request, readable_ranges))) as batches:
-        async for changes in batches:  # None is a heartbeat
-            if isinstance(changes, str):
-                yield make_response(warning=changes)
-                continue
+    is_from_beginning = first_revision <= REVISION_EMPTY < request.to_revision
+    async with aclosing(with_heartbeats(_read(store, request, readable_ranges, is_from_beginning))) as batches:
+        async for batch in batches:
+            changes, warning = batch or ([], "")  # None is a heartbeat
             last_batch_had_changes = bool(changes)
             has_found_changes |= last_batch_had_changes
-            yield make_response(changes=changes or (), warning=current_warning())
+            yield make_response(changes=changes, warning=warning or current_warning())
 
     # Pruning may be the reason why nothing more was found, and the client must then be told.
     if not has_found_changes:
@@ -70,28 +68,27 @@ async def read_changes(
             yield make_response(warning=warning)
 
 
-async def _read_from_beginning(
-    store: MvccStore, request: pb.ReadHistoryRequest, key_ranges: list[Bounds]
-) -> AsyncGenerator[list[pb.Change] | str, None]:
-    """Yield the lists of changes, and a warning at the place where older changes are missing."""
+async def _read(
+    store: MvccStore, request: pb.ReadHistoryRequest, key_ranges: list[Bounds], is_from_beginning: bool
+) -> AsyncGenerator[tuple[list[pb.Change], str], None]:
+    """Yield each list of changes with a warning, which is "" except where the oldest changes are missing."""
+    must_check = is_from_beginning
     count = 0
     async with aclosing(read_history(store, request, key_ranges)) as batches:
         async for changes in batches:
-            # The check follows the first read, since pruning may move the beginning until then.
-            if not count and not request.backwards and (warning := await start_warning(store, 0, key_ranges)):
-                yield warning
+            warning = ""
+            if must_check and not request.backwards:  # after the first read, since pruning may go on until then
+                must_check = False
+                warning = await start_warning(store, 0, key_ranges)
             count += len(changes)
-            yield changes
+            yield changes, warning
 
-    if count and not request.backwards:
-        return
     stops_at_limit = 0 < request.limit <= count
-    if stops_at_limit or request.to_revision <= REVISION_EMPTY:
-        return
-    if not count:
-        _check_end_is_retained(store, request, key_ranges)
-    if warning := await start_warning(store, 0, key_ranges):
-        yield warning
+    if must_check and not stops_at_limit:
+        if not count:
+            _check_end_is_retained(store, request, key_ranges)  # an error says more than the warning
+        if warning := await start_warning(store, 0, key_ranges):
+            yield [], warning
 
 
 async def follow_changes(

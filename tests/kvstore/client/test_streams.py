@@ -79,8 +79,7 @@ async def test_publish_conflict_reports_the_expected_and_actual_versions(client:
     assert await conflict(client.publish("orders", "y", key="ann", expected=4, id=id_)) == (4, 1)
 
 
-@pytest.mark.filterwarnings("ignore:without readwrite")
-async def test_append_needs_permissions_only_on_the_streams_prefix() -> None:
+async def test_append_needs_permissions_only_on_the_streams_prefix_and_version_key() -> None:
     with Member() as member:
         async with Client(member.address) as anybody:
             for name in ("root", "ann"):
@@ -88,6 +87,7 @@ async def test_append_needs_permissions_only_on_the_streams_prefix() -> None:
                 await anybody.auth.role_add(name)
                 await anybody.auth.user_grant_role(name, name)
             await anybody.auth.role_grant_permission("ann", "readwrite", "s/", prefix=True)
+            await anybody.auth.role_grant_permission("ann", "readwrite", "kvstore/streams/s")
             await anybody.auth.enable()
         async with Client(member.address, user="ann", password="secret") as ann:
             assert await ann.append("s", "a", "b") == 2

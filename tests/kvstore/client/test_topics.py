@@ -149,7 +149,8 @@ async def test_done_commits_its_writes_atomically_with_the_acknowledgement(clien
         assert not await messages.done(message, [txn.put("cats", "1")], [txn.version("cats").equals(7)])
         assert messages.has(message)
         assert await messages.done(message, [txn.put("cats", "1"), txn.message("sold", "a cat")])
-        assert await messages.done(message, [txn.put("cats", "2")]), "a repetition changes nothing"
+        with pytest.raises(ValueError, match="already acknowledged"):
+            await messages.done(message, [txn.put("cats", "2")])
     assert (await client.get("cats")).value == b"1"
     assert await client.topics() == ["orders", "sold"]
 

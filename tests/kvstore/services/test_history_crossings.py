@@ -14,6 +14,7 @@ from kvstore.client import Client
 from kvstore.client.calls import Stream
 from kvstore.client.errors import Unavailable
 from kvstore.client.history import follow_lists
+from kvstore.client.logs import warn
 from kvstore.embedded import Member
 from kvstore.mvcc.reads.range_stream import range_stream
 from kvstore.pb import history_pb2, rpc_pb2
@@ -102,7 +103,7 @@ async def test_restore_and_replay_keep_ttls_and_leave_internal_keys_unchanged(cl
 
 async def test_idle_watch_and_follow_streams_advance_past_a_compaction(client: Client) -> None:
     request = history_pb2.FollowRequest(key=b"quiet")
-    async with client.watch("quiet") as watch, aclosing(follow_lists(client._calls, request, 10)) as lists:
+    async with client.watch("quiet") as watch, aclosing(follow_lists(client._calls, request, 10, warn)) as lists:
         await anext(lists)
         following = asyncio.ensure_future(anext(lists))
         revision = await compact(client)

@@ -122,9 +122,19 @@ async def test_readers_of_a_wider_range_miss_only_the_dropped_messages(
     async def check() -> bytes:
         changes = [one.event.kv.value async for one in client.history("", prefix=True, only="PUT")]
         assert changes[:4] == [b"7", b"8", b"9", b"3"]
-        assert [kv.key async for kv in await client.state_at("", prefix=True, revision=first)] == [b"config"]
+        assert [kv.key async for kv in await client.state_at("", prefix=True, revision=first, partial=True)] == [
+            b"config"
+        ]
         assert (
-            len([one async for one in await client.diff("", prefix=True, from_revision=first, to_revision=last)]) == 2
+            len(
+                [
+                    one
+                    async for one in await client.diff(
+                        "", prefix=True, from_revision=first, to_revision=last, partial=True
+                    )
+                ]
+            )
+            == 2
         )
         return await digest(store, 1, last)
 
@@ -227,7 +237,9 @@ async def test_replay_tolerates_dropped_topic_messages_but_detects_other_missing
     for revision in range(1, last + 1):
         with new_replica(tmp_path / str(revision)) as replica:
             await replica.rebuild(client, revision)
-            assert list(replica.rows()) == [row_of(kv) async for kv in await client.state_at(revision=revision)]
+            assert list(replica.rows()) == [
+                row_of(kv) async for kv in await client.state_at(revision=revision, partial=True)
+            ]
     batch = member.server.store.engine.batch()
     batch.delete(schema.event_row(revisions[1], 0))
     batch.delete(schema.version_key(b"config", revisions[1], 0))

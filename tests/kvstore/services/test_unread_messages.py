@@ -127,7 +127,7 @@ async def test_prefix_retention_waits_only_for_subscriptions_to_that_prefix(
     member: RunningMember, client: Client
 ) -> None:
     hour = timedelta(hours=1)
-    await client.set_history_retention(prefixes={"kvstore/topics/orders/": hour, "other": hour})
+    await client.set_history_retention(prefixes={"kvstore/topics/orders/": hour, "other": hour}, replace=True)
     await read(client, "subscribe", 0)
     await publish(client, range(3))
     await client.put("other", "old")
