@@ -231,6 +231,9 @@ def version_conflict(what: str, expected: int, actual: int) -> KvError:
     return KvError(Code.FAILED_PRECONDITION, message)
 
 
+POLICY_CHANGED: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: the retention policy has been changed meanwhile")
+
+
 def unimplemented(method: str) -> KvError:
     """Return the error for an RPC that this version does not serve."""
     return KvError(Code.UNIMPLEMENTED, f"{method} is not served by this version")

@@ -815,10 +815,13 @@ class HistoryCommand(_message.Message):
     KEEP_FIELD_NUMBER: _builtins.int
     STOP_KEEPING_FIELD_NUMBER: _builtins.int
     KEPT_SIZE_FIELD_NUMBER: _builtins.int
+    EXPECTED_DIGEST_FIELD_NUMBER: _builtins.int
     forget: _builtins.int
     """Prune everything before this revision."""
     unread_bytes: _builtins.int
     stop_keeping: _builtins.bytes
+    expected_digest: _builtins.int
+    """With `budget`: the digest that the stored policy must have, if one has been set. From feature level 12 on."""
     @_builtins.property
     def budget(self) -> _history_pb2.HistoryBudget: ...
     @_builtins.property
@@ -855,13 +858,19 @@ class HistoryCommand(_message.Message):
         keep: _history_pb2.KeptPrefix | None = ...,
         stop_keeping: _builtins.bytes = ...,
         kept_size: _history_pb2.KeptPrefix | None = ...,
+        expected_digest: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_digest", b"_expected_digest", "budget", b"budget", "erase", b"erase", "expected_digest", b"expected_digest", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "erase", b"erase", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_digest", b"_expected_digest", "budget", b"budget", "erase", b"erase", "expected_digest", b"expected_digest", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expected_digest: _TypeAlias = _typing.Literal["expected_digest"]  # noqa: Y015
+    _WhichOneofArgType__expected_digest: _TypeAlias = _typing.Literal["_expected_digest", b"_expected_digest"]  # noqa: Y015
     _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "erase", "unread_bytes", "prune_dropped", "keep", "stop_keeping", "kept_size"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_digest) -> _WhichOneofReturnType__expected_digest | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
 Global___HistoryCommand: _TypeAlias = HistoryCommand  # noqa: Y015

@@ -772,6 +772,7 @@ class HistoryBudgetRequest(_message.Message):
     UNREAD_BYTES_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
     STOP_KEEPING_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
     unread_bytes: _builtins.int
     """Sets HistoryBudgetResponse.unread_bytes. Unset: no change."""
     keep: _builtins.bytes
@@ -782,6 +783,10 @@ class HistoryBudgetRequest(_message.Message):
     def budget(self) -> Global___HistoryBudget:
         """Replaces the whole retention policy. Unset: no change."""
 
+    @_builtins.property
+    def expected(self) -> Global___HistoryBudget:
+        """Refuse `budget` if the policy has been changed since it was this one. Ignored below feature level 12."""
+
     def __init__(
         self,
         *,
@@ -789,10 +794,11 @@ class HistoryBudgetRequest(_message.Message):
         unread_bytes: _builtins.int | None = ...,
         keep: _builtins.bytes | None = ...,
         stop_keeping: _builtins.bytes | None = ...,
+        expected: Global___HistoryBudget | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_keep", b"_keep", "_stop_keeping", b"_stop_keeping", "_unread_bytes", b"_unread_bytes", "budget", b"budget", "keep", b"keep", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keep", b"_keep", "_stop_keeping", b"_stop_keeping", "_unread_bytes", b"_unread_bytes", "budget", b"budget", "expected", b"expected", "keep", b"keep", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep", b"_keep", "_stop_keeping", b"_stop_keeping", "_unread_bytes", b"_unread_bytes", "budget", b"budget", "keep", b"keep", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep", b"_keep", "_stop_keeping", b"_stop_keeping", "_unread_bytes", b"_unread_bytes", "budget", b"budget", "expected", b"expected", "keep", b"keep", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__keep: _TypeAlias = _typing.Literal["keep"]  # noqa: Y015
     _WhichOneofArgType__keep: _TypeAlias = _typing.Literal["_keep", b"_keep"]  # noqa: Y015

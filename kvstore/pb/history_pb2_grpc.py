@@ -106,7 +106,8 @@ class HistoryServicer:
     def Budget(self, request, context):
         """Returns the retention policy, the size of the history and its oldest revision. It can also set the policy.
         Permission: any user to read; the root role to change anything.
-        Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix.
+        Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix,
+        or if the policy is not the `expected` one.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

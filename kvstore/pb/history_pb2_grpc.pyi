@@ -67,7 +67,8 @@ class HistoryStub:
     Budget: _grpc.UnaryUnaryMultiCallable[_history_pb2.HistoryBudgetRequest, _history_pb2.HistoryBudgetResponse]
     """Returns the retention policy, the size of the history and its oldest revision. It can also set the policy.
     Permission: any user to read; the root role to change anything.
-    Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix.
+    Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix,
+    or if the policy is not the `expected` one.
     """
     Digest: _grpc.UnaryUnaryMultiCallable[_history_pb2.HistoryDigestRequest, _history_pb2.HistoryDigestResponse]
     """Returns a hash of the changes between two revisions, as the responding member has stored them. Healthy members
@@ -119,7 +120,8 @@ class HistoryAsyncStub(HistoryStub):
     Budget: _aio.UnaryUnaryMultiCallable[_history_pb2.HistoryBudgetRequest, _history_pb2.HistoryBudgetResponse]  # type: ignore[assignment]
     """Returns the retention policy, the size of the history and its oldest revision. It can also set the policy.
     Permission: any user to read; the root role to change anything.
-    Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix.
+    Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix,
+    or if the policy is not the `expected` one.
     """
     Digest: _aio.UnaryUnaryMultiCallable[_history_pb2.HistoryDigestRequest, _history_pb2.HistoryDigestResponse]  # type: ignore[assignment]
     """Returns a hash of the changes between two revisions, as the responding member has stored them. Healthy members
@@ -198,7 +200,8 @@ class HistoryServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_history_pb2.HistoryBudgetResponse, _abc.Awaitable[_history_pb2.HistoryBudgetResponse]]:
         """Returns the retention policy, the size of the history and its oldest revision. It can also set the policy.
         Permission: any user to read; the root role to change anything.
-        Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix.
+        Errors: INVALID_ARGUMENT if `keep` overlaps a topic that has limits. FAILED_PRECONDITION for a 65th kept prefix,
+        or if the policy is not the `expected` one.
         """
 
     @_abc_1.abstractmethod

@@ -15,14 +15,17 @@ A *horizon* gives, for each range of keys and for each topic with limits, the fi
 For example, with a horizon of 100, a topic whose limit has dropped its messages before 150 may be pruned up to 150.
 """
 
+from hashlib import blake2b
+
 from kvstore.common import levels
+from kvstore.errors import POLICY_CHANGED
 from kvstore.mvcc import schema
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.store import history_state
 from kvstore.pb.command_pb2 import HistoryCommand, HistoryState
-from kvstore.pb.history_pb2 import Erasure
+from kvstore.pb.history_pb2 import Erasure, HistoryBudget
 from kvstore.state.kept_prefixes import KEPT_OPS, apply_kept
 from kvstore.state.txn.txn import AppliedResult
 
@@ -33,6 +36,7 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
 
     state = history_state(group.get_cluster_row(schema.HISTORY))
     if command.HasField("budget"):
+        _check_expected_policy(group, state, command)
         state.budget.CopyFrom(command.budget)
     elif command.HasField("unread_bytes"):
         state.unread_bytes = command.unread_bytes  # how much extra history is kept for subscriptions that lag
@@ -42,6 +46,20 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
         _apply_pruning(group, state, command)  # an erasure below levels.DELIVERY ends here too, and prunes nothing
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")
+
+
+def policy_digest(policy: HistoryBudget) -> int:
+    limits = [getattr(policy, name) if policy.HasField(name) else None for name in ("bytes", "age_seconds")]
+    ages = sorted((rule.prefix.hex(), rule.age_seconds) for rule in policy.prefixes)
+    return int.from_bytes(blake2b(repr((limits, ages)).encode(), digest_size=8).digest())
+
+
+def _check_expected_policy(group: WriteGroup, state: HistoryState, command: HistoryCommand) -> None:
+    """Keep two concurrent changes from undoing each other. Without a stored policy, nobody has come first."""
+    if group.feature_level < levels.EXPECTED_POLICY or not command.HasField("expected_digest"):
+        return
+    if state.HasField("budget") and policy_digest(state.budget) != command.expected_digest:
+        raise POLICY_CHANGED.fresh()
 
 
 def _apply_pruning(group: WriteGroup, state: HistoryState, command: HistoryCommand) -> None:

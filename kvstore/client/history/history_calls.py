@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Literal, TypeAlias
 
 from kvstore.client.calls import Calls
+from kvstore.client.errors import PreconditionFailed
 from kvstore.client.history.changes import read_changes
 from kvstore.client.history.following import CaughtUp, follow_lists
 from kvstore.client.history.missing import report_for
@@ -14,6 +15,7 @@ from kvstore.client.history.states import Differences, Past, PastKeys, differenc
 from kvstore.client.history.times import Time, nanoseconds
 from kvstore.client.types import Bytes, Change, key_range, to_bytes
 from kvstore.common.topics import topic_key
+from kvstore.errors import POLICY_CHANGED
 from kvstore.pb import history_pb2 as pb
 
 ChangeKind: TypeAlias = Literal["PUT", "DELETE"]
@@ -218,12 +220,18 @@ class HistoryCalls:
         """
         change = PolicyChange(size, age, prefixes or {}, remove_prefixes)
         if replace:
-            current = pb.HistoryBudget()
-        elif change.is_empty:
+            return await self._retention(pb.HistoryBudgetRequest(budget=change.applied_to(pb.HistoryBudget())), timeout)
+        if change.is_empty:
             raise ValueError("give a limit to change, or replace=True to remove all limits")
-        else:
+
+        while True:  # the loop repeats only if a concurrent change has succeeded
             current = (await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)).budget
-        return await self._retention(pb.HistoryBudgetRequest(budget=change.applied_to(current)), timeout)
+            request = pb.HistoryBudgetRequest(budget=change.applied_to(current), expected=current)
+            try:
+                return await self._retention(request, timeout)
+            except PreconditionFailed as error:
+                if error.message != POLICY_CHANGED.message:
+                    raise
 
     async def set_unread_retention(self, size: int, *, timeout: float | None = None) -> HistoryRetention:
         """Set how much history is kept beyond the retention policy for messages that subscriptions have not read.

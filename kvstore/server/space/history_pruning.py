@@ -28,6 +28,7 @@ from kvstore.server.space.policy_horizon import HorizonFinder, time_for_age_limi
 from kvstore.server.space.subscription_catch_up import SubscriptionCatchUp
 from kvstore.server.space.subscription_holds import HeldBytes, SubscriptionHolds
 from kvstore.state.command import Op
+from kvstore.state.history_retention import policy_digest
 
 log = structlog.get_logger(__name__)
 
@@ -108,10 +109,18 @@ class HistoryPruner:
         command = HistoryCommand(unread_bytes=size)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
-    async def set(self, budget: HistoryBudget, user: str, auth_revision: int, tag: builtins.bytes = b"") -> None:
-        """Set the retention policy. Raises KvError."""
+    async def set(
+        self,
+        budget: HistoryBudget,
+        user: str,
+        auth_revision: int,
+        tag: builtins.bytes = b"",
+        *,
+        expected: HistoryBudget | None = None,
+    ) -> None:
+        """Set the retention policy, unless it has changed since it was `expected`. Raises KvError."""
         _check_prefixes([rule.prefix for rule in budget.prefixes])
-        command = HistoryCommand(budget=budget)
+        command = HistoryCommand(budget=budget, expected_digest=None if expected is None else policy_digest(expected))
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
     async def keep(self, prefix: builtins.bytes, user: str, auth_revision: int, tag: builtins.bytes) -> None:

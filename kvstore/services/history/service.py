@@ -87,7 +87,8 @@ class HistoryService(HistoryServicer):
 
         if request.HasField("budget"):
             who = identify(server, context)
-            await server.history.set(request.budget, who.user, who.revision, next(tags))
+            expected = request.expected if request.HasField("expected") else None
+            await server.history.set(request.budget, who.user, who.revision, next(tags), expected=expected)
         else:
             await check_user(server, context)
         return self._retention_report(identify(server, context))

@@ -3,10 +3,13 @@
 import asyncio
 import math
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
 from kvstore.client import Client, SyncClient
+from kvstore.common import levels
+from kvstore.pb.history_pb2 import HistoryBudget
 from tests.kvstore.services.member import RunningMember
 
 DAY = timedelta(days=1)
@@ -43,3 +46,18 @@ async def test_blocking_client_keeps_the_other_limits(member: RunningMember) -> 
             return client.set_history_retention(age=DAY).size
 
     assert await asyncio.to_thread(change) == 7
+
+
+async def test_concurrent_changes_are_all_kept(client: Client) -> None:
+    await asyncio.gather(*[client.set_history_retention(prefixes={name: DAY}) for name in "abcd"])
+    assert set((await client.history_retention()).prefixes) == {b"a", b"b", b"c", b"d"}
+
+
+async def test_expected_policy_is_ignored_below_its_level(tmp_path: Path) -> None:
+    """Older members cannot check it, and all members must apply an entry alike."""
+    member = RunningMember(tmp_path / "state")
+    member.level = levels.EXPECTED_POLICY - 1
+    async with member:
+        await member.server.history.set(HistoryBudget(bytes=1), "", 0)
+        await member.server.history.set(HistoryBudget(bytes=2), "", 0, expected=HistoryBudget(bytes=9))
+        assert member.server.history.budget.bytes == 2
