@@ -22,6 +22,7 @@ from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError, StaleAttempt, Unavailable
 from kvstore.client.kv import KeysAndLeases
+from kvstore.client.task_ids import new_id
 from kvstore.client.tasks import Completed, TaskCalls
 from kvstore.client.topics.acks import AckBatcher, RecentAcks
 from kvstore.client.topics.dead_letters import DeadLetter, dead_letters
@@ -214,6 +215,8 @@ class Consumer:
             return True
 
         transaction = txn.txn(compares, writes) if writes or compares else None
+        for task in tasks:
+            task.id = task.id or new_id()  # sending would do so, and a repeated call would then seem to differ
         encoded_effects = [operation.SerializeToString() for operation in (*writes, *tasks)]
         tokens = [item.token for item in batch]
         digest = hash((*tokens, *encoded_effects))

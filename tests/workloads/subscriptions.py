@@ -264,7 +264,7 @@ class Subscriptions(Workload):
         if len(batch) > 1:
             self.mark("batch_done")
         if "twice" in plans:
-            await done()
+            await done(tasks=tasks)
 
     async def check(self) -> None:
         await self.until_none(self._backlogs)

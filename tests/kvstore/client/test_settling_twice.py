@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from kvstore.client import Client, SyncClient, errors, txn
+from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds
 
@@ -93,3 +94,14 @@ async def test_second_done_of_a_retried_dead_letter_raises(tmp_path: Path) -> No
                 assert await subscription.done(change, [txn.put("a")])
             with pytest.raises(ValueError, match="already acknowledged"):
                 await subscription.done(change, [txn.put("b")])
+
+
+@both_kinds
+async def test_done_can_be_repeated_with_a_task_that_had_no_id(tmp_path: Path, kind: str) -> None:
+    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
+        await client.publish("orders", "a cat")
+        async with getattr(client, kind)("mail", topic="orders") as messages:
+            message = await anext(aiter(messages))
+            task = Task(queue="letters")
+            for _ in range(2):
+                assert await messages.done(message, tasks=[task])
