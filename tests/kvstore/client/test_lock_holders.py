@@ -272,6 +272,19 @@ async def test_clock_decides_if_the_cluster_cannot_be_asked(client, kind, second
             client._calls.mutate = fail
 
 
+@pytest.mark.parametrize("is_seen", [False, True])
+async def test_blocking_lock_raises_unless_its_thread_has_seen_the_loss(url, is_seen, sleep_machine):
+    def lose():
+        with SyncClient(url, timeout=30) as blocking, blocking.session(TTL) as session:
+            expectation = nullcontext() if is_seen else pytest.raises(errors.SessionExpired, match="'a' was lost")
+            with expectation, blocking.lock("a", session=session):
+                blocking.lease_revoke(session.lease)
+                sleep_machine(TTL)
+                assert not is_seen or session.is_lost
+
+    await asyncio.to_thread(lose)
+
+
 async def test_repeated_release_is_no_loss(client):
     txn = client.txn
 
