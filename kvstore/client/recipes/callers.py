@@ -2,10 +2,7 @@
 
 import weakref
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, final
-
-if TYPE_CHECKING:
-    from kvstore.client.recipes.lock_base import LockBase
+from typing import Any, Final, final
 
 
 @final
@@ -14,7 +11,7 @@ class Caller:
 
     def __init__(self, runner: object) -> None:
         self.runner = weakref.ref(runner)
-        self.blocks: list[LockBase] = []
+        self.blocks: list[Any] = []  # of `LockBase`, whose module imports this one
 
 
 # This is kept in the context, because a thread of a pool may enter a lock for one request and then serve another.
@@ -30,7 +27,7 @@ def identify(runner: object) -> Caller:
     return caller
 
 
-def enclosing_blocks() -> "list[LockBase]":
+def enclosing_blocks() -> list[Any]:
     """Return the blocks that the running code is in. A task that has entered none counts as part of its creator."""
     caller = _caller.get()
     return [] if caller is None else list(caller.blocks)
