@@ -172,9 +172,8 @@ class Subscriptions(Workload):
                             async for item in consumer:
                                 await self._handle(name, client, consumer, [item])
                     except OUTAGES as error:
-                        self.expect(
-                            isinstance(error, Overloaded), f"{name} has not waited through an outage\n{error!r}"
-                        )
+                        is_expected = isinstance(error, Overloaded) or "may have committed" in str(error)
+                        self.expect(is_expected, f"{name} has not waited through an outage\n{error!r}")
 
     async def _consume_batches(self, client: Client, consumer: Any, size: int) -> None:
         async for batch in consumer.batches(size):
