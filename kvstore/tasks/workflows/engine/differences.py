@@ -41,7 +41,7 @@ class DifferenceFinder:
         entry = lenient.backdated_entry(self.journal)
         if entry is None:
             return None
-        return self._astray(line="", difference=f"an earlier deploy has added {_describe(entry)} to the run's past")
+        return self._astray(line="", difference=f"an older release has inserted {_describe(entry)} into the run's past")
 
     def check_up_to(self, entry_number: float) -> Failure | None:
         """Return how the replay differs, or None. The stamps that agree with the replay are consumed.
