@@ -100,7 +100,10 @@ def run(program, *arguments):
 
 
 @pytest.mark.timeout(300)
-async def test_worker_of_0_7_finishes_a_run_that_is_astray_for_todays_code():
+@pytest.mark.parametrize(
+    "retry", ["task retry 7", "task retry --queue default --all --astray"], ids=["error", "manual"]
+)
+async def test_worker_of_0_7_finishes_a_run_that_is_astray_for_todays_code(retry):
     old = build_of(commit_of(RELEASED))
     task = shapes.order.using(id="7").task()
 
@@ -130,8 +133,7 @@ async def test_worker_of_0_7_finishes_a_run_that_is_astray_for_todays_code():
 
             workers.callback(stop, start_worker([member.address], old))
             await settled(client, 2)
-            retry = ("task", "retry", "--queue", "default", "--all", "--astray")
-            retried = await asyncio.to_thread(run, "kvctl", endpoints, *retry)
+            retried = await asyncio.to_thread(run, "kvctl", endpoints, *retry.split())
             assert retried.returncode == 0, retried
             await settled(client, 2)
             assert (await client.tasks.get("7")).state == "cancelled"

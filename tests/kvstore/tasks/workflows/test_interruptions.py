@@ -9,6 +9,7 @@ from contextlib import aclosing
 import anyio.to_thread
 import pytest
 
+from kvstore.client.errors import Compensated
 from kvstore.tasks import App, InvalidOption, Retry, TaskCancelled, TaskFailed, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows import sync
@@ -188,8 +189,9 @@ async def test_failed_compensation_dead_letters_the_run_and_is_what_resuming_ret
         with pytest.raises(TaskFailed, match="AssertionError"):
             await handle.result(SECONDS)
         is_broken = False
-        with pytest.warns(Warning, match="resumed although it has compensated"):
+        with pytest.raises(Compensated):
             await handle.retry()
+        await handle.retry(confirmed=True)
         with pytest.raises(TaskCancelled):
             await handle.result(SECONDS)
     assert await counted(app, "refunded") == 1
