@@ -21,14 +21,15 @@ GRPC_ENVIRONMENT: Final = {"GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT":
 
 
 def main() -> None:
-    # Variables that are already set keep their values.
-    os.environ.update(GRPC_ENVIRONMENT | os.environ)
+    arguments = sys.argv[1:]
+    # A worker runs the user's code, which may use grpc and fork. Variables that are already set keep their values.
+    if arguments[:1] != ["worker"]:
+        os.environ.update(GRPC_ENVIRONMENT | os.environ)
     if find_spec("kvstore.cli.commands") is None:
         # Only the client package is installed.
         _run_client_command()
         return
 
-    arguments = sys.argv[1:]
     if arguments[:1] == ["serve"]:
         # Block SIGHUP until the member has a handler for it. The signal would otherwise kill the process during the
         # slow import below.
