@@ -51,6 +51,9 @@ OTHER_WORKERS: Final = 10
 WORKER_CODE: Final = 11
 # Level 12: only a request that says so resumes a run that has compensated, or a schedule that is paused.
 EXPLICIT_RESUME: Final = 12
+# Also level 12: a cancelled task that still runs keeps its key if a new task takes its id. A forced cancellation frees
+# the key at once.
+HELD_KEYS: Final = 12
 # Also level 12: a new retention policy can require that the old one is still the one that its author has read.
 EXPECTED_POLICY: Final = 12
 

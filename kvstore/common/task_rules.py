@@ -115,6 +115,11 @@ def backoff_ms(task: Task, attempt: int) -> int:
     return full - jitter
 
 
+def holds_key(task: Task) -> bool:
+    """Whether other tasks may have to wait until this task's function has ended."""
+    return bool(task.key or task.debounce)
+
+
 def runs_at_most_once(task: Task) -> bool:
     return task.HasField("retries") and not task.retries
 

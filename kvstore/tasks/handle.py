@@ -110,12 +110,14 @@ class Handle(Generic[R]):
     async def cancel(self, *, force: bool = False) -> str:
         """Cancel the task and return its state, which stays "running" until its worker has stopped it.
 
-        force: stop a workflow run without letting it compensate or cancel its children.
+        force: stop a workflow run without letting it compensate or cancel its children. A task with `key` or
+            `debounce` is cancelled at once and frees its key, even if its function is still running.
 
         A task that is submitted with the id of a cancelled run waits until that run has ended, and then replaces the
         run and its journal. It replaces no dead letter: if the compensation fails, it waits until the run has been
         resumed and has ended, or is deleted. Meanwhile, the id shows the old run, the new task's delay and timeouts
-        have not begun, signals are kept for the new run, and a further cancellation drops it.
+        have not begun, signals are kept for the new run, and a further cancellation drops it. A new task
+        waits in the same way for a cancelled task that still holds its key.
         """
         return await self._client.tasks.cancel(self.id, force=force, exact=self._is_exact)
 

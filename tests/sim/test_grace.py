@@ -27,7 +27,12 @@ async def seconds_until_next(world, app, first, second, starts):
 
 
 @pytest.mark.parametrize("options", [{"key": "ann"}, {"unique_key": "page", "debounce": True}], ids=["key", "debounce"])
-def test_cancelled_task_holds_its_key_for_ten_seconds(options):
+@pytest.mark.parametrize(
+    ("more", "seconds"),
+    [({}, THREAD_SECONDS), ({"id": "same"}, THREAD_SECONDS), ({"run_timeout": 12}, 12), ({"deadline": 12}, 12)],
+    ids=["plain", "same id", "run_timeout", "deadline"],
+)
+def test_cancelled_task_holds_its_key_until_its_function_or_its_time_ends(options, more, seconds):
     async def script(world):
         [member] = await start(world.members)
         app = App(member.address)
@@ -40,7 +45,9 @@ def test_cancelled_task_holds_its_key_for_ten_seconds(options):
             time.sleep(THREAD_SECONDS)
 
         task = export.using(**options)
-        assert 10 <= await seconds_until_next(world, app, task, task, starts) < 11
+        first = task.using(**more)
+        second = first if "id" in more else task
+        assert seconds - 0.5 <= await seconds_until_next(world, app, first, second, starts) < seconds + 1
 
     simulate(script, members=1)
 

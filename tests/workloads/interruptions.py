@@ -18,7 +18,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
 from kvstore.tasks import workflows as wf
 from tests.workloads.base import Workload, persistently
-from tests.workloads.tasks import GRACE_SECONDS, KEEP
+from tests.workloads.tasks import KEEP
 
 QUEUE: Final = "interruptions"
 UNSERVED: Final = "interruptions/unserved"
@@ -83,7 +83,7 @@ class Interruptions(Workload):
         has_kept_its_worker = info.error == "the attempt was stopped" and info.attempt == 1
         if has_kept_its_worker and self._starts[first.id]:
             self.mark("thread_cancelled")
-            free_at = min(self._ends.get(first.id, math.inf), self._starts[first.id][0] + GRACE_SECONDS)
+            free_at = self._ends.get(first.id, math.inf)
             self.expect(self._starts[second.id][0] >= free_at, f"{second.id} has run beside the cancelled {first.id}")
 
     async def _cancel_runs(self) -> None:

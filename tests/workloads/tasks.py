@@ -28,8 +28,8 @@ TOTAL: Final = "tasks/total"  # a counter that tasks and transactions read, and 
 SCHEDULE: Final = "tasks/beat"
 STATES: Final = {TaskFailed: "failed", TaskCancelled: "cancelled"}
 WORKER: Final = ContextVar[Worker]("worker")
+HELD_SECONDS: Final = 4  # the least time for which a stopping worker holds the key of a function, by a fast clock
 KEEP: Final = timedelta(days=50 * 365)  # outlasts a wrong clock, and prevents pruning
-GRACE_SECONDS: Final = 7  # the ten seconds for which a cancelled function holds its key, by a fast clock
 # The features that a task can have, each with a choice of options.
 OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
     "retries": [{"retries": 0}, {"retries": 0}, {"retries": 1}, {"retries": 2}],
@@ -444,7 +444,7 @@ class Tasks(Workload):
             if job.options.get("unique_key") == "report" and not job.may_be_cancelled:
                 spans[f"{task.queue} report", 1].append((min(began, job.acknowledged), ended, job))
             if task.state == "cancelled" and task.error == "the attempt was stopped" and last.number == task.attempt:
-                ended = min(last.ended, last.began + GRACE_SECONDS)
+                ended = min(last.ended, last.began + HELD_SECONDS)
             if task.queue == LIMITED:
                 spans[task.key, self.limits["key_concurrency"]].append((began, ended, job))
             if "debounce" in job.options:

@@ -23,7 +23,8 @@ class CancellingCalls(FindingCalls):
     ) -> str:
         """Cancel a task and return its state, which stays "running" until its worker has stopped it.
 
-        force: stop a workflow run without letting it compensate or cancel its children.
+        force: stop a workflow run without letting it compensate or cancel its children. A task with `key` or
+            `debounce` is cancelled at once and frees its key, even if its function is still running.
         exact: as for `get`.
         """
         request = pb.TaskCancelRequest(id=id_, force=force, is_exact=exact)

@@ -22,7 +22,7 @@ from kvstore.state.tasks.ledger.ordering import pass_to_successor
 from kvstore.state.tasks.options import keep_ms
 from kvstore.state.tasks.reads import read_end, read_options, read_task
 from kvstore.state.tasks.tables.consumer_groups import KEEP_MESSAGE_MS, is_subscription
-from kvstore.state.tasks.tables.journals import has_successor
+from kvstore.state.tasks.tables.journals import has_successor, may_have_successor
 from kvstore.state.tasks.task_store import TaskStore, unique_row
 from kvstore.state.tasks.timer_rows import DELETE, MILLISECOND, SUCCESSOR
 from kvstore.state.tasks.transitions.creation import due_time, enqueue_task, new_delivery, store_definition
@@ -60,7 +60,8 @@ class Lifecycle(TaskStore):
         if self.has_task(task.id):
             if not self.replaces_cancelled(task):
                 return task.id
-            if not self.is_cancelled(task.id):  # a workflow run is still compensating
+            is_compensating = not self.is_cancelled(task.id)  # only a workflow run can be
+            if is_compensating or self.is_holding_key(task.id):
                 return add_successor(self, task, now)
             self._delete_cancelled(task.id, now)
         return self.create(task, now)
@@ -169,14 +170,14 @@ class Lifecycle(TaskStore):
             self._notify_dependents(id_, options, outcome)
         if state == FAILED and self.level >= levels.TRANSACTIONS and not is_message:
             self._submit_handler(read_options(self.rows, id_), outcome)
-        if has_options and options.was_asked_to_stop and has_successor(self.rows, id_):
+        if has_options and (options.was_asked_to_stop or options.is_cancelled) and has_successor(self.rows, id_):
             self.set_timer(now, SUCCESSOR, id_)
         return state
 
     def delete(self, task: Task, outcome: TaskEnd, now: int) -> None:
         """Delete a finished task, and create the successor that waits for its id, if any."""
         delete_task(self, task, outcome, now)
-        successor = take_successor(self, task.id) if task.is_workflow else None
+        successor = take_successor(self, task.id) if may_have_successor(task) else None
         if successor is None:
             return
         if give_up_key(self, successor):  # it takes the key again, so no heir gets it

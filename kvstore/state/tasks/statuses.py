@@ -13,14 +13,14 @@ from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.ledger.keys import waits_for_limit
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.groups import Groups
-from kvstore.state.tasks.tables.journals import has_successor, read_head, read_run_status
+from kvstore.state.tasks.tables.journals import has_successor, may_have_successor, read_head, read_run_status
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
 
 
 def build_status(rows: TaskRows, id_: str, task: Task, outcome: TaskEnd | None, clock_offset: int) -> TaskStatus:
     if outcome is not None:
-        if task.is_workflow and outcome.state != TaskState.FAILED and has_successor(rows, id_):
-            # The run is about to be replaced. Whoever waits for its successor must not get this outcome.
+        if may_have_successor(task) and outcome.state != TaskState.FAILED and has_successor(rows, id_):
+            # The task is about to be replaced. Whoever waits for its successor must not get this outcome.
             return TaskStatus(task=task, state=TaskState.WAITING, submitted_ms=_unix_ms(task.submitted, clock_offset))
         status = _finished_status(task, outcome, clock_offset)
     elif (delivery := Ledger.read(rows, id_)) is not None:

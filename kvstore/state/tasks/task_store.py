@@ -11,9 +11,11 @@ Beside the rows of the ledger and of the other tables, a task has these:
 from typing import Final
 
 from kvstore.common import levels
+from kvstore.common.task_rules import holds_key
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.deliveries import is_running
 from kvstore.state.tasks.reads import TASKS, read_options, read_unsuccessful_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables import finished
@@ -94,6 +96,13 @@ class TaskStore:
             return not outcome.is_replaced  # or a late copy of its submission would replace the newer task
         delivery = self.ledger.find(id_)
         return delivery is not None and delivery.task.is_cancelled
+
+    def is_holding_key(self, id_: str) -> bool:
+        """Whether the task is running, and its worker would not report it as stopped before its function has ended."""
+        if self.level < levels.HELD_KEYS:
+            return False
+        delivery = self.ledger.find(id_)
+        return delivery is not None and is_running(delivery) and holds_key(read_options(self.rows, id_))
 
     def _is_stopping(self, id_: str) -> bool:
         """Whether the task is a cancelled workflow run that has not finished. It may be astray."""

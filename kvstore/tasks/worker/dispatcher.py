@@ -17,7 +17,6 @@ from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import STOPPED
 from kvstore.tasks.worker.executor import Executor
-from kvstore.tasks.worker.grace import key_grace_seconds
 from kvstore.tasks.worker.heartbeats import Heartbeats
 from kvstore.tasks.worker.job import LOST_AT_STOP, NOT_STARTED, WORKER_STOPPING, Job, ReportLinger
 from kvstore.tasks.worker.runner import CANCEL_SECONDS
@@ -25,6 +24,7 @@ from kvstore.tasks.worker.runner import CANCEL_SECONDS
 log = Logger("kvstore.tasks.worker")
 
 RELEASE_SECONDS: Final = CANCEL_SECONDS + 2  # the time to release unfinished tasks after the grace period
+REPORT_SECONDS: Final = 3.0  # the further time to release those that have held their keys until then
 
 
 @final
@@ -70,8 +70,14 @@ class Dispatcher:
             may_run_again = job.task.is_workflow or not (job.started_at and runs_at_most_once(job.task))
             job.stop(WORKER_STOPPING if may_run_again else LOST_AT_STOP)
         if self._handlers:
-            longest_wait = max(map(key_grace_seconds, self._jobs.values()), default=0.0)
-            await asyncio.wait(self._handlers, timeout=longest_wait + RELEASE_SECONDS)
+            await asyncio.wait(self._handlers, timeout=RELEASE_SECONDS)
+
+        # The functions that still run end with the process, so their keys are freed last.
+        releases = [job.key_release for job in self._jobs.values() if job.key_release is not None]
+        for release in releases:
+            release.set_result(None)
+        if releases:
+            await asyncio.wait(self._handlers, timeout=REPORT_SECONDS)
 
     def cancel_without_reports(self) -> list[asyncio.Task[None]]:
         """Cancel all jobs because the worker's session is over. Return their handlers, for the caller to await."""

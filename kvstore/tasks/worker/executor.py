@@ -18,8 +18,8 @@ from kvstore.client.tasks.work import WorkStream
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.hooks import Hook
-from kvstore.tasks.worker.grace import wait_for_leftovers
 from kvstore.tasks.worker.job import Job
+from kvstore.tasks.worker.leftovers import wait_for_leftovers
 from kvstore.tasks.worker.observers import notify
 from kvstore.tasks.worker.reporter import Reporter
 from kvstore.tasks.worker.reruns import released_outcome
@@ -62,13 +62,13 @@ class Executor:
             outcome = job.stop_outcome or await self._run(session, stream, job)
             if job.linger is not None:
                 await job.linger.finished()  # waits briefly for other jobs, to report them in one request
+            if job.call is not None and job.call.attempt._leftovers and isinstance(outcome, Failure):
+                await wait_for_leftovers(job, job.call.attempt)
 
             can_time_out = job.deadline < math.inf  # it has a `run_timeout`, and its function was called
             if can_time_out:
                 job.is_reporting = True  # makes the regular heartbeats repeat the waiver
                 slow_report_timer = asyncio.get_running_loop().call_later(SLOW_REPORT_SECONDS, job.waive_timeout)
-            if job.call is not None and job.call.attempt._leftovers and isinstance(outcome, Failure):
-                await wait_for_leftovers(job, job.call.attempt)
             await self._reporter.report(session, job, outcome)
         finally:
             if slow_report_timer is not None:

@@ -78,8 +78,8 @@ class Job:
 
     # Stopping early
     stop_outcome: Failure | None = None  # the argument of the first call of `stop`
-    stopped_at: float = math.inf  # the monotonic time of that call
     asyncio_task: "asyncio.Task[None] | None" = None  # what `stop` cancels; None while reporting
+    key_release: "asyncio.Future[None] | None" = None  # its result ends the wait for a function that is still running
 
     # Reporting the outcome
     linger: ReportLinger | None = None  # None if the report must not wait for others
@@ -93,7 +93,6 @@ class Job:
         """Stop the attempt, unless it has an outcome already."""
         if self.stop_outcome is None:
             self.stop_outcome = outcome
-            self.stopped_at = time.monotonic()
             if self.asyncio_task is not None:
                 self.asyncio_task.cancel()
 

@@ -34,9 +34,8 @@ class StepOptions(TypedDict, total=False):
 
     A run waits for the thread of an interrupted step until that ends or reaches the step's `run_timeout`. With a
     `grace`, the thread is abandoned after that time instead, with a warning. That wait also follows the step's own
-    `run_timeout`, before the next try. A worker that gives up the run, as when it stops or at a cancellation with
-    `force`, waits only if the run has a key or debounces, and for at most ten seconds. An `async` step has no thread of
-    its own, so it refuses `grace`.
+    `run_timeout`, before the next try. A worker that stops waits only if the run has a key or debounces, and for a few
+    seconds. An `async` step has no thread of its own, so it refuses `grace`.
 
     An argument that is not data, such as a connection, needs a `key`. Among calls with the same name and arguments, a
     step finds its record by its branch and its order in that branch. The object of a method and the variables of a

@@ -517,3 +517,19 @@ async def compensated_run_needs_a_confirmation(runs):
     await runs.must(TaskCommand(fail={"id": "r", "token": attempt.number, "is_final": True}))
     [result] = await runs.state.apply(TaskCommand(retry={"id": "r"}))
     return result == NOT_CONFIRMED
+
+
+@from_level(12)
+async def forced_cancellation_frees_the_key(runs):
+    await runs.submit(Task(id="a", queue="q", key="k"))
+    await runs.ask(cancel={"id": "a", "force": True})
+    return runs.status("a").state == CANCELLED
+
+
+@from_level(12)
+async def cancelled_task_keeps_its_key_if_its_id_is_reused(runs):
+    await runs.submit(Task(id="a", queue="q", key="k"))
+    token = runs.held("a").number
+    await runs.ask(cancel={"id": "a"})
+    await runs.submit(Task(id="a", queue="q", key="k"))
+    return token in runs.ledger.running

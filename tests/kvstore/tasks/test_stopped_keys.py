@@ -1,4 +1,4 @@
-"""A stopped task holds its key, and its duplicate waits, until its function has ended or its grace is over."""
+"""A stopped task holds its key, and its duplicate waits, until its function has ended or its attempt is over."""
 
 import asyncio
 import signal
@@ -21,12 +21,11 @@ pytestmark = pytest.mark.slow
 
 KEY = {"key": "acme"}
 DEBOUNCE = {"unique_key": "prices", "debounce": True}
-GRACE = "kvstore.tasks.worker.grace.GRACE_SECONDS"
 
 
 @pytest.fixture
 async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningMember]:
-    monkeypatch.setattr(GRACE, 3600)
+    monkeypatch.setattr("kvstore.tasks.worker.leftovers.POLL_SECONDS", 0.01)
     monkeypatch.setattr("kvstore.tasks.worker.runner.CANCEL_SECONDS", 0)
     monkeypatch.setattr("kvstore.tasks.workflows.engine.closing.CLOSE_SECONDS", 0)
     async with RunningMember(tmp_path / "state") as member:
@@ -97,14 +96,15 @@ async def run_other_tasks(app: App, function: Any) -> None:
 async def test_next_task_waits_for_a_cancelled_function(index: Index, name: str, options: dict) -> None:
     app = index.app
     async with index.running(name, **options) as (_, old):
-        await app.client.tasks.cancel(old.id, force="step" in name)
+        await app.client.tasks.cancel(old.id)
         new = await app.submit(index.write_new.using(**options))
         await run_other_tasks(app, index.ping)
         index.may_end.set()
         await new.result(WAIT_SECONDS)
         assert index.written == ["old", "new"]
         assert (await old.info()).state == "cancelled"
-        assert not (await app.client.get("page")).kvs
+        is_recorded = "step" in name  # a cancelled run records a step that has ended, so that it can undo it
+        assert bool((await app.client.get("page")).kvs) == is_recorded
 
 
 @pytest.mark.parametrize("options", [KEY, DEBOUNCE], ids=["key", "debounce"])
@@ -131,12 +131,16 @@ async def test_bulk_cancellation_holds_only_the_cancelled_key(index: Index) -> N
         assert (await new.info()).state == "waiting"
 
 
-async def test_key_is_free_when_the_grace_is_over(index: Index, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GRACE, 0.01)
-    async with index.running("thread", **KEY) as (_, old):
-        await old.cancel()
-        await (await index.app.submit(index.write_new.using(**KEY))).result(WAIT_SECONDS)
+@pytest.mark.parametrize("options", [KEY, DEBOUNCE], ids=["key", "debounce"])
+@pytest.mark.parametrize("name", ["thread", "thread step"])
+async def test_forced_cancellation_frees_the_key(index: Index, name: str, options: dict) -> None:
+    async with index.running(name, **options) as (worker, old):
+        assert await old.cancel() == "running"
+        new = await index.app.submit(index.write_new.using(**options))
+        assert await old.cancel(force=True) == "cancelled"
+        await new.result(WAIT_SECONDS)
         assert index.written == ["new"]
+        await until(lambda: not worker._jobs)
 
 
 @pytest.mark.parametrize("options", [{}, {"unique_key": "prices"}])
@@ -147,7 +151,7 @@ async def test_other_tasks_are_cancelled_at_once(index: Index, options: dict) ->
             await old.result(WAIT_SECONDS)
 
 
-async def test_run_timeout_gives_no_grace(index: Index) -> None:
+async def test_task_that_has_timed_out_holds_no_key(index: Index) -> None:
     async with index.running("thread", run_timeout=600, retries=0, **KEY) as (worker, old):
         (job,) = worker._jobs.values()
         job.time_out()
@@ -158,7 +162,7 @@ async def test_run_timeout_gives_no_grace(index: Index) -> None:
 async def test_stopping_worker_puts_a_task_back_when_its_function_has_ended(
     index: Index, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.tasks.worker.dispatcher.RELEASE_SECONDS", 0)
+    monkeypatch.setattr("kvstore.tasks.worker.dispatcher.RELEASE_SECONDS", 3600)
     async with index.running("thread", **KEY) as (worker, old):
         worker.stop()
         await until(lambda: worker.abandoned)
@@ -167,6 +171,19 @@ async def test_stopping_worker_puts_a_task_back_when_its_function_has_ended(
         assert (await old.info()).state == "running"
     info = await old.info()
     assert (info.state, info.attempt) == ("waiting", 0)
+
+
+async def test_stopping_worker_does_not_wait_for_a_function_that_hangs(
+    index: Index, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.tasks.worker.dispatcher.RELEASE_SECONDS", 0.5)
+    handle = await index.app.submit(index.app.functions["thread"].using(**KEY))
+    try:
+        async with working(index.app):
+            await until(lambda: index.has_started)
+        assert (await handle.info()).state == "waiting"
+    finally:
+        index.may_end.set()
 
 
 async def test_isolated_task_holds_its_key_until_its_processes_are_gone(member: RunningMember, tmp_path: Path) -> None:

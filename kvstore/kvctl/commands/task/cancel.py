@@ -17,7 +17,12 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 if TYPE_CHECKING:
     from kvstore.client.tasks import TaskFilters
 
-Force = Annotated[bool, typer.Option("--force", help="Do not let a workflow run compensate or cancel its children.")]
+Force = Annotated[
+    bool,
+    typer.Option(
+        "--force", help="Do not let a workflow run compensate or cancel its children, and free a task's key at once."
+    ),
+]
 
 
 async def task_cancel(

@@ -44,7 +44,7 @@ def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str
     if delivery is not None:
         if not request.force and _ask_run_to_stop(lifecycle, delivery, now, user):
             return RUNNING
-        return _cancel_unfinished(lifecycle, delivery, now)
+        return _cancel_unfinished(lifecycle, delivery, now, is_forced=request.force)
 
     outcome = read_end(lifecycle.rows, request.id)
     if outcome is not None:
@@ -99,7 +99,7 @@ def _free_unique_key(lifecycle: Lifecycle, delivery: Delivery, now: int) -> None
         release_unique_key(lifecycle, delivery.queue, unique_key, delivery.item, now)
 
 
-def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "TaskState.ValueType":
+def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int, *, is_forced: bool) -> "TaskState.ValueType":
     """Cancel a queued task at once. A task that is running or waits for a predecessor is only marked as cancelled."""
     if not is_running(delivery) and not delivery.is_behind:
         lifecycle.ledger.withdraw(delivery)
@@ -113,4 +113,7 @@ def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "T
     if delivery.is_behind:
         return CANCELLED
     lifecycle.ask_worker_to_stop(delivery)
+    if is_forced and lifecycle.is_holding_key(delivery.item):  # its worker would wait for a function that may hang
+        fencing_token = delivery.number
+        return lifecycle.finish(lifecycle.ledger.unassign(fencing_token), CANCELLED, now)
     return RUNNING

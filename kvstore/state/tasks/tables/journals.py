@@ -20,10 +20,10 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Final, final
 
-from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX, is_record
+from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX, holds_key, is_record
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.schema import pack_u64, unpack_u64
-from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead
+from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, STEP_BYTES
@@ -57,6 +57,10 @@ def read_head(rows: TaskRows, id_: str) -> JournalHead | None:
 def successor_id(id_: str) -> str:
     """Return the id of the journal of a run's successor (transitions/successors.py). No task can have that id."""
     return id_ + "\0"
+
+
+def may_have_successor(task: Task) -> bool:
+    return task.is_workflow or holds_key(task)
 
 
 def has_successor(rows: TaskRows, id_: str) -> bool:

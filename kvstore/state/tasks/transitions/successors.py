@@ -5,6 +5,8 @@ the run has finished, because one log entry can finish more runs than it may cop
 since its dead letter is the only trace of an incomplete compensation. Meanwhile, the successor exists as a journal: the
 first entry holds its definition, and the others are the signals that it has got.
 
+A cancelled task that still holds its key gets a successor in the same way, since deleting it would free the key.
+
 A successor owns its unique key meanwhile, unless it debounces. Then it is only noted as the key's last edit.
 """
 
