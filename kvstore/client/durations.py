@@ -17,6 +17,10 @@ class InvalidOption(InvalidRequest, ValueError, TypeError):
     """An option cannot work, so no request was sent. It is also a `ValueError` and a `TypeError`."""
 
 
+class ChangedData(InvalidOption):
+    """Data can be written as JSON, but its receiver would get something else."""
+
+
 def duration_ms(option: str, value: object) -> int:
     """Convert seconds or a `timedelta`. Raises `InvalidOption`, naming the option, for anything else."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else _number(value)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from numbers import Integral
 from typing import Any, Final, Literal, NoReturn, TypeAlias, TypedDict, Unpack, overload
 
-from kvstore.client.durations import Duration, InvalidOption, duration_ms
+from kvstore.client.durations import ChangedData, Duration, InvalidOption, duration_ms
 from kvstore.client.task_ids import check_name
 from kvstore.client.types import Bytes, key_range, to_bytes
 from kvstore.common import topics
@@ -254,7 +254,8 @@ def submit(task: Task) -> Task:
 def signal(run_id: str, name: str, value: object = None, *, kind: Any = None) -> keys_pb2.SignalRequest:
     """Build an operation that sends a signal to a workflow run. `value` may have any type that a task's argument may.
 
-    kind: the type that the run waits for. It is needed only for a union whose members look alike as JSON.
+    kind: the type that the run waits for. It is needed for a dict whose keys are numbers, which raises `InvalidOption`
+        otherwise, and for a union whose members look alike as JSON.
     """
     from kvstore.common import codec
 
@@ -262,9 +263,12 @@ def signal(run_id: str, name: str, value: object = None, *, kind: Any = None) ->
         raise InvalidOption(f"a run's id must be a str, not {type(run_id).__name__}")
     check_name("a signal", name)
     try:
-        return keys_pb2.SignalRequest(id=run_id, name=name, data=codec.dump_untyped(value, kind))
+        data = codec.dump_untyped(value, kind)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidOption(f"the value of the signal {name} must be JSON-serializable: {error}") from None
+    if change := codec.change_of(value, kind):
+        raise ChangedData(f"the value of the signal {name} {change}")
+    return keys_pb2.SignalRequest(id=run_id, name=name, data=data)
 
 
 def _message_part(what: str, data: object) -> bytes:

@@ -205,7 +205,8 @@ class App:
     def around_process(self, hook: H) -> H:
         """Register a hook that runs once in each process that runs tasks: the worker and each of its children.
 
-        A child warns if a hook is missing in it. When it exits, the part of the hook after `yield` has five seconds.
+        Importing the app must register it, or isolated tasks fail. When a child exits, the part of the hook after
+        `yield` has five seconds.
         """
         if is_async(hook):
             raise TypeError("a process hook cannot be asynchronous; use around_worker")
@@ -341,7 +342,7 @@ class App:
         `client.tasks.delete_schedule` deletes it.
 
         A scheduled task's id consists of the schedule's name and the time, as in `nightly@2026-12-20T02:00:00Z`, so a
-        task's own `id` causes a warning. The call also warns if it changes a declared schedule, or
+        task's own `id` is refused. The call warns if it changes a declared schedule, or
         replaces one of another queue. In HTTP, the response then has `declared_by` or `moved_from`.
         """
         if unknown := when.keys() - _SET_SCHEDULE_OPTIONS:

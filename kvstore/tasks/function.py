@@ -88,19 +88,23 @@ class TaskFunction(Generic[P, R]):
         try:
             if self._mismatch is not None:
                 return bool(self._mismatch(payload))
-            return bool(self._signature().mismatch(*self.decode_arguments(payload)))
+            return bool(self._signature().mismatch(*self._signature().decode_arguments(payload)))
         except Exception as error:  # after any other error, only an attempt can tell
             return isinstance(error, ValueError)
 
     def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Task:
         """Build a task without submitting it, for groups, schedules and the `tasks` argument of `done`."""
-        task = Task(id=new_id(), payload=self._signature().encode_arguments(args, kwargs))
+        return self._task_with(self._signature().encode_arguments(args, kwargs))
+
+    def _task_with(self, payload: bytes) -> Task:
+        task = Task(id=new_id(), payload=payload)
         task.MergeFrom(self._template)
         return task
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments of a task's call, as the types that the function declares."""
-        return self._signature().decode_arguments(payload)
+        # Only its journal shows whether a run has started, so a workflow checks its arguments itself.
+        return self._signature().decode_arguments(payload, exact=not self._is_workflow)
 
     def encode_result(self, result: object) -> bytes:
         """Encode what the function returned."""

@@ -98,11 +98,12 @@ def is_async(hook: Hook) -> bool:
 
 @contextmanager
 def around(hooks: Sequence[Hook], *arguments: object) -> Iterator[None]:
-    """Run a block inside the synchronous hooks."""
+    """Run a block inside synchronous hooks."""
     with ExitStack() as stack:
         for hook in hooks:
-            if not is_async(hook):
-                _enter(stack, _call(hook, arguments))
+            if is_async(hook):  # the worker's check at its start misses a function that is imported on demand
+                raise TypeError("an asynchronous task hook cannot run around a plain function; make it plain")
+            _enter(stack, _call(hook, arguments))
         yield
 
 

@@ -5,6 +5,7 @@ import inspect
 import operator
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import copy
 from typing import Any, Final, ParamSpec, TypeVar, cast, final
 from zlib import crc32
 
@@ -13,7 +14,7 @@ from kvstore.client.tasks import new_id
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.tasks.change import Attempt, running
-from kvstore.tasks.errors import FailedTask
+from kvstore.tasks.errors import FailedTask, NotCommitted
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.own_writes import incremented, written_value
 
@@ -26,6 +27,8 @@ _OPERATORS: Final = {
     Compare.LESS: operator.lt,
     Compare.NOT_EQUAL: operator.ne,
 }
+# The attributes in which a `Change` collects what it will commit
+_COLLECTED: Final = ("compares", "operations", "tasks", "_writes", "_increment_options", "_range_deletes")
 
 
 @final
@@ -38,7 +41,8 @@ class InlineAttempt(Attempt):
 
     Arguments and results are encoded and decoded as for a worker. Exceptions, including `Retry`, reach the caller.
     No hooks run, and nothing is committed: conditions stay in `compares`, and follow-up tasks in `tasks`.
-    It warns of a condition that is false, or that needs more than the value or the existence of one key.
+    If a condition is false, `run` raises `NotCommitted` and discards what the function has added. It warns of a
+    condition that a test's keys cannot decide: one on a range, or on the lease or the revision of a key that exists.
 
     keys: the keys that the function can read.
     number, results, failure, headers: the values of these attributes of `current()`.
@@ -55,6 +59,7 @@ class InlineAttempt(Attempt):
     ) -> None:
         self.reported: list[str] = []  # the texts that were passed to `progress`
         self._keys = {to_bytes(key): to_bytes(value) for key, value in (keys or {}).items()}
+        self._checked_count = 0  # the conditions of earlier runs
         super().__init__(new_id(), number, self.reported.append, results, token=number)
         self.failure = failure
         self.headers = dict(headers or {})
@@ -92,29 +97,38 @@ class InlineAttempt(Attempt):
 
     @contextmanager
     def _as_current(self, name: str) -> Iterator[None]:
-        """Make this attempt `current()` during the block. Then warn of conditions that are false or uncheckable."""
+        """Make this attempt `current()` during the block. Then check the conditions that have been added."""
         self.name = name
+        before = {field: copy(getattr(self, field)) for field in _COLLECTED}
         token = running.set(self)
         try:
             yield
         finally:
             running.reset(token)
-        for compare in self.compares:
+
+        after = {field: getattr(self, field) for field in _COLLECTED}
+        conditions = self.compares[self._checked_count :]
+        vars(self).update(before)  # a condition sees the writes of earlier runs, but not those of its own
+        for compare in conditions:
             self._check(compare)
+        vars(self).update(after)
+        self._checked_count = len(self.compares)
 
     def _check(self, compare: Compare) -> None:
-        if not _can_evaluate(compare):
+        value = self.get(compare.key)
+        if not _can_evaluate(compare, exists=value is not None):
             warn(f"InlineAttempt cannot evaluate the condition on {compare.key!r:.200}; test this with a real member")
-        elif not holds(compare, self._keys):
-            warn(f"the condition on {compare.key!r:.200} is false, so a worker would commit nothing")
+        elif not holds(compare, {} if value is None else {compare.key: value}):
+            raise NotCommitted(f"the condition on {compare.key!r:.200} is false, so a worker would commit nothing")
 
 
-def _can_evaluate(compare: Compare) -> bool:
-    """Return whether a condition asks only for the value or the existence of one key."""
-    if compare.range_end or compare.target == Compare.LEASE:
+def _can_evaluate(compare: Compare, *, exists: bool) -> bool:
+    """Return whether the value or the existence of one key decides a condition."""
+    if compare.range_end:
         return False
     # A comparison with 0 asks only whether the key exists.
-    return compare.version == compare.create_revision == compare.mod_revision == 0
+    asks_for_number = compare.version or compare.create_revision or compare.mod_revision
+    return not exists or not (asks_for_number or compare.target == Compare.LEASE)
 
 
 def holds(compare: Compare, keys: Mapping[bytes, bytes]) -> bool:
@@ -124,8 +138,10 @@ def holds(compare: Compare, keys: Mapping[bytes, bytes]) -> bool:
         return compare.key in keys and test(keys[compare.key], compare.value)
     if compare.target == Compare.LEASE:
         return bool(test(0, compare.lease))  # no key of a unit test has a lease
-    # A comparison sets at most one of these fields, and the other one reads as 0.
-    return bool(test(fake_revision(compare.key, keys), compare.mod_revision or compare.version))
+    # A comparison sets at most one of these fields, and the others read as 0.
+    return bool(
+        test(fake_revision(compare.key, keys), compare.mod_revision or compare.version or compare.create_revision)
+    )
 
 
 def fake_revision(key: bytes, keys: Mapping[bytes, bytes]) -> int:

@@ -10,18 +10,13 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from inspect import Parameter
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, final
 
 from kvstore.common import codec
 
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _KEYWORD: Final = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 UNKNOWN_PARAMETER: Final = ""  # the name for an argument that cannot be matched to a parameter; it has no hint
-
-
-class NumericParameter(NamedTuple):
-    name: str
-    position: int | None  # None unless the parameter is positional
 
 
 @final
@@ -33,6 +28,9 @@ class Parameters:
         inner_signature = _signature(function, follow_wrapped=True)
         inner = inspect.unwrap(function)
         self._is_wrapped = inner is not function
+        self._converts_arguments = hasattr(function, "raw_function")  # pydantic's `validate_call`
+        # The shape of the last call and the names of its arguments, since finding them is slow.
+        self._last_names: tuple[tuple[object, ...], list[str]] = (), []
 
         namespace = _globals_of(inner)
         parameters = inner_signature.parameters.values()
@@ -59,13 +57,29 @@ class Parameters:
         is_proper_subset = set(self.wrapper_signature.parameters) < set(self.hints)
         return is_proper_subset and not self.may_shift_positions()
 
-    def numeric(self) -> list[NumericParameter]:
-        """Return the parameters whose arguments must arrive as numbers or booleans."""
-        if self._is_wrapped:  # a decorator may convert text to numbers
-            return []
-        positions = {name: position for position, name in enumerate(_names(self.naming_signature, *_POSITIONAL))}
-        names = [name for name, hint in self.hints.items() if hint in (bool, int, float)]
-        return [NumericParameter(name, positions.get(name)) for name in names]
+    def text_for_number(self, task_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """Return which of the decoded arguments has text where the function declares a number, or "" if none has."""
+        shape = (len(args), *kwargs)
+        known_shape, names = self._last_names
+        if shape != known_shape:
+            names = self._certain_names(args, kwargs)
+            self._last_names = shape, names
+        for name, value in zip(names, (*args, *kwargs.values()), strict=True):
+            if codec.has_text_for_number(value, self.hints.get(name, Any)):
+                return f"the argument {name} of the task {task_name} has text where a number or a bool is declared"
+        return ""
+
+    def _certain_names(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the name of the parameter that gets each argument unchanged, or UNKNOWN_PARAMETER."""
+        if self._converts_arguments:
+            return [UNKNOWN_PARAMETER] * (len(args) + len(kwargs))
+        names = self.positional_names(args, kwargs)
+        keyword_names = self.keyword_names(kwargs).values()
+        open_positions = set(_names(self.naming_signature, *_POSITIONAL)).difference(names, keyword_names)
+        has_room = open_positions or _names(self.naming_signature, Parameter.VAR_POSITIONAL)
+        if has_room and self.may_shift_positions():
+            names = [UNKNOWN_PARAMETER] * len(args)
+        return [*names, *keyword_names]
 
     def positional_names(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Return the name of the parameter that takes each of `args`."""

@@ -9,16 +9,18 @@ inner function's unless the wrapper lists fewer parameters. With `wrapper(*args)
 
 To avoid that, pass the other arguments by keyword, or name them as the parameters of the wrapper.
 
-The worker warns if a signal, or an argument of a function without a wrapper, is text where `bool`, `int` or `float` is
-declared. An annotation that cannot be evaluated at run time counts as none.
+Arguments must arrive *exactly*: no key of a dict becomes text, no field is dropped, and no text stands for a number.
+That does not hold for results, nor for the arguments of a run that has started, because refusing those would come after
+their effects. An annotation that cannot be evaluated at run time counts as none.
 """
 
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, final
 
-from kvstore.client.durations import InvalidOption
+from kvstore.client.durations import ChangedData, InvalidOption
 from kvstore.client.logs import Logger, log_once, warn
 from kvstore.common import codec
 from kvstore.tasks.errors import NonRetryable
@@ -48,7 +50,6 @@ class Signature:
         self._name = name
         self._encoder = _FINITE_ENCODER if kind == "task" else _ENCODER
         self._parameters = Parameters(function)
-        self._numeric_parameters = self._parameters.numeric()
         self._are_arguments_plain = all(map(codec.is_plain, self._parameters.hints.values()))
         # The number of positional arguments and the keywords of the last valid call. Checking a call is slow, so the
         # check is skipped for a call of the same shape.
@@ -58,7 +59,7 @@ class Signature:
         self._result_hint = self._parameters.result_hint
         self._is_result_plain = codec.is_plain(self._result_hint)
 
-    def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], *, exact: bool = True) -> bytes:
         """Return the payload of a call. Raises `InvalidOption` if a worker could not make that call."""
         shape = (len(args), *kwargs)
         if shape != self._checked_shape:
@@ -66,15 +67,18 @@ class Signature:
             self._checked_shape = shape
 
         if self._are_arguments_plain:
-            return dump_arguments(self._name, args, kwargs, self._encoder)
+            payload = dump_arguments(self._name, args, kwargs, self._encoder, exact=exact)
+            if exact:
+                self._check_numbers(args, kwargs)
+            return payload
 
         try:
             plain_args, plain_kwargs = self._convert_arguments(_encode_value, args, kwargs)
-            payload = dump_arguments(self._name, plain_args, plain_kwargs, self._encoder)
-            self.decode_arguments(payload)  # refuse now what a worker could not decode
+            payload = dump_arguments(self._name, plain_args, plain_kwargs, self._encoder, exact=exact)
+            self.decode_arguments(payload, exact=exact)  # refuse now what a worker could not decode
         except InvalidOption as error:
             if self._parameters.may_shift_positions() and args:  # an argument may have got another parameter's type
-                raise InvalidOption(f"{error}; {USE_KEYWORDS}") from error
+                raise type(error)(f"{error}; {USE_KEYWORDS}") from error
             raise
         return payload
 
@@ -87,16 +91,18 @@ class Signature:
     def mismatch(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         return self._parameters.mismatch(self._name, args, kwargs)
 
-    def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
-        """Return the arguments in a payload, as their declared types. Warns of text in place of a number."""
+    def decode_arguments(self, payload: bytes, *, exact: bool = True) -> tuple[list[Any], dict[str, Any]]:
+        """Return the arguments in a payload, as their declared types."""
         args, kwargs = load_arguments(self._name, payload)
-        for name, position in self._numeric_parameters:  # a keyword-only parameter has no position
-            value = args[position] if position is not None and position < len(args) else kwargs.get(name)
-            if type(value) is str:
-                log_once(log, "an argument arrives as text, not as its declared type", name=self._name, argument=name)
-        if self._are_arguments_plain:
-            return args, kwargs
-        return self._convert_arguments(_decode_value, args, kwargs)
+        if not self._are_arguments_plain:
+            args, kwargs = self._convert_arguments(partial(_decode_value, exact=exact), args, kwargs)
+        if exact:
+            self._check_numbers(args, kwargs)
+        return args, kwargs
+
+    def _check_numbers(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        if problem := self._parameters.text_for_number(self._name, args, kwargs):
+            raise ChangedData(problem)
 
     def normalise(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Return the arguments of a call, with as many of them by position as possible."""
@@ -155,10 +161,15 @@ class Signature:
 
 
 def dump_arguments(
-    name: str, args: Sequence[Any], kwargs: Mapping[str, Any], encoder: json.JSONEncoder = _ENCODER
+    name: str,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    encoder: json.JSONEncoder = _ENCODER,
+    *,
+    exact: bool = True,
 ) -> bytes:
     """Return the payload for arguments that are JSON data."""
-    return _dump(f"the arguments of the task {name}", [args, kwargs], encoder)
+    return _dump(f"the arguments of the task {name}", [args, kwargs], encoder, exact=exact)
 
 
 def load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
@@ -186,18 +197,22 @@ def _invalid_payload(name: str, payload: bytes, detail: str = "") -> InvalidPayl
     )
 
 
-def _dump(what: str, data: object, encoder: json.JSONEncoder) -> bytes:
+def _dump(what: str, data: object, encoder: json.JSONEncoder, *, exact: bool = False) -> bytes:
     """Encode JSON. Here and below, `what` names the data in messages, as in "the result of the task resize"."""
     try:
         text = encoder.encode(data)
         keys_became_text = codec.check_keys(text, data)
-        if keys_became_text:
-            warn(f"the keys of a dict in {what} arrive as text; annotate it, as dict[int, str]")
-        return text.encode()
     except (TypeError, ValueError) as error:
         raise InvalidOption(
             f"{what} must be JSON-serializable, or of a supported type that the function's annotation names: {error}"
         ) from None
+    if keys_became_text:
+        if exact:
+            raise ChangedData(
+                f"the keys of a dict in {what} would arrive as text; use text, or annotate it, as dict[int, str]"
+            )
+        warn(f"the keys of a dict in {what} arrive as text; annotate it, as dict[int, str]")
+    return text.encode()
 
 
 def _encode_value(what: str, value: Any, hint: Any) -> Any:
@@ -207,13 +222,15 @@ def _encode_value(what: str, value: Any, hint: Any) -> Any:
         raise InvalidOption(f"{what} does not fit its annotation: {error}") from error
 
 
-def _decode_value(what: str, value: Any, hint: Any) -> Any:
+def _decode_value(what: str, value: Any, hint: Any, *, exact: bool = False) -> Any:
     try:
         decoded = codec.decode(value, hint)
     except Exception as error:  # constructors and validators may raise anything
         raise InvalidOption(f"{what} does not fit its annotation: {error}") from error
 
     skipped = codec.skipped_fields(value, decoded)
+    if skipped and exact:
+        raise ChangedData(f"{what} has fields that this program does not know: {', '.join(sorted(skipped))}")
     if skipped:
         log_once(log, f"{what} has fields that this program does not know", skipped=tuple(sorted(skipped)))
     return decoded

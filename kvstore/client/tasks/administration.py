@@ -140,6 +140,8 @@ class AdministrationCalls(TaskCallsBase):
         """
         if not isinstance(task, Task):
             raise InvalidOption(f"task must be a Task, such as report.task('sales'), not {task!r:.200}")
+        if is_chosen(task.id):
+            raise InvalidOption("the task of a schedule cannot have an id, because each run gets its own")
         for option, text in (("name", name), ("cron", cron), ("time_zone", time_zone)):
             if not isinstance(text, str | None):
                 raise InvalidOption(f"{option} must be text, not {text!r}")
@@ -165,8 +167,6 @@ class AdministrationCalls(TaskCallsBase):
             warn(f"this call has replaced the schedule {name} of the queue {response.moved_from}")
         if response.declared_by:
             warn(f"this call lasts only until the app {response.declared_by} synchronizes its schedule {name}")
-        if is_chosen(task.id):  # the id was not generated
-            warn(f"this call ignores the id {task.id}, because each run of a schedule gets its own")
 
     async def delete_schedule(
         self, name: str, *, owner: str = "", queue: str = "", timeout: float | None = None

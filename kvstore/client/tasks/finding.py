@@ -5,7 +5,6 @@ from datetime import datetime
 from typing import Final, TypedDict, Unpack
 
 from kvstore.client.durations import InvalidOption, time_ms
-from kvstore.client.logs import warn
 from kvstore.client.task_states import WORDS, api_state
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.records import JournalEntry, TaskInfo
@@ -113,7 +112,7 @@ class FindingCalls(TaskCallsBase):
             "blocked", "running", "completed" or "done", "dead-lettered" or "failed", or "cancelled".
         prefix: return only tasks whose id starts with this text, as it was submitted or as it is stored.
         newest_first: order the tasks by the time of submission instead of by id. Of a subscription's messages, such a
-            list has only the dead letters. Raises `PreconditionFailed` after an upgrade, until the existing tasks
+            list needs the state "failed". Raises `PreconditionFailed` after an upgrade, until the existing tasks
             have been indexed. The state "suspended" and each of the next filters imply this order.
         name: return only tasks of the function with this name.
         parent: return only the children of the workflow run with this id.
@@ -146,8 +145,11 @@ class FindingCalls(TaskCallsBase):
             after=after,
             limit=limit,
         )
-        if _omits_messages(request) and not after:
-            warn("this list has only the dead letters; for all messages, list by id and filter only by queue and state")
+        if _omits_messages(request):
+            raise InvalidOption(
+                "this order or filter finds only the dead letters of a subscription; ask for the state dead-lettered, "
+                "or list by id and filter only by queue and state"
+            )
         return await self._next_page(request, only_suspended, timeout)
 
     async def _next_page(

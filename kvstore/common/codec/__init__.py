@@ -7,7 +7,7 @@ A `datetime` keeps its offset from UTC but not its time zone, so convert it with
 a change of daylight saving time.
 
 The keys of a dict arrive as the type that the annotation names, as in `dict[int, str]`. Without one, a key that is not
-text causes a warning. A dict in which two keys would become the same is refused.
+text would arrive as text, which `check_keys` detects. A dict in which two keys would become the same is refused.
 
 A pydantic model is refused if a field that was set would be lost, such as a secret or an excluded one. A field that is
 `None` by default and was not set arrives unset; other defaults arrive as set.
@@ -17,9 +17,18 @@ from kvstore.common.codec.decoding import decode
 from kvstore.common.codec.encoding import encode
 from kvstore.common.codec.hints import is_plain, resolve
 from kvstore.common.codec.losses import check_keys, skipped_fields
-from kvstore.common.codec.untyped import decode_untagged, dump_untyped, encode_tagged, encode_untyped, key_warning
+from kvstore.common.codec.numbers import has_text_for_number
+from kvstore.common.codec.untyped import (
+    change_of,
+    decode_untagged,
+    dump_untyped,
+    encode_tagged,
+    encode_untyped,
+    key_warning,
+)
 
 __all__ = [
+    "change_of",
     "check_keys",
     "decode",
     "decode_untagged",
@@ -27,6 +36,7 @@ __all__ = [
     "encode",
     "encode_tagged",
     "encode_untyped",
+    "has_text_for_number",
     "is_plain",
     "key_warning",
     "resolve",

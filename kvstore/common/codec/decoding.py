@@ -80,7 +80,7 @@ def _decode_record(data: Any, hint: Any, origin: type[Any]) -> Any:
         raise TypeError(f"{data!r} is not a {origin.__name__}")
 
     hints = field_hints(hint)
-    # Unknown fields are skipped, so that submitters can be deployed before workers.
+    # Unknown fields are skipped. A caller that must not lose them asks `skipped_fields`.
     fields = [field for field in dataclasses.fields(origin) if field.name in data]
     values = {field: decode(data[field.name], hints[field.name]) for field in fields}
     record = origin(**{field.name: value for field, value in values.items() if field.init})

@@ -6,7 +6,8 @@ import re
 from collections import Counter
 from typing import Any, Final
 
-from kvstore.common.codec.hints import VALUE_FIELD
+from kvstore.common.codec.hints import TYPE_FIELD, VALUE_FIELD
+from kvstore.common.codec.models import field_values, is_model
 
 # A JSON key that may have been a number, a bool or None, such as `"12":` or `"null":`.
 _CONVERTED_KEY: Final = re.compile(r'"(?:[-\d][-+.e\d]*|true|false|null|NaN|-?Infinity)":')
@@ -45,21 +46,35 @@ def _has_non_str_key(data: Any) -> bool:
 
 
 def skipped_fields(data: Any, value: Any) -> set[str]:
-    """Return the fields in `data` that the dataclasses in the decoded `value` do not have."""
+    """Return the fields in `data` that the dataclasses and pydantic models in the decoded `value` do not have."""
     skipped: set[str] = set()
     if data is value:  # decoding has converted nothing
         return skipped
+    if isinstance(data, dict) and data.keys() == {TYPE_FIELD, VALUE_FIELD}:  # the value of a union, with its type
+        data = data[VALUE_FIELD]
 
-    if isinstance(data, dict) and dataclasses.is_dataclass(value):
-        names = {field.name for field in dataclasses.fields(value)}
-        fields = data.get(VALUE_FIELD, data)  # the value of a union may be wrapped, with the name of its type
-        for name, item in fields.items():
-            if name in names:
-                skipped |= skipped_fields(item, getattr(value, name))
+    if is_model(type(value)) and type(value).__pydantic_root_model__:
+        return skipped_fields(data, value.root)
+    if isinstance(data, dict) and (fields := _fields(data, value)) is not None:
+        for name, item in data.items():
+            if name in fields:
+                skipped |= skipped_fields(item, fields[name])
             else:
                 skipped.add(f"{type(value).__name__}.{name}")
     elif isinstance(data, dict) and isinstance(value, dict):
         skipped.update(*map(skipped_fields, data.values(), value.values()))
     elif isinstance(data, list) and isinstance(value, list | tuple):
         skipped.update(*map(skipped_fields, data, value))
+    elif isinstance(data, list) and isinstance(value, set | frozenset):
+        # A set has lost the order of its items, so each is compared with one item of each class.
+        samples = {type(item): item for item in value if _fields({}, item) is not None}.values()
+        for item in data if samples else ():
+            skipped |= min([skipped_fields(item, sample) for sample in samples], key=len)
     return skipped
+
+
+def _fields(data: dict[str, Any], value: Any) -> dict[str, Any] | None:
+    """Return the values of a record by their names in `data`, or None if `value` is no record."""
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return field_values(value, data) if is_model(type(value)) else None

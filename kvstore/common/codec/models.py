@@ -28,6 +28,28 @@ def encode_model(value: Any, kind: type[Any]) -> Any:
     raise errors[0]
 
 
+def field_values(model: Any, data: dict[str, Any]) -> dict[str, Any]:
+    """Return a model's values by all the names under which it accepts them in `data`. Unknown values are None."""
+    kind = type(model)
+    decorators = kind.__pydantic_decorators__
+    reads_raw_data = any(validator.info.mode != "after" for validator in decorators.model_validators.values())
+    if reads_raw_data or decorators.root_validators or decorators.model_serializers:
+        return dict.fromkeys(data)  # the model's own code decides what the names mean
+
+    values = dict.fromkeys(data if "extra" in kind.model_config else ())  # its author has decided about further fields
+    for name, field in kind.model_computed_fields.items():
+        values[field.alias or name] = None
+    for name, field in kind.model_fields.items():
+        value = getattr(model, name, None)
+        values[name] = values[field.serialization_alias or name] = value
+        for alias in getattr(field.validation_alias, "choices", [field.validation_alias or name]):
+            if isinstance(alias, str):
+                values[alias] = value
+            else:  # a path to a part of the data
+                values[alias.path[0]] = None
+    return values
+
+
 def _parts(value: Any) -> dict[Any, Any]:
     """Return the fields or items of a value, by the keys that pydantic's `exclude` uses."""
     if is_model(type(value)):

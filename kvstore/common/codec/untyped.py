@@ -7,7 +7,8 @@ from typing import Any
 from kvstore.common.codec.decoding import decode
 from kvstore.common.codec.encoding import encode, encode_key
 from kvstore.common.codec.hints import UNIONS, is_plain, is_record, origin_of, tagged, union_members, unwrap
-from kvstore.common.codec.losses import check_keys, unique_dict
+from kvstore.common.codec.losses import check_keys, skipped_fields, unique_dict
+from kvstore.common.codec.numbers import has_text_for_number
 
 
 def dump_untyped(value: Any, hint: Any = None) -> bytes:
@@ -22,6 +23,25 @@ def dump_untyped(value: Any, hint: Any = None) -> bytes:
     if has_converted_keys:
         text += " "
     return text.encode()
+
+
+def change_of(value: Any, hint: Any = None) -> str:
+    """Return how a value that `dump_untyped` accepts would arrive changed, or "" if it would not."""
+    data = encode_untyped(value) if hint is None else encode_tagged(value, hint)
+    text = json.dumps(data, separators=(",", ":"))
+    if check_keys(text, data):
+        return "has a dict whose keys would arrive as text; give a type such as kind=dict[int, str]"
+    if hint is None:
+        return ""
+
+    data = json.loads(text)
+    try:
+        arrived = decode_untagged(data, hint)
+    except Exception as error:  # constructors and validators may raise anything
+        return f"does not fit its kind: {error}"
+    if skipped := skipped_fields(data, arrived):
+        return f"has fields that its kind lacks: {', '.join(sorted(skipped))}"
+    return "has text where its kind declares a number or a bool" if has_text_for_number(arrived, hint) else ""
 
 
 def key_warning(what: str, data: bytes, hint: Any) -> str:

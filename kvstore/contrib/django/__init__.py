@@ -9,14 +9,14 @@ Enqueuing:
 - `enqueue` raises Django's `InvalidTask` (`InvalidTaskError` in the backport) if the arguments exceed the request
   limit, or if `run_after` is after the start of 7 December 2069 (UTC). `get_result` raises `TaskResultDoesNotExist` for
   the id of another program's task.
-- With `enqueue_on_commit`, `enqueue` returns the result and its id at once. The task exists, and `task_enqueued` is
+- In a transaction, `enqueue` returns the result and its id at once. The task exists, and `task_enqueued` is
   sent, once every database that is in a transaction has committed. That also holds for the tasks of other parties'
   apps.
 - Django's tasks are ordinary kvstore tasks, named by their function's path, with Django's priority plus 100. A schedule
   in OPTIONS uses the task's queue and priority, and the backend's options. A schedule that is made with kvctl can
   submit a task by its name, with JSON arguments and options of its own.
 - `endpoints` is a list, comma-separated addresses or a URL, and `tls` is a `kvstore.rpc.ChannelTls`. `manage.py check`
-  does not connect to the cluster. It warns if aliases share a queue but not their `prefix`.
+  does not connect to the cluster. It fails if aliases share a queue but not their `prefix`.
 
 Running:
 - The worker logs to the logger `kvstore`, and prints the start and the completion of each task on stdout. With

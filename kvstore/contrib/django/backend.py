@@ -24,7 +24,7 @@ from kvstore.contrib.django.api import BaseTaskBackend, InvalidTask, base, signa
 from kvstore.contrib.django.messages import build_message, declare_schedules
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.results import build_result, read_task
-from kvstore.contrib.django.transactions import defer_until_commit
+from kvstore.contrib.django.transactions import defer_until_commit, log_unsent
 from kvstore.contrib.errors import also_as
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.options import task_template
@@ -59,19 +59,20 @@ class KvstoreBackend(BaseTaskBackend):
         self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> "base.TaskResult[T]":
         message, result = self._prepare(task, args, kwargs)
-        send = partial(self._send, message, result)
-        is_deferred = self.settings.enqueue_on_commit and defer_until_commit(send)
-        if not is_deferred:
-            send()
+        send = partial(self._send_after_commit, message, result)
+        if self.settings.enqueue_on_commit and defer_until_commit(message, send):
+            return result
+        self._send(message)
+        signals.task_enqueued.send(type(self), task_result=result)
         return result
 
     async def aenqueue(
         self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> "base.TaskResult[T]":
         message, result = self._prepare(task, args, kwargs)
-        send = partial(self._send, message, result)
+        send = partial(self._send_after_commit, message, result)
         # A transaction belongs to the thread that runs this coroutine's queries.
-        if self.settings.enqueue_on_commit and await sync_to_async(defer_until_commit)(send):
+        if self.settings.enqueue_on_commit and await sync_to_async(defer_until_commit)(message, send):
             return result
         await loop_thread().run_async(self._submit(message))
         await signals.task_enqueued.asend(type(self), task_result=result)
@@ -108,7 +109,7 @@ class KvstoreBackend(BaseTaskBackend):
                 continue
             if self._shares_queues_with(other) and settings.conflicts_with(other.settings):
                 text = f"TASKS[{self.alias!r}] and TASKS[{other.alias!r}] share queues, but not their 'prefix'."
-                yield checks.Warning(text, hint="Results would lack their errors.", id="kvstore.W001")
+                yield checks.Error(text, hint="Results would lack their errors.", id="kvstore.E004")
 
     def _check_queue_names(self) -> Iterator[checks.CheckMessage]:
         for queue in self.queues:
@@ -135,13 +136,20 @@ class KvstoreBackend(BaseTaskBackend):
         result = records.task_result(task, id_=message.id, enqueued=enqueued, args=task_args, kwargs=task_kwargs)
         return message, result
 
-    def _send(self, message: Task, result: "base.TaskResult[Any]") -> None:
+    def _send_after_commit(self, message: Task, result: "base.TaskResult[Any]") -> None:
+        try:
+            self._send(message)
+        except BaseException as error:
+            log_unsent(message, reason=repr(error))
+            raise
+        signals.task_enqueued.send(type(self), task_result=result)
+
+    def _send(self, message: Task) -> None:
         try:
             loop_thread().run(self._submit(message))
         except ClientError as error:  # after a commit, the traceback does not lead to the call of `enqueue`
             error.add_note(f"while enqueuing the task {message.name} with the id {message.id}")
             raise
-        signals.task_enqueued.send(type(self), task_result=result)
 
     async def _submit(self, message: Task) -> None:
         try:

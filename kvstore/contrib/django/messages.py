@@ -67,6 +67,7 @@ def build_message(
     payload_kwargs = {**kwargs, records.ENQUEUED: asdict(enqueued)}
     try:
         check_json([args, kwargs])
+        records.check_numbers(task, args, kwargs)
         return make_task(task.module_path, args, payload_kwargs, task_options)
     except InvalidRequest as error:
         raise also_as(InvalidTask, error) from None

@@ -39,7 +39,7 @@ class Options:
         endpoints = values.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or default_endpoints())
         self.prefix = str(values.get("prefix", DJANGO_KEYS))
         self.hooks = str(values.get("hooks", ""))  # a function's path, which only the worker imports
-        self.enqueue_on_commit = values.get("enqueue_on_commit", False)
+        self.enqueue_on_commit = values.get("enqueue_on_commit", True)
         self.name = str(values.get("name", ""))  # the owner of the schedules
         self.schedules = values.get("schedules", {})
         self.task = cast(TaskOptions, {name: values[name] for name in TASK_OPTIONS if name in values})

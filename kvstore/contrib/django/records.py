@@ -5,17 +5,20 @@ worker cannot overwrite a later one. When the task completes, the runs are moved
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import SuspiciousOperation
 from django.utils.module_loading import import_string
 
+from kvstore.client.durations import ChangedData
 from kvstore.client.types import GetResult
 from kvstore.contrib.django.api import base
+from kvstore.tasks.parameters import Parameters
 
 # The name of the keyword argument that carries `Enqueued`. Otherwise the payload has kvstore's usual format, so kvctl
 # and schedules can submit Django's tasks too.
@@ -57,6 +60,18 @@ def find_task(path: str, *, name_in_error: str) -> "base.Task[..., Any]":
     if not isinstance(task, base.Task):
         raise SuspiciousOperation(f"Task {name_in_error} does not point to a Task ({path})")
     return task
+
+
+def check_numbers(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Raise `ChangedData` if an argument has text where the task's function declares a number."""
+    context = [None] if task.takes_context else []
+    if problem := parameters_of(task.func).text_for_number(task.module_path, [*context, *args], kwargs):
+        raise ChangedData(problem)
+
+
+@lru_cache(maxsize=1024)
+def parameters_of(function: Callable[..., Any]) -> Parameters:
+    return Parameters(function)
 
 
 def read_runs(stored: GetResult) -> list[Run]:

@@ -23,7 +23,6 @@ from kvstore.contrib.django.records import Enqueued
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import Attempt, NonRetryable, current
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.parameters import Parameters
 from kvstore.tasks.signature import InvalidPayload, load_arguments
 
 log = Logger(__name__)
@@ -36,7 +35,7 @@ class TaskRunner:
     def __init__(self, backend: KvstoreBackend, task: "base.Task[..., Any]") -> None:
         self._backend = backend
         self._task = task
-        self._parameters = Parameters(task.func)
+        self._parameters = records.parameters_of(task.func)
 
     def run(self, /, *args: Any, **payload_kwargs: Any) -> Any:
         """Run the current attempt. The keyword arguments are the task's own, and Django's metadata (`Enqueued`)."""
@@ -67,7 +66,8 @@ class TaskRunner:
             return ""
         kwargs.pop(records.ENQUEUED, None)
         context = [None] if self._task.takes_context else []
-        return self._parameters.mismatch(self._task.module_path, [*context, *args], kwargs)
+        call = self._task.module_path, [*context, *args], kwargs
+        return self._parameters.mismatch(*call) or self._parameters.text_for_number(*call)
 
     def _warn_of_missing_options(self, message: Task) -> None:
         """Log a warning if the message lacks options that the backend has."""
@@ -98,6 +98,7 @@ class _Execution:
         context = [base.TaskContext(task_result=started)] if self.task.takes_context else []
 
         try:
+            records.check_numbers(self.task, self.args, self.kwargs)
             returned = _call(self.task, [*context, *self.args], self.kwargs)
         except BaseException as error:
             self._handle_failure(error, is_result_invalid=False)

@@ -9,7 +9,6 @@ import pickle
 from contextlib import ExitStack
 from typing import Any, final
 
-from kvstore.client.logs import Logger
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.log_context import label_records
 from kvstore.tasks.function import TaskFunction
@@ -40,9 +39,10 @@ class Program:
     def enter_app_of(self, function: TaskFunction[..., Any]) -> App:
         """Return the app. The first call points it at the worker's cluster, and enters its process hooks."""
         if self._app is None:
-            self._app = function.app or App()
+            app = function.app or App()
+            _check_hooks(app, self._setup)
+            self._app = app
             self._app.endpoints = self._setup.endpoints
-            _warn_of_missing_hooks(self._app, self._setup)
             self.process_hooks.enter_context(around(self._app.hooks.process))
         return self._app
 
@@ -63,8 +63,7 @@ def _new_loader(setup: Setup) -> Loader:
     return Loader(pickle.loads(setup.entry_point), setup.hook_modules, is_worker_isolated=setup.is_worker_isolated)
 
 
-def _warn_of_missing_hooks(app: App, setup: Setup) -> None:
+def _check_hooks(app: App, setup: Setup) -> None:
     """The child has only the hooks that importing registers. The worker may have added others at run time."""
     if len(app.hooks.modules) < len(setup.hook_modules):
-        log = Logger("kvstore.tasks.processes.child_main")
-        log.warning("isolated tasks run without the hooks that are not registered on import")
+        raise RuntimeError("a child process lacks some of the app's hooks; register them when a module is imported")

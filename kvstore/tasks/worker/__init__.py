@@ -35,7 +35,7 @@ from kvstore.tasks.worker.dispatcher import Dispatcher
 from kvstore.tasks.worker.executor import Executor
 from kvstore.tasks.worker.heartbeats import Heartbeats
 from kvstore.tasks.worker.job import Job
-from kvstore.tasks.worker.options import check_count, queue_names, warn_of_ineffective_options, warn_of_skipped_hooks
+from kvstore.tasks.worker.options import check_count, check_hooks, queue_names, warn_of_ineffective_options
 from kvstore.tasks.worker.registration import Registration
 from kvstore.tasks.worker.reporter import Reporter
 from kvstore.tasks.worker.runner import Runner
@@ -174,7 +174,7 @@ class Worker:
     async def run(self) -> None:
         """Run tasks until `stop` is called. Raises `ClientError` if the cluster rejects the worker."""
         label_records()
-        warn_of_skipped_hooks(self._app)
+        check_hooks(self._app)
         serving = nullcontext() if self._metrics is None else self._metrics.serving()
         with serving, around(self._app.hooks.process), self._runner.loop_calls.interrupting():
             async with around_async(self._app.hooks.worker):

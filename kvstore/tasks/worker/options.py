@@ -27,11 +27,11 @@ def queue_names(app: App, queues: Sequence[str]) -> list[str]:
     return names or ["default"]
 
 
-def warn_of_skipped_hooks(app: App) -> None:
+def check_hooks(app: App) -> None:
     functions = app.functions
     plain = [name for name, task in functions.items() if not inspect.iscoroutinefunction(task.function)]
     if plain and any(map(is_async, app.hooks.task)):
-        log.warning("asynchronous task hooks do not run around plain functions; use a plain hook", functions=plain)
+        raise InvalidOption(f"an asynchronous task hook cannot run around the plain function {plain[0]}; make it plain")
 
 
 def warn_of_ineffective_options(app: App, queues: Sequence[str], children: Children) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar, cast, final
 
 from kvstore.client import txn
-from kvstore.client.durations import Duration, InvalidOption, duration_ms
+from kvstore.client.durations import ChangedData, Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError
 from kvstore.common import timeouts
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
@@ -81,10 +81,16 @@ class Child(Generic[R]):
     @awaited
     async def signal(self, name: str, value: object = None, *, kind: Any = None) -> None:
         """Send a signal to the child, exactly once. The arguments and errors are those of `Handle.signal`."""
-        signal = txn.signal(self.id, name, value, kind=kind)
-        signal.is_exact = True  # the id comes from the cluster, and needs no look-up
+        refusal = None
+        try:
+            signal = txn.signal(self.id, name, value, kind=kind)
+            signal.is_exact = True  # the id comes from the cluster, and needs no look-up
+        except ChangedData as error:
+            refusal = error
 
         async def send() -> None:
+            if refusal is not None:  # only now, since a signal that the journal has must replay
+                raise refusal
             current()._append(signal)  # the signal is committed together with the step's entry
 
         signal_step = step.using(name=f"signal {name} to {self._start.name}", key=self._start.key, retries=0)
@@ -123,7 +129,12 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
     if not isinstance(function, TaskFunction):
         raise InvalidOption(f"a child must be registered with @app.workflow or @app.task, not {function!r:.200}")
 
-    task = function.task(*args, **kwargs)
+    refusal = None
+    try:
+        task = function.task(*args, **kwargs)
+    except ChangedData as error:  # it is raised only for a new child, since one that the journal has must replay
+        refusal = error
+        task = function._task_with(b"")
     # A replay recognises the call by the child's id, or by its arguments if that id is random.
     identity: object
     if "id" in function._options:
@@ -134,15 +145,17 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
         identity = normalised = signature.normalise(args, kwargs)
         arguments = Arguments(*normalised, partial(signature.positional_names, *normalised))
     operation = run.begin_call("child", task.name, [function.name, identity], arguments)
-    entry = await run.receive(EntryRequest(operation, lambda: _submit(run, operation, task)))
+    entry = await run.receive(EntryRequest(operation, lambda: _submit(run, operation, task, refusal)))
     if entry.error:
         raise run.causes.blame(load_error(entry), entry_numbers=[entry.number])
     return Child(run, operation, entry, function.decode_result)
 
 
-async def _submit(run: Run, operation: Operation, task: Task) -> None:
-    """Submit the child in one commit with its entry. If the cluster refuses it, record that error instead."""
+async def _submit(run: Run, operation: Operation, task: Task, refusal: ClientError | None) -> None:
+    """Submit the child in one commit with its entry. If it is refused, record that error instead."""
     try:
+        if refusal is not None:
+            raise refusal
         await run.journal.write(run.make_entry(operation, Kind.CHILD, data=task.id.encode()), tasks=[task])
     except ClientError as error:
         await run.journal.write(failed_entry(run, operation, error, error.message))

@@ -23,6 +23,7 @@ from kvstore.tasks.workflows.engine.scheduler import Scheduler
 from kvstore.tasks.workflows.engine.suspending import suspend, take_cached
 from kvstore.tasks.workflows.engine.timers import begin_asyncio_timer
 from kvstore.tasks.workflows.errors import ContinueAsNew, RunStopped
+from kvstore.tasks.workflows.journal.entries import is_event
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.store import DryStore, Store
@@ -49,7 +50,7 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     if inner is not None and inner != function._code:
         text = "continue_as_new in a directly called workflow restarts its caller; start it with `child` instead"
         log_once(log, text, workflow=inner.co_name, caller=function.name)
-    raise ContinueAsNew(function.task(*args, **kwargs).payload)
+    raise ContinueAsNew(function._signature().encode_arguments(args, kwargs, exact=False))
 
 
 def _innermost_workflow() -> CodeType | None:
@@ -102,7 +103,7 @@ class WorkflowFunction(TaskFunction[P, R]):
             await journal.load()
             try:
                 run = self._new_run(journal, args, kwargs)
-            except ValueError as error:  # the arguments of `continue_as_new` do not fit this code
+            except ValueError as error:  # the arguments do not fit this code
                 attempt._failure = replace(Failure.of(error), is_unfit=True, is_astray=True)
                 raise
 
@@ -121,6 +122,8 @@ class WorkflowFunction(TaskFunction[P, R]):
         """Return a run that is about to replay the journal."""
         if journal.continued.number:  # `continue_as_new` has replaced the arguments
             args, kwargs = self.decode_arguments(journal.continued.data)
+        elif all(map(is_event, journal.entries)):  # a run that has started goes on with its arguments as they are
+            self._signature().decode_arguments(current()._payload)
         if journal.has_untried_workers and (mismatch := self._signature().mismatch(args, kwargs)):
             raise RunStopped(Failure.refusal(mismatch))
         body = partial(self._body, *args, **kwargs)

@@ -296,10 +296,10 @@ def test_deleting_a_task_deletes_its_errors_or_warns(configure, store):
         store.tasks.delete(other.id)
 
 
-def test_check_warns_of_aliases_that_share_queues_but_not_their_prefix():
+def test_check_refuses_aliases_that_share_queues_but_not_their_prefix():
     default = settings.TASKS["default"]
     other = default | {"OPTIONS": default["OPTIONS"] | {"prefix": "other/"}}
-    for queues, expected in ((["mail"], {"kvstore.W001"}), (["own"], set())):
+    for queues, expected in ((["mail"], {"kvstore.E004"}), (["own"], set())):
         with override_settings(TASKS={"default": default, "other": other | {"QUEUES": queues}}):
             assert {one.id for one in checks.run_checks()} == expected
 
@@ -437,10 +437,11 @@ def test_enqueue_on_commit_waits_for_every_open_transaction(configure, store, da
 
     signals.task_enqueued.connect(receive)
     request.addfinalizer(partial(signals.task_enqueued.disconnect, receive))
+    configure(enqueue_on_commit=False)
     with transaction.atomic():
         without_option = enqueue()
         assert stored(store) == {without_option.id}
-    configure(enqueue_on_commit=True)
+    configure()
     outside = enqueue()
     with transaction.atomic():
         with transaction.atomic("other"):
@@ -543,11 +544,40 @@ def test_command_accepts_signal_handlers_that_python_has_not_installed(monkeypat
         work()
 
 
-def test_error_after_the_commit_names_its_task(configure, databases):
-    configure(enqueue_on_commit=True)
-    with pytest.raises(InvalidTask) as raised, transaction.atomic():
-        result = note.enqueue("x" * 3_000_000)
-    raised.match(f"{note.module_path} with the id {result.id}")
+def test_error_after_the_commit_names_its_task_and_logs_all_that_are_unsent(store, databases):
+    results = []
+
+    def view():
+        results.append(note.enqueue("sent"))
+        results.append(note.enqueue("x" * 3_000_000))
+        with transaction.atomic():
+            note.enqueue("rolled back")
+            transaction.set_rollback(True)
+        with transaction.atomic("other"):
+            note.enqueue("rolled back")
+            transaction.set_rollback(True, "other")
+        results.append(note.enqueue("skipped"))
+
+    with capture_logs() as lines, pytest.raises(InvalidTask) as raised, transaction.atomic():
+        view()
+    sent, failed, skipped = results
+    raised.match(f"{note.module_path} with the id {failed.id}")
+    assert stored(store) == {sent.id}
+    assert [line["task"] for line in lines if line["log_level"] == "error"] == [failed.id, skipped.id]
+
+
+@base.task
+def double(number: int):
+    return number * 2
+
+
+def test_data_that_would_arrive_changed_is_refused(store):
+    for enqueue in (partial(note.enqueue, {1: 2}), partial(double.enqueue, "21")):
+        with pytest.raises(InvalidTask, match="text"):
+            enqueue()
+    [id_] = store.tasks.submit([make_task(double.module_path, ["21"], {}, {})]).ids
+    work()
+    assert store.tasks.get(id_).state == "failed"
 
 
 def test_transient_error_of_a_lazy_result_is_retried(configure):

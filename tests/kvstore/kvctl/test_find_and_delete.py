@@ -221,7 +221,7 @@ async def test_cleanup_takes_dead_letters_of_a_subscription_only_by_its_queue(ap
         await messages.failed(message, "no", final=True)
     with pytest.warns(UserWarning, match=f"by their queue: {queue}"):
         assert (await client.tasks.delete_all(finished_before=time.time() + 1)).ids == ()
-    with pytest.warns(UserWarning, match="only the dead letters"):
+    with pytest.raises(InvalidOption, match="only the dead letters"):
         await client.tasks.find(queue, newest_first=True)
     with warnings.catch_warnings(action="error", category=UserWarning):
         assert (await client.tasks.delete_all(queue=queue)).ids == (message.task,)

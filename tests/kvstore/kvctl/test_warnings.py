@@ -97,11 +97,13 @@ async def test_task_watch_says_that_it_leaves_tasks_out(app: App, kvctl: Kvctl) 
             assert "the others are not watched" in await (await app.submit(watches)).result(30)
 
 
-async def test_a_filtered_list_of_a_subscription_says_that_it_has_only_dead_letters(app: App, kvctl: Kvctl) -> None:
+async def test_a_filtered_list_of_a_subscription_must_ask_for_its_dead_letters(app: App, kvctl: Kvctl) -> None:
     await app.client.set_subscription("mail", topic="orders")
     command = ("task", "list", "--queue", "kvstore/subscription/mail")
     assert "dead letters" not in (await kvctl(*command)).err
-    assert "only the dead letters" in (await kvctl(*command, "--since", "1h ago")).err
+    refused = await kvctl(*command, "--since", "1h ago")
+    assert refused.code != 0
+    assert "only the dead letters" in refused.err
 
 
 async def test_a_backup_by_hand_keeps_as_many_as_the_schedules_do(app: App, kvctl: Kvctl) -> None:

@@ -73,13 +73,11 @@ async def test_child_process_is_replaced_if_it_dies_or_reaches_a_limit(
         await until((tmp_path / str(large)).exists, "the end of the process hook")
 
 
-async def test_child_warns_of_a_hook_that_is_not_registered_on_import(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
+async def test_task_fails_in_a_child_that_lacks_a_hook(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app.hooks, "task", [*app.hooks.task, lambda *_: None])
     async with working(app):
-        await child_pid()
-    assert "not registered on import" in capfd.readouterr().err
+        with pytest.raises(TaskFailed, match="lacks some of the app's hooks"):
+            await child_pid()
 
 
 async def test_isolated_worker_interrupts_a_plain_function_and_then_kills_it(

@@ -12,7 +12,9 @@ from structlog.testing import capture_logs
 
 from kvstore.client import txn
 from kvstore.client.logs import log_once
-from kvstore.tasks import App, Attempt, InlineAttempt, Retry, TaskFailed, Worker, current
+from kvstore.common.codec import dump_untyped
+from kvstore.pb.keys_pb2 import SignalRequest
+from kvstore.tasks import App, Attempt, InlineAttempt, InvalidOption, NotCommitted, Retry, TaskFailed, Worker, current
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows import step, wait_for
 from kvstore.tasks.workflows.testing import InlineRun
@@ -64,8 +66,8 @@ async def test_transaction_that_a_duplicate_has_prevented(app, option, has_signa
     assert not change.succeeded
 
 
-async def test_setting_a_schedule_warns_of_what_it_undoes_or_ignores(app):
-    with pytest.warns(UserWarning, match="ignores the id mine"):
+async def test_setting_a_schedule_refuses_an_id_and_warns_of_a_declared_schedule(app):
+    with pytest.raises(InvalidOption, match="cannot have an id"):
         await app.schedule("s", mail.using(id="mine").task(), every=60)
     app.declare_schedule("declared", mail.task(), every=60)
     await app.sync_schedules()
@@ -75,13 +77,19 @@ async def test_setting_a_schedule_warns_of_what_it_undoes_or_ignores(app):
 
 
 @pytest.mark.parametrize("is_wrong", [False, True])
-async def test_worker_reports_skipped_hooks_and_dead_letters_that_it_leaves(app, warned, is_wrong):
-    async def hook(*_): ...
-
-    app.around_task(hook if is_wrong else lambda *_: None)
+async def test_worker_reports_dead_letters_that_it_leaves(app, warned, is_wrong):
     await app.submit(app.task(name="divide", retries=0)(lambda: 1 / (not is_wrong)))
     await Worker(app, until_empty=True).run()
-    assert warned("asynchronous task hooks") == warned("dead letters") == is_wrong
+    assert warned("dead letters") == is_wrong
+
+
+async def test_worker_refuses_an_asynchronous_hook_around_a_plain_function(app):
+    async def hook(*_): ...
+
+    app.around_task(hook)
+    app.task(name="plain")(lambda: None)
+    with pytest.raises(InvalidOption, match="plain"):
+        await Worker(app, until_empty=True).run()
 
 
 @dataclass
@@ -89,24 +97,24 @@ class Item:
     parts: "list[Item]"
 
 
-def test_fields_that_a_dataclass_lacks_are_logged(warned):
-    def pack(item: Item): ...
+def test_fields_of_a_result_that_a_dataclass_lacks_are_logged(warned):
+    def pack() -> Item: ...
 
-    Signature("pack", pack).decode_arguments(b'[[{"parts": [{"parts": []}]}], {}]')
+    Signature("pack", pack).decode_result(b'{"parts": [{"parts": []}]}')
     assert not warned("fields")
     for _ in range(2):
-        Signature("pack", pack).decode_arguments(b'[[{"parts": [{"parts": [], "size": 1}]}], {}]')
+        Signature("pack", pack).decode_result(b'{"parts": [{"parts": [], "size": 1}]}')
     assert warned("fields") == 1
 
 
-async def test_keys_of_a_signal_that_arrive_as_text_cause_a_warning(app):
+async def test_stored_signal_whose_keys_arrive_as_text_causes_a_warning(app):
     @app.workflow
     async def receive():
         return [[*await wait_for("typed", dict[int, int])], [*await wait_for("text")], [*await wait_for("untyped")]]
 
     handle = await app.submit(receive)
     for name, key in (("typed", 1), ("text", "1"), ("untyped", 1)):
-        await handle.signal(name, {key: 2})
+        await app.client.txn(then=[SignalRequest(id=handle.id, name=name, data=dump_untyped({key: 2}))])
     with pytest.warns(UserWarning, match="in the signal untyped arrive as text"):
         async with working(app):
             assert await handle.result(30) == [[1], ["1"], ["1"]]
@@ -190,11 +198,29 @@ def test_task_defaults_apply_to_the_functions_that_are_registered_later():
 
 @pytest.mark.filterwarnings("error::UserWarning")
 @pytest.mark.parametrize("condition", [txn.value("stock").equals("3"), txn.version("stock").greater(0)])
-def test_inline_attempt_with_a_false_condition(condition):
-    sell = App().task(name="sell")(lambda: current().when(condition))
-    InlineAttempt({"stock": "3"}).run(sell)
-    with pytest.warns(UserWarning, match="is false"):
+def test_inline_attempt_with_a_false_condition_raises_and_keeps_nothing(condition):
+    @App().task
+    def sell():
+        current().when(condition)
+        current().delete("stock")
+        current().increment("sold")
+        current().submit(mail)
+
+    with pytest.raises(NotCommitted, match="is false"):
         InlineAttempt().run(sell)
+    attempt = InlineAttempt({"stock": "3"})
+    attempt.run(sell)
+    with pytest.raises(NotCommitted, match="is false"):
+        attempt.run(sell)
+    assert (attempt.get("sold"), len(attempt.tasks), len(attempt.compares)) == (b"1", 1, 1)
+
+
+def test_inline_attempt_knows_the_revision_only_of_a_missing_key():
+    sell = App().task(name="sell")(lambda: current().when(txn.mod_revision("stock").equals(7)))
+    with pytest.raises(NotCommitted):
+        InlineAttempt().run(sell)
+    with pytest.warns(UserWarning, match="cannot evaluate"):
+        InlineAttempt({"stock": "3"}).run(sell)
 
 
 async def test_each_attempt_has_its_own_sentry_scope(app, monkeypatch):

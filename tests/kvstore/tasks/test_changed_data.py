@@ -1,0 +1,219 @@
+"""Data that would arrive changed is refused by its sender, and does not fit a worker. Started runs go on."""
+
+import functools
+from dataclasses import dataclass
+from datetime import date
+from typing import Any, TypedDict
+
+import pydantic
+import pytest
+
+from kvstore.client import txn
+from kvstore.embedded import Member
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import App, InlineAttempt, InvalidOption, TaskFailed, current
+from kvstore.tasks import workflows as wf
+from kvstore.tasks.function import make_task
+from kvstore.tasks.workflows.testing import InlineRun
+from tests.kvstore.tasks.workers import working
+from tests.kvstore.tasks.workflows.support import SECONDS, suspended
+
+
+@dataclass(frozen=True)
+class Payment:
+    amount: int
+
+
+@dataclass
+class Basket:
+    counts: dict[int, int]
+
+
+class Row(TypedDict):
+    amount: int
+
+
+class Price(pydantic.BaseModel):
+    amount: int = pydantic.Field(alias="sum")
+
+
+class Prices(pydantic.BaseModel):
+    prices: list[Price]
+
+
+class OpenPrice(Price, extra="allow"): ...
+
+
+class LenientPrice(Price, extra="ignore"): ...
+
+
+def taking(hint):
+    def function(value):
+        return repr(value)
+
+    function.__annotations__ = {"value": hint}
+    return App().task(function)
+
+
+@pytest.fixture
+async def app():
+    with Member() as member:
+        async with App(member.address, task_defaults={"retries": 0}) as app:
+            yield app
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        *[(hint, {1: 2}) for hint in (Any, dict, dict[str, int], dict[Any, Any])],
+        (Any, [{"a": {None: 1}}]),
+        *[(hint, "21") for hint in (int, float, bool, int | None, int | date)],
+        (list[int], [1, "2"]),
+        (list[int] | None, ["2"]),
+        (tuple[str, int], ("1", "2")),
+        (dict[str, float], {"a": "2"}),
+        (Payment, Payment("21")),
+        (Row, {"amount": "21"}),
+        (Payment, {"amount": 100, "currency": "JPY"}),
+    ],
+    ids=str,
+)
+def test_sender_refuses_what_would_arrive_changed(hint, value):
+    with pytest.raises(InvalidOption):
+        taking(hint).task(value)
+    with pytest.raises(InvalidOption):
+        taking(hint).task(value=value)
+    with pytest.raises(InvalidOption):
+        txn.signal("run", "name", value, kind=hint)
+
+
+def test_senders_without_an_annotation_refuse_keys_that_become_text():
+    with pytest.raises(InvalidOption, match="kind="):
+        txn.signal("run", "name", {1: 2})
+    with pytest.raises(InvalidOption, match="as text"):
+        make_task("name", [{1: 2}], {}, {})
+    with pytest.raises(InvalidOption, match="as text"):
+        InlineAttempt().submit(taking(Any), {1: 2})
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (dict[int, str], {1: "a"}),
+        (Any, {"1": "a"}),
+        (Basket, Basket({1: 2})),
+        (int | str, "21"),
+        (list[int] | list[str], ["21"]),
+        (list[int] | str, "21"),
+        (float, 21),
+        (Prices, Prices(prices=[Price(sum=1)])),
+        (OpenPrice, OpenPrice(sum=1, currency="JPY")),
+    ],
+    ids=str,
+)
+def test_what_an_annotation_restores_is_sent(hint, value):
+    assert InlineAttempt().run(taking(hint), value) == repr(value)
+
+    @App().workflow
+    async def receive():
+        return repr(await wf.wait_for("name", hint))
+
+    run = InlineRun()
+    run.signal("name", value, kind=hint)
+    assert run.run(receive) == repr(value)
+
+
+@pytest.mark.parametrize(
+    ("hint", "argument"),
+    [
+        (int, '"21"'),
+        (Payment, '{"amount": 100, "currency": "JPY"}'),
+        (set[Payment], '[{"amount": 100, "currency": "JPY"}]'),
+        (Prices, '{"prices": [{"sum": 100, "currency": "JPY"}]}'),
+    ],
+    ids=str,
+)
+def test_task_does_not_fit_a_worker_that_would_change_it(hint, argument):
+    payload = f"[[{argument}],{{}}]".encode()
+    assert taking(hint)._refuses(payload)
+    with pytest.raises(InvalidOption, match=r"currency|text"):
+        taking(hint).decode_arguments(payload)
+
+
+def test_model_may_declare_that_it_ignores_fields():
+    assert not taking(LenientPrice)._refuses(b'[[{"sum": 100, "currency": "JPY"}],{}]')
+
+
+def test_decorated_function_is_checked_unless_positions_may_shift():
+    def pay(session: str, amount: int, note: str = ""): ...
+
+    wrapper = App().task(functools.wraps(pay)(lambda *args, **kwargs: None))
+    wrapper.task(100, "a note")
+    with pytest.raises(InvalidOption, match="text"):
+        wrapper.task(amount="100")
+    with pytest.raises(InvalidOption, match="text"):
+        wrapper.task("session", "100", "a note")
+    assert InlineAttempt().run(App().task(pydantic.validate_call(taking(int).function)), "21") == "21"
+
+
+@pytest.mark.parametrize("kind", ["task", "workflow"])
+async def test_unfit_task_fails_without_being_called(app, kind):
+    @getattr(app, kind)(name="pay")
+    async def pay(payment: Payment): ...
+
+    payload = b'[[{"amount": 100, "currency": "JPY"}],{}]'
+    await app.client.tasks.submit([Task(id="a", name="pay", payload=payload, is_workflow=kind == "workflow")])
+    async with working(app):
+        with pytest.raises(TaskFailed, match=r"Payment\.currency"):
+            await app.handle("a").result(SECONDS)
+
+
+async def test_started_run_keeps_its_arguments_children_and_signals(app):
+    """The first code is allowed to send what the second is not, as an older release was."""
+
+    def deploy(count_hint, keys_hint):
+        app.functions.clear()
+
+        async def inner(keys):
+            return [*await wf.wait_for("keys")]
+
+        async def outer(count):
+            started = await wf.child(child, {1: 2})
+            await started.signal("keys", {3: 4}, kind=keys_hint)
+            await wf.wait_for("go")
+            return count, await started.result()
+
+        inner.__annotations__ = {"keys": keys_hint}
+        outer.__annotations__ = {"count": count_hint}
+        child = app.workflow(name="inner")(inner)
+        return app.workflow(name="outer")(outer)
+
+    handle = await app.submit(deploy(str, dict[int, int]), "21")
+    async with working(app):
+        await suspended(handle, "signal go")
+    deploy(int, Any)
+    await handle.signal("go")
+    async with working(app):
+        assert await handle.result(SECONDS) == ["21", ["3"]]
+
+
+def test_new_child_and_its_signal_are_refused():
+    app = App()
+
+    @app.workflow
+    async def inner(keys=None):
+        await wf.wait_for("go")
+
+    @app.workflow
+    async def outer():
+        with pytest.raises(InvalidOption, match="as text"):
+            await wf.child(inner, {1: 2})
+        started = await wf.child(inner)
+        with pytest.raises(InvalidOption, match="as text"):
+            await started.signal("go", {1: 2})
+        with pytest.raises(InvalidOption, match="as text"):
+            current().signal(started.id, "go", {1: 2})
+        await started.signal("go")
+        return "refused"
+
+    assert InlineRun().run(outer) == "refused"
