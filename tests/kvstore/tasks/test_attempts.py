@@ -296,11 +296,12 @@ async def test_hooks_are_nested_and_cannot_suppress_a_task_failure(app: App) -> 
             steps.append(str(error))
 
     @app.around_task
-    async def translate(function, attempt):
+    def translate(function, attempt):
         try:
             yield
         except ValueError:
-            raise NonRetryable("translated") from None
+            if function.name == "async":
+                raise NonRetryable("translated") from None
 
     @app.task(name="sync", retries=0)
     def in_thread() -> None:
@@ -315,6 +316,24 @@ async def test_hooks_are_nested_and_cannot_suppress_a_task_failure(app: App) -> 
         assert "ValueError: seen" in await error_of(await app.submit(in_thread))
         assert "translated" in await error_of(await app.submit(on_loop))
     assert steps == ["process", "worker", ("sync", True, "task"), "seen", ("async", True, "Main"), "/worker"]
+
+
+async def test_asynchronous_hook_may_replace_a_failure(app: App) -> None:
+    app.functions.clear()  # all of them must be asynchronous
+
+    @app.around_task
+    async def translate(function, attempt):
+        try:
+            yield
+        except ValueError:
+            raise NonRetryable("translated") from None
+
+    @app.task
+    async def on_loop() -> None:
+        raise ValueError
+
+    async with working(app):
+        assert "translated" in await error_of(await app.submit(on_loop))
 
 
 async def test_a_failure_is_logged_with_its_whole_traceback(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
