@@ -181,7 +181,10 @@ RESULT_PRUNED: Final = "kvstore: the task has completed"
 APPLIED: Final = "kvstore: the request was applied at revision "
 JOURNAL_FULL: Final = "kvstore: the run's journal is full: "
 STALE_ATTEMPT: Final = "kvstore: this attempt is over: "
-COMPENSATED: Final = "kvstore: the run has compensated"
+NOT_CONFIRMED: Final = KvError(
+    Code.FAILED_PRECONDITION,
+    "kvstore: the run has compensated, and resuming it does not undo that; pass `confirmed`, or --yes to kvctl",
+)
 CANNOT_USE: Final = "kvstore: cannot use "
 DELETE_TOO_LARGE: Final = "kvstore: a delete may remove at most "
 
@@ -289,7 +292,7 @@ _REASONS: Final = {  # the first prefix that matches counts
     NOT_A_NUMBER: Reason.NOT_A_NUMBER,
     VERSION_CONFLICT: Reason.VERSION_CONFLICT,
     STALE_ATTEMPT: Reason.STALE_ATTEMPT,
-    COMPENSATED: Reason.COMPENSATED,
+    NOT_CONFIRMED.message: Reason.COMPENSATED,
     JOURNAL_FULL: Reason.JOURNAL_FULL,
     RESULT_PRUNED: Reason.RESULT_PRUNED,
     TOKEN_EXPIRED.message: Reason.TOKEN_EXPIRED,

@@ -16,6 +16,7 @@ RETRIES: Final = 3
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
 
+DEFAULT_QUEUE: Final = "default"
 NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id, its key and its unique key
 FUNCTION_BYTES_MAX: Final = 1024  # for Task.name
 CAPACITY_MAX: Final = 1000  # tasks that one worker holds at a time

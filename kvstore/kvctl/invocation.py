@@ -73,7 +73,7 @@ def subcommand(path: str, function: Callable[..., Awaitable[None]]) -> Callable[
     def run(ctx: typer.Context, **arguments: Any) -> None:
         leading_options = ctx.find_root().obj or {}  # stored by `root_options`
         options = leading_options | _pop_global_options(arguments)
-        raise typer.Exit(run_reporting(check_format_and_call, ctx.info_name or "", options, arguments))
+        raise typer.Exit(run_reporting(check_format_and_call, options, arguments))
 
     _set_parameters(run, [_CONTEXT, *own_parameters, *GLOBAL_PARAMETERS.values()])
     run.__doc__ = function.__doc__
@@ -92,12 +92,12 @@ def ungrouped() -> Iterator[None]:
 
 
 def run_reporting(
-    function: Callable[..., Awaitable[None]], name: str, options: dict[str, str], arguments: dict[str, Any]
+    function: Callable[..., Awaitable[None]], options: dict[str, str], arguments: dict[str, Any]
 ) -> ExitCode:
     """Run a subcommand. A failure is reported as one line on stderr and by the exit code."""
 
     async def main() -> None:
-        session = Session(resolve(options, os.environ), name)
+        session = Session(resolve(options, os.environ))
         try:
             with ungrouped():
                 async with aclosing(session):

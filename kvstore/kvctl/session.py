@@ -25,9 +25,8 @@ _REASON_MARKER: Final = "last error: UNKNOWN: "
 class Session:
     """One invocation of a subcommand: its settings, its clients, and output in the format that the user chose."""
 
-    def __init__(self, settings: Settings, name: str = "") -> None:
+    def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.name = name  # the last word of the subcommand as the user typed it, which may be an alias
 
     @property
     def write_out(self) -> WriteOut:

@@ -51,7 +51,7 @@ class FeaturesRequest(_message.Message):
     LINEARIZABLE_FIELD_NUMBER: _builtins.int
     needed_level: _builtins.int
     """The feature level that the caller's next request needs. If the cluster is below it, the member checks that it can
-    be raised, which that request then does. 0: none.
+    be raised. 0: none.
     """
     only_check: _builtins.bool
     """Ignored. The result of the check is in `usable_level`."""

@@ -2364,11 +2364,11 @@ class TaskSetScheduleRequest(_message.Message):
     IF_TIMER_FIELD_NUMBER: _builtins.int
     RESUME_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
-    """The app that declares the schedule. An existing schedule must have this owner. Empty: no check."""
+    """The app that declares the schedule. An existing schedule must have this owner, and keeps its pause. Empty: no check."""
     if_timer: _builtins.int
     """For compare-and-swap: the stored schedule must have this `timer`. 0: no check."""
     resume: _builtins.bool
-    """End a pause. Without this or `if_timer`, a paused schedule stays paused."""
+    """End a pause. From feature level 12 on, without this or `if_timer`, a paused schedule stays paused."""
     @_builtins.property
     def schedule(self) -> Global___TaskSchedule:
         """Replaces the schedule with the same name, if there is one."""

@@ -18,10 +18,11 @@ refuses gRPC calls but cannot close their connections. A leaderless member sends
 clients that have sent `hasleader`.
 
 A member whose store is below the lowest feature level that it serves (server/members/levels/floor.py) diverts every
-caller, except for an operator's calls and serializable reads of keys.
+caller, except for logins, an operator's calls and serializable reads of keys. A new member is below that level until it
+has applied the cluster's first entry.
 
-A member that is throttled to more than a tenth of a core is busy, not unfit. One that is still catching up after its
-start lets etcd's clients wait, and fails /readyz.
+A member that is throttled to more than a tenth of a core is busy, not unfit. One that is still catching up after a
+restart lets etcd's clients wait, and fails /readyz.
 """
 
 from collections.abc import Callable, Iterator
@@ -48,6 +49,7 @@ SELF_CALL: Final = "kvstore-stays"  # marks a member's calls to itself, which ha
 GO_CLIENT: Final = "client-api-version"  # etcd's Go client sends this with each call
 
 RANGE: Final = "/etcdserverpb.KV/Range"
+AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 
 OPERATOR_METHODS: Final = with_trait(Trait.OPERATOR)  # these calls are never diverted
 ENDLESS_STREAMS: Final = with_trait(Trait.ENDLESS)  # all other streams can finish without the cluster
@@ -172,7 +174,11 @@ class FitnessDiversion:
 
 
 def _is_served_below_floor(method: str, request: bytes) -> bool:
-    return method in OPERATOR_METHODS or (method == RANGE and _accepts_stale_data(method, request))
+    return (
+        method in OPERATOR_METHODS
+        or method == AUTHENTICATE
+        or (method == RANGE and _accepts_stale_data(method, request))
+    )
 
 
 def _accepts_stale_data(method: str, request: bytes) -> bool:

@@ -101,7 +101,7 @@ class PeersService(PeersServicer):
         )
 
     async def _usable_level(self, needed_level: int, context: Any) -> int:
-        """Return the level that the cluster will have once the client uses `needed_level`. This changes nothing.
+        """Return the level to which the cluster could be raised if it lacks `needed_level`. This changes nothing.
 
         Fails with KvError if the level would have to rise, but cannot.
         """
@@ -112,12 +112,12 @@ class PeersService(PeersServicer):
 
         who = identify(self._server, context)
         check(store.auth.refuse_user(who))
-        await self._server.features.check_raising(f"feature level {needed_level}")
+        await self._server.features.check_raising()
         return max(store.feature_level, levels.NEWEST)  # the level always rises to the newest
 
     async def RaiseFeatureLevel(self, request: pb.RaiseFeatureLevelRequest, context: Any) -> pb.FeaturesResponse:
         who = await check_root(self._server, context)
-        await self._server.features.require_level(f"feature level {levels.NEWEST}", levels.NEWEST, who.user)
+        await self._server.features.raise_level(who.user)
         return await self.Features(pb.FeaturesRequest(), context)
 
     async def CorrectTime(self, request: pb.CorrectTimeRequest, context: Any) -> pb.CorrectTimeResponse:

@@ -261,7 +261,7 @@ _CLUSTERING: Final = [
         "bool",
         "false",
         "Keep an upgraded or restored cluster at its feature level, so that all members can be rolled back. While any "
-        "member has this setting, requests that need a higher level are refused. A new cluster still starts at the "
+        "member has this setting, `kvctl feature-level --raise` is refused. A new cluster still starts at the "
         "newest level, and a cluster below level 11 still rises to that.",
     ),
     Setting(

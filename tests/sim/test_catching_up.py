@@ -28,7 +28,7 @@ SETTINGS = {"snapshot_count": 5, "snapshot_catchup_entries": 0, "snapshot_bytes_
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.server.data.sharing.PIECE_BYTES_MAX", RATE // 4)
+    monkeypatch.setattr("kvstore.server.data.sharing.PIECE_BYTES", RATE // 4)
     monkeypatch.setattr(
         "kvstore.server.server.node_config", lambda *arguments: replace(node_config(*arguments), snapshot_pin_bytes=1)
     )
@@ -102,7 +102,7 @@ def test_attempt_fails_if_the_disk_of_the_source_hangs(monkeypatch: pytest.Monke
 
 def test_copy_goes_on_although_a_piece_takes_over_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     piece_bytes = 70_000
-    monkeypatch.setattr(sharing, "LARGE_PIECE_BYTES", piece_bytes)
+    monkeypatch.setattr(sharing, "PIECE_BYTES", piece_bytes)
     ask = SimLeaderCalls.ask
 
     async def ask_slowly(calls: SimLeaderCalls, member: int, method: str, request: bytes, timeout: float) -> bytes:

@@ -99,7 +99,7 @@ class Messages:
             yield need
 
     async def _unread_by_older_clients(self, subscriptions_with_range: set[bytes]) -> AsyncGenerator[Need, None]:
-        """Older clients do not store the key range of an ordered subscription, so assume that it reads all keys."""
+        """Release 0.1 has not stored the key range of an ordered subscription, so assume that it reads all keys."""
         revoked_leases = self._view.ended
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
             if hides(revoked_leases, value):  # the key is deleted, though its row is still there

@@ -8,6 +8,8 @@ from kvstore.client.logs import warn
 from kvstore.client.task_ids import is_chosen
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.records import QueueInfo, ScheduleInfo, SubscriptionInfo
+from kvstore.common import levels
+from kvstore.common.task_rules import DEFAULT_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task
 
@@ -136,7 +138,7 @@ class AdministrationCalls(TaskCallsBase):
         every: an interval in seconds or as a `timedelta`, instead of `cron`.
         paused: whether the schedule is paused. By default, a new one is not, and an existing one stays as it is.
         may_overlap: submit the task even if the previous run has not finished.
-        owner: the app that declares the schedule. An existing schedule must have this owner.
+        owner: the app that declares the schedule. An existing schedule must have this owner, and keeps its pause.
         """
         if not isinstance(task, Task):
             raise InvalidOption(f"task must be a Task, such as report.task('sales'), not {task!r:.200}")
@@ -160,6 +162,10 @@ class AdministrationCalls(TaskCallsBase):
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each run gets its own id
+        if paused is None and not owner and await self._lacks_level(levels.EXPLICIT_RESUME, timeout):
+            # The cluster would end a pause, until its upgrade is complete.
+            namesakes = await self._schedules(name, "", timeout)
+            schedule.paused = any(old.paused and old.task.queue == (task.queue or DEFAULT_QUEUE) for old in namesakes)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner, resume=paused is not None and not paused)
         response = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
 

@@ -1,11 +1,13 @@
 """`TaskCalls`, which joins all calls for tasks, and adds those that retry and receive them."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import final
 
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.durations import InvalidOption
+from kvstore.client.errors import Compensated, PermissionDenied
 from kvstore.client.tasks.administration import AdministrationCalls
 from kvstore.client.tasks.cancelling import CancellingCalls
 from kvstore.client.tasks.completions import CompletionBatcher
@@ -14,6 +16,8 @@ from kvstore.client.tasks.records import JournalEntry
 from kvstore.client.tasks.reporting import ReportingCalls
 from kvstore.client.tasks.submitting import SubmittingCalls
 from kvstore.client.tasks.work import WorkStream
+from kvstore.common import levels
+from kvstore.errors import NOT_CONFIRMED
 from kvstore.pb import tasks_pb2 as pb
 
 
@@ -62,7 +66,18 @@ class TaskCalls(SubmittingCalls, ReportingCalls, CancellingCalls, DeletingCalls,
         request = pb.TaskRetryRequest(id=id_, is_exact=exact, confirmed=confirmed)
         if from_step is not None:
             request.from_entry = _first_entry(await self.journal(id_, timeout=timeout), from_step)
+        if not confirmed and await self._lacks_level(levels.EXPLICIT_RESUME, timeout):
+            await self._refuse_if_compensated(request, exact, timeout)
         await self._write(lambda e: e.tasks.Retry, request, timeout)
+
+    async def _refuse_if_compensated(
+        self, request: pb.TaskRetryRequest, exact: bool | None, timeout: float | None
+    ) -> None:
+        """Decide in the cluster's place, which resumes any run until its upgrade is complete."""
+        with suppress(PermissionDenied):  # a user may be allowed to retry a task without being allowed to read it
+            run = await self.get(request.id, exact=exact, timeout=timeout)
+            if run.has_compensated and (request.from_entry or not run.is_astray):
+                raise Compensated(NOT_CONFIRMED.message)
 
     def work(self, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False) -> WorkStream:
         """Return a stream of attempts for a worker. `worker` is the id of a lease that the caller keeps alive.

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, final
 
 from kvstore.auth.table import NOBODY, Identity
-from kvstore.common import levels
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import is_erased
@@ -44,12 +43,9 @@ from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.admission.permissions import refuse_reading_task, refuse_writing_queue
-from kvstore.state.tasks.commands.configuration import keep_pause
-from kvstore.state.tasks.commands.retries import NOT_CONFIRMED, lacks_confirmation
-from kvstore.state.tasks.reads import read_end, read_options, read_status
+from kvstore.state.tasks.reads import read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
-from kvstore.state.tasks.tables.journals import read_head
 from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from kvstore.state.topics.gaps import GAP_SUB
@@ -156,7 +152,6 @@ class ChangeMethod:
             if self._command_field == "retry":
                 _check_redeliverable(store, who, request.id)
                 _check_has_stopped(self._server, who, request)
-                _check_confirmed(store, who, request)
             elif self._command_field == "set_queue":
                 check_queue_takes_limits(self._server.tasks.ledger, request)
         except KvError as error:
@@ -197,8 +192,6 @@ def _prepare_set_schedule(server: KvServer, request: pb.TaskSetScheduleRequest) 
         check_name("the name of an app", request.owner)
 
     replaced = _replaced_schedule(server.store, schedule)
-    if server.store.feature_level < levels.EXPLICIT_RESUME:  # from that level on, apply does this
-        keep_pause(request, replaced)
     now = server.log_time()
     offset = read_offset(server.store)  # how far the log's time is ahead of the cluster's
     schedule.next_ms = first_time(schedule, replaced, now // MILLISECOND, offset // MILLISECOND)
@@ -232,20 +225,6 @@ def _check_has_stopped(server: KvServer, who: Identity, request: pb.TaskRetryReq
     may_retry = refuse_writing_queue(store.auth, who, task.queue) is None
     if may_retry and (task.key or task.debounce):
         raise KvError(Code.FAILED_PRECONDITION, "kvstore: the task is still stopping; retry it once it is cancelled")
-
-
-def _check_confirmed(store: MvccStore, who: Identity, request: pb.TaskRetryRequest) -> None:
-    """Until the cluster has the level at which apply refuses an unconfirmed retry, refuse it here. Raises KvError."""
-    if store.feature_level >= levels.EXPLICIT_RESUME:
-        return
-    try:
-        task_id = request.id if request.is_exact else id_to_read(store, who, request.id)
-    except KvError:
-        return  # apply looks the id up again, in a state that cannot be stale
-    rows = TaskRows(store)
-    is_unconfirmed = lacks_confirmation(request, read_end(rows, task_id), read_head(rows, task_id))
-    if is_unconfirmed and refuse_writing_queue(store.auth, who, read_options(rows, task_id).queue) is None:
-        raise NOT_CONFIRMED.fresh()
 
 
 def _check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import (
+    DEFAULT_QUEUE,
     FUNCTION_BYTES_MAX,
     HEADER_BYTES_MAX,
     HEADERS_MAX,
@@ -29,7 +30,6 @@ from kvstore.services.tasks.checks import bad_request, check_id, check_name, che
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.groups import is_in_group
 
-DEFAULT_QUEUE: Final = "default"
 GROUP_MAX: Final = 100_000  # tasks in one group
 SCHEDULE_NAME_BYTES_MAX: Final = 100  # below NAME_BYTES_MAX, since a time is appended to form a task id
 

@@ -57,7 +57,7 @@ async def subscribers(reader: Reader, name: str) -> list[KeyValue]:
 
 
 async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
-    """Return the ordered subscriptions that have an offset key but no definition. Older clients create these."""
+    """Return the ordered subscriptions that have an offset key but no definition. Release 0.1 has left these."""
     subscriptions: list[Subscription] = []
     for kv in await _read(reader, SUBSCRIPTION_KEYS, UNREGISTERED_MAX):
         offset = _offset_in(kv)

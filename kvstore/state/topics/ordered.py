@@ -1,7 +1,7 @@
 """Creating, changing and seeking ordered subscriptions.
 
-An ordered subscription has its offset in a key, which the subscriber advances with ordinary transactions. Older clients
-write only that key, so there may be an offset without a definition. Such a subscription is *unregistered*.
+An ordered subscription has its offset in a key, which the subscriber advances with ordinary transactions. Release 0.1
+wrote only that key, so there may be an offset without a definition. Such a subscription is *unregistered*.
 
 Each subscriber has a lock key. The first one is active, and the others are on standby. A change *fences* the active
 subscriber by deleting its lock key, so that it can commit nothing until it has read the subscription again.

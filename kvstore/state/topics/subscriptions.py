@@ -5,7 +5,7 @@ There are two kinds, and a subscription never changes its kind:
     consumer group         its consumers share the messages; the offset is part of its definition
     ordered subscription   one subscriber at a time reads all changes; the offset is in a key
 
-Each has a task queue, which holds its definition and its dead letters. Older clients create an ordered subscription
+Each has a task queue, which holds its definition and its dead letters. Release 0.1 created an ordered subscription
 just by writing its offset key. It then has no definition, and is called *unregistered*.
 
 A client that is *connecting* asks to create the subscription only if it is missing. A *seek* moves the offset.

@@ -212,5 +212,5 @@ async def test_feature_level_is_not_raised_if_a_member_starts_during_the_version
     peers = SimpleNamespace(table=table.values, name_of=str, view=lambda: MemberView(feature_level=NEWEST))
     gate = FeatureGate(replica, SimpleNamespace(ask=ask), peers, SimpleNamespace(problem=""), published)
     with pytest.raises(KvError, match="member 3 does not respond"):
-        await gate.require_level("a feature", NEWEST, user="")
+        await gate.raise_level(user="")
     assert not proposed

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.client import Client
 from kvstore.common.levels import FLOOR
 from kvstore.errors import GO_DIVERTED, Code, KvError
 from kvstore.gateway.health import Health
@@ -134,3 +135,46 @@ async def test_connected_member_that_does_not_respond_is_waited_for(live):
     await until(lambda: len(queries) > 50)
     assert "m3 does not respond" in new.server.floor.problem
     assert levels(live) == {0}
+
+
+async def start_with_older_learner(live):
+    """Create a leased key and the user root. Return a running learner of 0.6, and the stopped voters."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvstore.common.levels.FLOOR", 0)
+        await start(*live.members.values())
+        voters = live.running
+        learner = await live.add("m4", learner=True)
+        async with Client(voters[0].url, timeout=60, retry_writes=False) as client:
+            await client.auth.user_add("root", "secret")
+            await client.auth.user_grant_role("root", "root")
+            await client.put("leased", lease=(await client.lease_grant(2)).id)
+            await client.auth.enable()
+        await asyncio.gather(*[member.stop() for member in live.running])
+    act_as_older(learner, OF_0_6)
+    await learner.start()
+    learner.start = lambda: asyncio.sleep(0)
+    return learner, voters
+
+
+async def test_leases_expire_and_operators_log_in_although_no_older_voter_can_lead(live):
+    learner, voters = await start_with_older_learner(live)
+    await start_beside(live, learner)
+    async with Client(voters[0].url, timeout=60, user="root", password="secret") as client:
+
+        async def has_expired():
+            return not await client.get("leased", serializable=True)
+
+        await until(has_expired)
+        assert len((await client.peers()).peers) == 4
+    assert levels(live) == {0}
+
+
+async def test_waiting_leader_hands_over_to_an_older_voter_that_it_does_not_wait_for(live):
+    learner, (of_0_7, *_) = await start_with_older_learner(live)
+    act_as_older(of_0_7, {"feature_level": FLOOR})
+    await asyncio.gather(*[member.start() for member in live.members.values()])
+    new = live.members["m2"]
+    await until(lambda: of_0_7.leads and learner.config.name in new.server.floor.problem)
+    term = of_0_7.server.raft_term
+    await of_0_7.server.node.transfer_leadership(new.id)
+    await until(lambda: of_0_7.leads and of_0_7.server.raft_term > term, "the leadership to come back")

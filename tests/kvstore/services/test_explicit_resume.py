@@ -1,4 +1,4 @@
-"""A paused schedule and a compensated run are resumed only on request, also before the cluster's level is raised."""
+"""A paused schedule and a compensated run are resumed only on request. Below level 12, the client sees to that."""
 
 import pytest
 

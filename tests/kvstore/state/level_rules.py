@@ -12,7 +12,7 @@ from kvstore.auth.table import Identity
 from kvstore.client import txn
 from kvstore.common.reserved import BACKUP_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, qualified
-from kvstore.errors import KvError
+from kvstore.errors import NOT_CONFIRMED, KvError
 from kvstore.mvcc import entry_cost
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand, MemberPublish
@@ -27,7 +27,6 @@ from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.commands import timers
 from kvstore.state.tasks.commands.indexing import has_index, needs_step
-from kvstore.state.tasks.commands.retries import NOT_CONFIRMED
 from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.schedules import read_schedule

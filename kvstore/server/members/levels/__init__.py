@@ -2,5 +2,5 @@
 
 first_level.py  the level of a new or restored cluster
 floor.py        raises an older cluster to the lowest level at which this release serves
-gate.py         raises the level further, for an operator or for a request that needs it
+gate.py         raises the level further, for an operator
 """

@@ -9,6 +9,7 @@ The decision follows from the log alone, so if that entry is lost with its leade
 import asyncio
 from typing import Final, final
 
+from kvstore.mvcc.meta_rows import REVISION_EMPTY
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.background import Background
@@ -89,7 +90,8 @@ class FirstLevel:
 
     def _highest_level(self, views: list[MemberView]) -> int:
         """A hold lets a restored cluster be rolled back. A new cluster has no level to keep, and ignores it."""
-        is_restored = self._replica.store.feature_level > 0
+        store = self._replica.store
+        is_restored = store.feature_level > 0 or store.current_revision > REVISION_EMPTY
         return min(view.feature_level if is_restored else supported_level(view) for view in views)
 
     async def stop(self) -> None:

@@ -20,7 +20,7 @@ from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import LeaderCalls
-from kvstore.server.members.member_views import objection, query_members
+from kvstore.server.members.member_views import objection, query_members, supported_level
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
@@ -31,6 +31,8 @@ log = structlog.get_logger(__name__)
 RETRY_SECONDS: Final = 0.5
 GOSSIP_SECONDS: Final = 3.0  # how long a starting member may take to learn which members the others reach
 REMINDER_SECONDS: Final = 60.0
+# Operators must be able to log in, and leases must expire even if no voter of an older release can lead.
+_OF_EVERY_LEVEL: Final = (Op.MEMBER_PUBLISH, Op.FEATURE_LEVEL, Op.AUTHENTICATE, Op.LEASE_REVOKE, Op.LEASE_CHECKPOINT)
 
 
 @final
@@ -63,7 +65,7 @@ class Floor:
         """Return the proposals that may enter the log below the floor, and fail the others."""
         admitted = []
         for proposal in proposals:
-            if proposal.op in (Op.MEMBER_PUBLISH, Op.FEATURE_LEVEL):
+            if proposal.op in _OF_EVERY_LEVEL:
                 admitted.append(proposal)
             else:
                 proposal.done(self.refusal())
@@ -104,12 +106,13 @@ class Floor:
             log.warning(f"this member serves no clients, since it is {self.problem}")
 
     async def _hand_over(self, views: dict[int, MemberView | None]) -> None:
-        """Give the leadership to a voter that serves at this level, since this member lets no lease expire."""
+        """Give the leadership to a voter that serves at this level, since this member fires no timer."""
         if not self._replica.leads or self.is_reached:
             return
         for voter in self._peers.voters():
             view = views.get(voter.id)
-            if view is None or view.is_stopping or not objection(view, levels.FLOOR):
+            # Only the releases whose newest level is at most the floor serve below it.
+            if view is None or view.is_stopping or supported_level(view) > levels.FLOOR:
                 continue
             log.info("transferring leadership to a member of an older release", peer=self._peers.name_of(voter.id))
             if await self._replica.node.transfer_leadership(voter.id):
@@ -119,7 +122,7 @@ class Floor:
         if self.is_reached:  # another member has raised the level during the query
             return
         try:
-            with recording("RaiseFeatureLevel", request={"level": levels.FLOOR, "needed_for": "this release"}):
+            with recording("RaiseFeatureLevel", request={"level": levels.FLOOR}):
                 await self._replica.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=levels.FLOOR).SerializeToString())
         except KvError as error:
             log.info("could not raise the feature level yet", reason=error.message)

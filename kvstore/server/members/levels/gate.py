@@ -1,8 +1,8 @@
-"""The feature gate: whether all members can apply a kind of request, so that it is safe to propose.
+"""The feature gate: whether all members support the newest feature level, so that the cluster may move to it.
 
 A member exits on a log entry that it does not understand. The replicated *feature level* (state/cluster/features.py)
-records what all members understand. An upgraded cluster keeps its level, and can be rolled back, until an operator or a
-request asks for a higher one. It then moves to the newest level, unless a member has --hold-feature-level.
+records what all members understand. An upgraded cluster keeps its level, and can be rolled back, until an operator
+raises it. A member with --hold-feature-level forbids that.
 
 Another request may raise the level during any `await`, which is why the level is tested again after each.
 """
@@ -53,27 +53,17 @@ class FeatureGate:
         if not await is_set_within(self._published, self._replica.config.request_timeout):
             raise NO_LEADER.fresh()
 
-    async def require_level(self, name: str, level: int, user: str) -> None:
-        """If the cluster's feature level is below `level`, move it to the newest level. Fails with KvError.
-
-        The caller must have checked that `user` may do what needs the level.
-        """
-        if self._replica.store.feature_level < level:
-            await self.catch_up()  # the log may already hold a higher level
-        if self._replica.store.feature_level >= level:
-            return
-        await self.check_raising(name)
+    async def raise_level(self, user: str) -> None:
+        """Move the cluster to the newest level. The caller has checked that `user` may do so. Raises KvError."""
+        await self.check_raising()
         if not self._has_newest_level:  # another request may have raised it meanwhile
-            details = {"level": levels.NEWEST, "needed_for": name}
             caller = {"user": user} if user else {}
-            with recording("RaiseFeatureLevel", request=details, **caller):
+            with recording("RaiseFeatureLevel", request={"level": levels.NEWEST}, **caller):
                 await self._replica.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=levels.NEWEST).SerializeToString())
-            log.info("raised the feature level", feature_level=levels.NEWEST, user=user, needed_for=name)
+            log.info("raised the feature level", feature_level=levels.NEWEST, user=user)
 
-    async def check_raising(self, name: str) -> None:
+    async def check_raising(self) -> None:
         """Fail with KvError unless the cluster has the newest level or may move to it.
-
-        `name` names the feature that needs the level, for the error message.
 
         The result is never cached, because a member may be rolled back as long as the level has not been raised.
         """
@@ -91,7 +81,8 @@ class FeatureGate:
             if reason := objection(view, levels.NEWEST):
                 # UNAVAILABLE makes clients retry, since the member may still be starting.
                 code = Code.UNAVAILABLE if view is None else Code.FAILED_PRECONDITION
-                raise KvError(code, f"{CANNOT_USE}{name} yet: member {self._peers.name_of(member.id)} {reason}")
+                name = self._peers.name_of(member.id)
+                raise KvError(code, f"{CANNOT_USE}feature level {levels.NEWEST} yet: member {name} {reason}")
 
     async def remind_to_raise_level(self) -> None:
         """While this member leads, remind the operator to raise the level once all members have been upgraded."""
@@ -107,7 +98,7 @@ class FeatureGate:
 
     async def _could_raise_level(self) -> bool:
         try:
-            await self.check_raising("the newest features")
+            await self.check_raising()
         except KvError:
             return False
         return not self._has_newest_level

@@ -18,7 +18,7 @@ from typing import Final, final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.common.task_rules import CAPACITY_MAX, DEFAULT_QUEUE
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.rpc.server.local import GATEWAY_ACCEPT
@@ -26,7 +26,7 @@ from kvstore.server.auth import REPEATS_MAX
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.checks import bad_request, check_work
-from kvstore.services.tasks.new_tasks import DEFAULT_QUEUE, prepare_limits
+from kvstore.services.tasks.new_tasks import prepare_limits
 from kvstore.services.tasks.worker.connection import WorkerConnection
 from kvstore.services.tasks.worker.outbox import Outbox
 from kvstore.services.tasks.worker.refused import RefusedTasks

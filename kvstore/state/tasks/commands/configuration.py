@@ -37,7 +37,7 @@ def set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes
     if request.owner:
         _claim_for_owner(lifecycle, schedule, request.owner)
     if lifecycle.level >= levels.EXPLICIT_RESUME:
-        keep_pause(request, lifecycle.schedules.get(schedule.name))
+        _keep_pause(request, lifecycle.schedules.get(schedule.name))
 
     response = TaskSetScheduleResponse()
     # Only a request without conditions can replace a schedule by accident, so it is told what it has changed.
@@ -51,7 +51,7 @@ def set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes
     return response.SerializeToString()
 
 
-def keep_pause(request: TaskSetScheduleRequest, replaced: TaskSchedule | None) -> None:
+def _keep_pause(request: TaskSetScheduleRequest, replaced: TaskSchedule | None) -> None:
     """A program that sets its schedule at each start does not undo an operator's pause."""
     knows_of_pause = request.resume or request.if_timer
     if replaced is not None and replaced.paused and not knows_of_pause:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvstore.common import levels
-from kvstore.errors import COMPENSATED, Code, KvError
+from kvstore.errors import NOT_CONFIRMED, Code, KvError
 from kvstore.pb.tasks_pb2 import (
     DONE,
     JournalEntry,
@@ -29,10 +29,6 @@ NOT_RETRYABLE: Final = KvError(
 IS_CLEARING: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: the subscription is still removing its old messages; try again in a moment"
 )
-NOT_CONFIRMED: Final = KvError(
-    Code.FAILED_PRECONDITION,
-    f"{COMPENSATED}, and resuming it does not undo that; confirm it with `confirmed`, or with --yes in kvctl",
-)
 
 
 def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) -> bytes:
@@ -51,7 +47,7 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
     if outcome is None:
         return b""  # an empty response: the task is unfinished, so there is nothing to retry
     _check_retryable(lifecycle, task, outcome, is_rerun=is_rerun)
-    if lifecycle.level >= levels.EXPLICIT_RESUME and lacks_confirmation(request, outcome, journal_head):
+    if lifecycle.level >= levels.EXPLICIT_RESUME and _lacks_confirmation(request, outcome, journal_head):
         raise NOT_CONFIRMED.fresh()
 
     delete_outcome(lifecycle, task, outcome)
@@ -79,9 +75,9 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
     return response.SerializeToString()
 
 
-def lacks_confirmation(request: TaskRetryRequest, outcome: TaskEnd | None, journal_head: JournalHead | None) -> bool:
+def _lacks_confirmation(request: TaskRetryRequest, outcome: TaskEnd, journal_head: JournalHead | None) -> bool:
     """Whether the request would, without saying so, resume a run behind steps that it has undone."""
-    if request.confirmed or outcome is None or journal_head is None:
+    if request.confirmed or journal_head is None:
         return False
     goes_on_compensating = outcome.HasField("astray") and not request.from_entry
     return journal_head.has_compensated and outcome.state != DONE and not goes_on_compensating
