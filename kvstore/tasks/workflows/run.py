@@ -84,12 +84,14 @@ class Run:
         self.step_failures: dict[str, Failure] = {}  # by key: the failures of steps that await a retry
         self.status_number = 0  # the number of the entry that holds the run's status, or 0
         self.causes = Causes()
+        self.note_lock = asyncio.Lock()  # notes share a key, so the cluster would take a concurrent one for a repeat
 
         # What the scheduler works with
         self.changed = asyncio.Event()  # wakes the scheduler
         self.loop = self._new_loop(partial(begin_timer, self))
         self.actions = Actions(self._action_ended)
         self.replay = Replay(journal)
+        self.noted_keys = self.replay.noted_keys  # an abandoned thread may look at these after `release`
         self.deliveries = Deliveries(journal, self.replay)
         self.stamp = Stamp()  # the run's state at the last moment at which nothing was left to deliver
         self.unverified_past = UnverifiedPast(journal, self.deliveries)  # for entries that have no fingerprint

@@ -27,6 +27,7 @@ from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import RETRY_SECONDS, Attempt
 from kvstore.tasks.connections import is_outage
 from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.step_attempt import StepAttempt
 
 T = TypeVar("T")
 
@@ -53,10 +54,10 @@ class Store:
         # The simulated client for users' tests brings a clock of its own, which skips waits.
         self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)
 
-    def new_attempt(self, name: str, number: int) -> Attempt:
+    def new_attempt(self, name: str, number: int) -> StepAttempt:
         """Return the object that `current()` returns during one try of a step. It inherits from the run's attempt."""
         parent = self._attempt
-        step = Attempt(
+        step = StepAttempt(
             parent.id, number, parent._report_progress, token=parent.token, app=parent._app, on_outage=parent._on_outage
         )
         step.name = name

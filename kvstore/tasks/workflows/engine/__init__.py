@@ -5,7 +5,7 @@ A replay is compared with the run's past by these rules:
 - A branch is identified by its parent, by the name of its coroutine function, and by those arguments that are text or
   integers. The order in which different branches start does not count.
 - A dataclass or a model matches its record if all fields have the same values, or if those that differ from their
-  defaults do. A step that was in progress at a crash has no record, and is compared in the second way.
+  defaults do. A step that was in progress at a crash has at most a note, and is compared in the second way.
 - An exception's class has moved if its module is gone, or is imported and lacks it, and exactly one other has the same
   name and ancestors of the same names.
 - JSON data arrives as it was recorded, with a warning if it is not the declared text or number.

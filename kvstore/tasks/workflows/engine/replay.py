@@ -18,6 +18,7 @@ claimed, but the fingerprint differs. The past is *unverified* if its newest rec
 lenient code wrote it, the state depended on timing, or resuming the run has undone that state.
 """
 
+import json
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -30,7 +31,7 @@ from kvstore.tasks.workflows.engine.arguments import recorded_hashes
 from kvstore.tasks.workflows.engine.resumption import Resumption
 from kvstore.tasks.workflows.engine.stamps import NO_FINGERPRINT, Stamp
 from kvstore.tasks.workflows.identity import Arguments, digest
-from kvstore.tasks.workflows.journal.entries import FINGERPRINTED, PATCH_APPLIED, Kind
+from kvstore.tasks.workflows.journal.entries import FINGERPRINTED, NOTE, PATCH_APPLIED, STEPS_IN_PROGRESS, Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branch
 
@@ -78,6 +79,7 @@ class Replay:
         self._identities_by_values: dict[int, set[str]] = {}  # of the recorded calls, by their first value hash
         self._pending_stamps: list[Stamp] = []  # a heap of the stamps that the replay has not reached yet
         self.last_unverified_number = 0  # the number of the newest record if it has no valid fingerprint; otherwise 0
+        self.noted_keys: set[str] = set()  # of the steps that a note has recorded as running (taken_keys.py)
 
     def load_records(self) -> None:
         """Collect the newly loaded stamps that the replay must match, and the records that it must claim."""
@@ -87,10 +89,23 @@ class Replay:
             self._load_stamp(entry, resumption)
             if hashes := recorded_hashes(entry):
                 self._identities_by_values.setdefault(hashes[0], set()).add(_identity_of(entry))
-        for record in resumption.required_records():
+        records = {record.key: record for record in (*self._load_noted_steps(), *resumption.required_records())}
+        for record in sorted(records.values(), key=lambda record: record.number):
             if record.key not in self._used_keys:
                 self._add_unclaimed(record)
         past.clear_loaded()
+
+    def _load_noted_steps(self) -> list[JournalEntry]:
+        """Return a stand-in for the record of each step that was noted as running since the run was last resumed."""
+        resumed_at = self._journal.rewinds.last_resume_number
+        steps = [
+            JournalEntry(kind=Kind.STEP, number=entry.number, key=key, name=name)
+            for entry in self._journal.past.newly_loaded
+            if entry.key == NOTE and entry.name == STEPS_IN_PROGRESS and entry.number > resumed_at
+            for key, name in json.loads(entry.data).items()
+        ]
+        self.noted_keys.update(step.key for step in steps)
+        return steps
 
     def _load_stamp(self, entry: JournalEntry, resumption: Resumption) -> None:
         """Queue the entry's stamp for comparison, and note whether a past that ends with this entry is verified."""

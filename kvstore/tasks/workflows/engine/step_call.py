@@ -31,6 +31,7 @@ from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.moved_errors import with_current_modules
 from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.engine.step_function import call_step_function
+from kvstore.tasks.workflows.engine.taken_keys import record_taken_key
 from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
 from kvstore.tasks.workflows.identity import digest
@@ -160,6 +161,7 @@ class StepCall:
             started = loop.time()
             attempt = journal.store.new_attempt(self.operation.name, try_number)
             attempt.idempotency_key = self._idempotency_key()
+            attempt._record_key = partial(record_taken_key, self.run, self.operation.key, loop)
             result = await call_step_function(
                 self.run, self.function, attempt, self.template.run_timeout_ms, self.grace
             )

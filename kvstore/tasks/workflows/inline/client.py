@@ -14,7 +14,7 @@ from kvstore.pb.rpc_pb2 import RangeResponse
 from kvstore.tasks.inline import fake_revision
 from kvstore.tasks.workflows.inline.cluster import InlineCluster
 from kvstore.tasks.workflows.inline.keys import warn_not_simulated
-from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.entries import NOTE, Kind
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ class InlineTasks:
         entry_text = f"the {Kind.Kind.Name(entry.kind).lower()} {entry.name}".rstrip()
         self._crash_plan.pass_point(f"before the commit of {entry_text}", request.token)
 
-        if entry.kind in (Kind.VALUE, Kind.CHILD):
+        if entry.kind in (Kind.VALUE, Kind.CHILD) and entry.key != NOTE:
             self._reuse_random_value(request.id, entry)
         if entry.kind == Kind.CHILD:
             for child in request.tasks:

@@ -16,6 +16,7 @@ INTERIM: Final = (Kind.RETRY, Kind.SLEEP, Kind.WAIT)  # after these kinds, an op
 FINGERPRINTED: Final = {*BEGINNINGS, Kind.TIMEOUT} - {Kind.PATCH}
 
 NOTE: Final = "note"  # the key of the VALUE entries that belong to no operation
+STEPS_IN_PROGRESS: Final = "steps in progress"  # the name of such an entry whose data has their names by their keys
 
 # The `data` of a PATCH entry is JSON, and holds the answer that the run has got from `patched`.
 PATCH_APPLIED: Final = b"true"  # the run takes the new code path
