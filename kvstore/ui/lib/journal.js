@@ -32,7 +32,7 @@ export function operationsOf(journal) {
   const sleeps = new Map(); // the newest of each branch
   for (const entry of journal) {
     const { kind, key, name = "", time, took_ms: took = 0, wait_ms: wait } = entry;
-    if (key === "note" && name === "checkpoint") continue; // it belongs to no operation, and only replays read it
+    if (key === "note") continue; // it belongs to no operation, and only replays read it
     let row = ["STEP", "RETRY", "TIMEOUT", "CHILD_END"].includes(kind) && open.get(key);
     if (!row) {
       row = { kind: kind === "RETRY" ? "STEP" : kind, name, first: entry, start: time - took, failures: [] };
