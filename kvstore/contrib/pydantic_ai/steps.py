@@ -13,15 +13,17 @@ from typing import Any, Final
 from pydantic_ai import RunContext
 from pydantic_ai import durable_exec as durable
 
-from kvstore.client.logs import Logger, log_once
 from kvstore.contrib.pydantic_ai.fingerprints import deps_fingerprint
 from kvstore.contrib.pydantic_ai.keys import step_key
 from kvstore.tasks import current
+from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.step_attempt import StepAttempt
 
-log = Logger("kvstore.contrib.pydantic_ai")
+_FAILURE_KINDS: Final = ("model_retry", "validation_error", "tool_failed")
 
-# Carries the agent's context from call 2 to call 3, to which Pydantic AI does not pass it.
-_step_context: Final[ContextVar[RunContext[Any]]] = ContextVar("kvstore agent run")
+# Carries the agent's context and the operation's role from call 2 to call 3, to which Pydantic AI passes neither.
+_step_context: Final[ContextVar[tuple[RunContext[Any], str]]] = ContextVar("kvstore agent run")
 
 
 class StepBackend(durable.JournalCallableOperationBackend[Any]):
@@ -35,13 +37,14 @@ class StepBackend(durable.JournalCallableOperationBackend[Any]):
     ) -> object:
         """Run `body` as a step, under the key from `_StepKey`."""
         step = config  # `workflows.step` with the user's options
-        ctx = _step_context.get()
+        ctx, role = _step_context.get()
 
         async def unit() -> Any:
             deps_before = deps_fingerprint(ctx.deps)
             result = await body()
-            _warn_of_changed_deps(name, ctx.deps, deps_before)
-            _warn_of_writes_before_retry(name, result)
+            _refuse_changed_deps(name, ctx.deps, deps_before)
+            if role == "tool":
+                _discard_writes_of_failed_tool(result)
             return result
 
         return await step.using(name=name, key=cache_key)(unit)
@@ -56,16 +59,20 @@ class _StepKey(durable.CacheIdentity[Any]):
     def project(self, params: Any) -> tuple[object, ...]:
         # The name of the context's field depends on the kind of operation.
         ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
-        _step_context.set(ctx)
+        _step_context.set((ctx, self._operation.config_role))
         return step_key(ctx, self._operation, params)
 
 
-def _warn_of_changed_deps(step_name: str, deps: object, fingerprint_before: object) -> None:
+def _refuse_changed_deps(step_name: str, deps: object, fingerprint_before: object) -> None:
+    """Dead-letter the run. An ordinary exception would retry the step, and then start the run's compensation."""
     if deps_fingerprint(deps) != fingerprint_before:
-        log_once(log, "a step has changed deps, which a replay will not do; return the data", step=step_name)
+        problem = f"the step {step_name} or a parallel one has changed deps, which a replay cannot do; return the data"
+        raise RunStopped(Failure(problem, is_final=True))
 
 
-def _warn_of_writes_before_retry(step_name: str, result: object) -> None:
-    is_retry = isinstance(result, dict) and result.get("kind") == "model_retry"
-    if is_retry and (current().operations or current().tasks):
-        log_once(log, "a tool's writes commit although it has raised ModelRetry; raise it first", step=step_name)
+def _discard_writes_of_failed_tool(result: object) -> None:
+    """Pydantic AI turns a tool's exception into a result for the model, with which the writes would commit."""
+    attempt = current()
+    assert isinstance(attempt, StepAttempt)
+    if isinstance(result, dict) and result.get("kind") in _FAILURE_KINDS:
+        attempt._discard()

@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import sys
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import count
@@ -12,17 +13,16 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, TypeAdapter
 from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, ModelRateLimitError, RunContext, UserError
 from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, durable_operation
-from pydantic_ai.exceptions import ModelHTTPError, ModelRetry
+from pydantic_ai.exceptions import ModelHTTPError, ModelRetry, ToolFailed
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as AnyToolModel
 from pydantic_ai.toolsets import FunctionToolset
-from structlog.testing import capture_logs
 
-from kvstore.client.logs import log_once
+from kvstore.client import txn
 from kvstore.contrib.pydantic_ai import KvstoreDurability
 from kvstore.embedded import Member
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
@@ -217,7 +217,6 @@ class Note(BaseModel):
 class Account:
     name: str
     connection: object = field(default_factory=object)
-    visits: list = field(default_factory=list)
 
 
 async def test_timestamps_run_ids_and_instructions_do_not_make_a_unit_run_again(app):
@@ -236,7 +235,6 @@ async def test_timestamps_run_ids_and_instructions_do_not_make_a_unit_run_again(
 
     async def write(ctx: RunContext[Account], note: Note) -> str:
         calls.append("write")
-        ctx.deps.visits.append(note)
         return note.text
 
     agent = agent_of([("write", {"text": "hi"})], requests=calls, tools=[write], capabilities=[Audit()])
@@ -448,8 +446,7 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("changes", [False, True])
 @pytest.mark.parametrize("kind", ["data", "object", "connection"])
-async def test_tool_that_changes_deps_is_reported(kind, changes):
-    log_once.cache_clear()
+async def test_tool_that_changes_deps_fails_the_run_without_compensation(kind, changes):
     seen = []
     deps = {"data": seen, "object": SimpleNamespace(seen=seen), "connection": SimpleNamespace(seen=seen, close=bool)}
 
@@ -461,20 +458,27 @@ async def test_tool_that_changes_deps_is_reported(kind, changes):
 
     @App().workflow(name="noting")
     async def noting():
-        await agent.run("go", deps=deps[kind])
+        with suppress(Exception):
+            await agent.run("go", deps=deps[kind])
 
-    with capture_logs() as lines:
+    is_refused = changes and kind != "connection"
+    with pytest.raises(TaskFailed, match="changed deps") if is_refused else nullcontext():
         await InlineRun().arun(noting)
-    assert any("changed deps" in line["event"] for line in lines) == (changes and kind != "connection")
+    assert len(seen) == changes
 
 
-@pytest.mark.parametrize("writes", [False, True])
-async def test_tool_that_writes_before_model_retry_gets_a_warning(app, writes):
-    async def reserve(amount: int) -> None:
-        if writes or amount == 1:
-            current().increment("reserved", amount)
+@pytest.mark.parametrize("error", [ModelRetry("too many"), ToolFailed("too many"), "invalid"])
+async def test_tool_that_fails_towards_the_model_commits_nothing(app, error):
+    @app.task
+    def notify(amount: int) -> None:
+        current().increment("notified", amount)
+
+    def reserve(amount: int) -> None:
+        current().increment("reserved", amount)
+        current().submit(notify, amount)
         if amount > 1:
-            raise ModelRetry("too many")
+            current().when(txn.value("missing").equals("1"))
+            raise TypeAdapter(int).validate_python(error) if error == "invalid" else error
 
     agent = agent_of([("reserve", {"amount": 2})], [("reserve", {"amount": 1})], tools=[reserve])
 
@@ -482,7 +486,5 @@ async def test_tool_that_writes_before_model_retry_gets_a_warning(app, writes):
     async def order():
         await agent.run("go")
 
-    log_once.cache_clear()
-    with capture_logs() as lines:
-        await InlineRun().arun(order)
-    assert sum("ModelRetry" in line["event"] for line in lines) == writes
+    await (test := InlineRun()).arun(order)
+    assert test.keys == {"reserved": b"1", "notified": b"1"}
