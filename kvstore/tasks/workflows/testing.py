@@ -33,11 +33,12 @@ class InlineRun:
 
     - Only `current()` reaches the stand-in. `app.client` warns that it connects to a real cluster.
 
-    - It warns where the outcome would depend on leases, on a condition other than one key's value or existence, on a
-    signal to an unknown run, on a group, on a child whose id is taken, on the reuse of a cancelled task's id, or on a
-    task's `retries`, `deadline`, `unique_key` or `on_failure`.
+    - It raises `NotImplementedError` where the outcome would depend on a condition other than one key's value or
+    existence, on a nested transaction, on a group, on a child whose id is taken, on the reuse of a cancelled task's id,
+    or on a task's `deadline` or `unique_key`.
 
-    - `current().ttl` and nested transactions raise an error.
+    - It warns that it takes a lease to be alive and the unknown receiver of a signal to exist, and that it runs no
+    `on_failure` handler.
 
     - Children and submitted tasks must be registered with the workflow's app.
 

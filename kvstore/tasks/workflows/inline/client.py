@@ -13,7 +13,7 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import RangeResponse
 from kvstore.tasks.inline import fake_revision
 from kvstore.tasks.workflows.inline.cluster import InlineCluster
-from kvstore.tasks.workflows.inline.keys import warn_not_simulated
+from kvstore.tasks.workflows.inline.keys import not_simulated
 from kvstore.tasks.workflows.journal.entries import NOTE, Kind
 
 
@@ -74,6 +74,13 @@ class InlineTasks:
         return pb.TaskJournalResponse(entries=self._cluster.journals[id_][after:], now_ms=self._cluster.now_ms)
 
     async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
+        try:
+            return self._commit_entry(request)
+        except NotImplementedError as error:  # the test must get this, and not the workflow, which might catch it
+            self._cluster.refusal = error
+            raise errors.StaleAttempt(str(error)) from None
+
+    def _commit_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
         entry = request.checkpoint.entry
         entry_text = f"the {Kind.Kind.Name(entry.kind).lower()} {entry.name}".rstrip()
         self._crash_plan.pass_point(f"before the commit of {entry_text}", request.token)
@@ -102,4 +109,4 @@ class InlineTasks:
         child.parent.id = parent_id
         child.parent.key = entry.key
         if child.id in self._cluster.records:
-            warn_not_simulated("a child whose id is taken")
+            raise not_simulated("a child whose id is taken")

@@ -10,7 +10,7 @@ from typing import Any
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysOp
-from kvstore.tasks.workflows.inline.keys import InlineKeys, warn_not_simulated
+from kvstore.tasks.workflows.inline.keys import InlineKeys, not_simulated, warn_not_simulated
 from kvstore.tasks.workflows.journal.entries import Kind
 
 
@@ -18,6 +18,7 @@ from kvstore.tasks.workflows.journal.entries import Kind
 class TaskRecord:
     task: pb.Task
     due_ms: float  # when the task runs next; infinity if only a new journal entry wakes it
+    attempt_number: int = 1
     wait_reason: str = ""  # what a suspended workflow run waits for
     outcome: pb.JournalEntry | None = None  # once the task has finished: the entry that a parent would get
 
@@ -30,6 +31,7 @@ class InlineCluster:
     def __init__(self, keys: dict[bytes, bytes], now_ms: int) -> None:
         self.now_ms = now_ms
         self.keys = InlineKeys(keys)
+        self.refusal: NotImplementedError | None = None  # a commit has needed something that is not simulated
 
         # By task id
         self.records: dict[str, TaskRecord] = {}
@@ -71,14 +73,14 @@ class InlineCluster:
         """Add the tasks whose ids are new."""
         duplicates = [self.records[task.id] for task in tasks if task.id in self.records]
         if any(record.is_cancelled for record in duplicates):
-            warn_not_simulated("the reuse of a cancelled task's id")
+            raise not_simulated("the reuse of a cancelled task's id")
 
         new_tasks = [copy(task) for task in tasks if task.id not in self.records]
         for task in new_tasks:
             if task.waits_for:
-                warn_not_simulated("groups")
+                raise not_simulated("groups")
             if task.unique_key and self._is_taken(task.unique_key):
-                warn_not_simulated("unique_key")
+                raise not_simulated("unique_key")
             task.start_time_ms = max(self.now_ms + task.delay_ms, task.start_time_ms)
             record = TaskRecord(task, due_ms=task.start_time_ms)
             self.records[task.id] = record

@@ -14,8 +14,13 @@ from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.tasks.inline import holds
 
 
+def not_simulated(feature: str) -> NotImplementedError:
+    """Return the error for a feature without which the run might have an outcome that a real cluster cannot give."""
+    return NotImplementedError(f"InlineRun does not simulate {feature}; test this with a real member")
+
+
 def warn_not_simulated(feature: str) -> None:
-    warn(f"InlineRun does not simulate {feature}; test this with a real member")
+    warn(str(not_simulated(feature)))
 
 
 @dataclass(slots=True)
@@ -33,9 +38,8 @@ class InlineKeys:
         return (expiry_ms - now_ms) / 1000
 
     def holds(self, compare: Compare) -> bool:
-        """Evaluate a condition, and warn if a real cluster might decide otherwise."""
         if not _is_simulated(compare):
-            warn_not_simulated("ranges, versions, revisions and leases in conditions")
+            raise not_simulated("ranges, versions, revisions and leases in conditions")
         return holds(compare, self.values)
 
     def after(self, txn: AnyTxn, now_ms: int) -> "InlineKeys":
@@ -59,7 +63,7 @@ class InlineKeys:
             case "request_delete_range":
                 self._delete(operation.request_delete_range)
             case "request_txn":
-                raise NotImplementedError("InlineRun has no nested transactions")
+                raise not_simulated("nested transactions")
 
     def _set_ttl(self, request: Any, now_ms: int) -> None:
         ttl_ms = getattr(request, "ttl_ms", 0)  # etcd's own put has no TTL

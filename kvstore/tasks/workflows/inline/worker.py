@@ -7,6 +7,7 @@ from contextvars import copy_context
 from math import inf
 from typing import Any, cast
 
+from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.tasks import Attempt
 from kvstore.tasks.attempt.call import Call
@@ -14,7 +15,7 @@ from kvstore.tasks.attempt.outcome import CONDITION_FALSE, Failure, Outcome, Suc
 from kvstore.tasks.connections import in_inline_run
 from kvstore.tasks.workflows.inline.client import CrashPlan, InlineClient
 from kvstore.tasks.workflows.inline.cluster import InlineCluster
-from kvstore.tasks.workflows.inline.keys import warn_not_simulated
+from kvstore.tasks.workflows.inline.keys import not_simulated, warn_not_simulated
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.store import ignore_progress
 
@@ -69,9 +70,11 @@ class InlineWorker:
 
     async def _attempt(self, task: pb.Task) -> None:
         if task.deadline_ms and self._cluster.now_ms > task.start_time_ms + task.deadline_ms:
-            warn_not_simulated("deadline")
+            raise not_simulated("deadline")
         token = self._crash_plan.token
         outcome = await self._call(task)
+        if self._cluster.refusal is not None:
+            raise self._cluster.refusal
         has_crashed = token != self._crash_plan.token  # each crash changes the fencing token
         if has_crashed:
             return  # the task is still due
@@ -85,7 +88,8 @@ class InlineWorker:
 
     def _new_attempt(self, task: pb.Task) -> Attempt:
         # An attempt uses only the `client` of its app, so this worker can take the app's place.
-        attempt = Attempt(task.id, number=1, tell=ignore_progress, token=self._crash_plan.token, app=cast(Any, self))
+        number = self._cluster.records[task.id].attempt_number
+        attempt = Attempt(task.id, number, tell=ignore_progress, token=self._crash_plan.token, app=cast(Any, self))
         attempt.name = task.name
         attempt._task = task
         return attempt
@@ -112,10 +116,14 @@ class InlineWorker:
             self._cluster.finish(task.id, state=pb.CANCELLED, error=failure.error)
             return
 
-        has_retries = task.retries > 0 or not task.HasField("retries")  # a task is retried by default
+        record = self._cluster.records[task.id]
         is_retryable = not failure.is_final and not task.is_workflow
-        if has_retries and is_retryable:
-            warn_not_simulated("the retries of a task")
+        if is_retryable and record.attempt_number <= retries(task):
+            wait_ms = backoff_ms(task, record.attempt_number) if failure.delay is None else 1000 * failure.delay
+            record.due_ms = self._cluster.now_ms + int(wait_ms)
+            record.attempt_number += 1
+            return
+
         if task.HasField("on_failure"):
             warn_not_simulated("on_failure")
         self._cluster.finish(task.id, state=pb.FAILED, error=failure.error)

@@ -21,19 +21,6 @@ class Declined(Exception):
         self.connection = object()
 
 
-@pytest.mark.parametrize(("value", "warnings"), [("false", 1), (False, 0)])
-async def test_text_in_place_of_a_boolean_warns(value, warnings):
-    @App().workflow
-    async def review(urgent: bool, note: str, *, paid: bool) -> None:
-        await wf.wait_for("approved", bool)
-
-    log_once.cache_clear()
-    (test := InlineRun()).signal("approved", value)
-    with capture_logs() as logs:
-        await test.arun(review, False, "text", paid=False)
-    assert sum("arrives as text" in one["event"] for one in logs) == warnings
-
-
 @pytest.mark.parametrize(
     ("error", "lost"),
     [
@@ -59,7 +46,7 @@ async def test_exception_that_loses_parts_warns(error, lost):
 
 
 @pytest.mark.parametrize("case", ["taken", "cancelled"])
-async def test_inline_run_warns_of_a_reused_id(case):
+async def test_inline_run_refuses_a_reused_id(case):
     app = App()
 
     @app.task
@@ -74,7 +61,7 @@ async def test_inline_run_warns_of_a_reused_id(case):
             await first.cancel()
             current().submit(mail.using(id="mail"))
 
-    with pytest.warns(UserWarning, match=case):
+    with pytest.raises(NotImplementedError, match=case):
         await InlineRun().arun(order)
 
 

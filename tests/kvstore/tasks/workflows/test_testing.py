@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, timedelta
 from itertools import count
@@ -335,21 +336,17 @@ def test_keys_expire_while_the_run_sleeps(offline):
     ("what", "action"),
     [
         ("leases", lambda _: current().put("a", lease=1)),
-        ("versions", lambda _: current().when(txn.version("a").less(2))),
         ("a signal", lambda _: current().signal("other", "go")),
-        ("retries", lambda task: current().submit(task.using(retries=1), 0)),
         ("on_failure", lambda task: current().submit(task.using(on_failure=task), 0)),
-        ("unique_key", lambda task: current().submit(task.using(unique_key="k", delay=5))),
-        ("deadline", lambda _: None),
     ],
 )
-def test_what_is_not_simulated_causes_a_warning(offline, what, action):
+def test_what_leaves_the_outcome_of_the_run_possible_causes_a_warning(offline, what, action):
     task = offline.task(name="invert", retries=0)(lambda number=1: 1 / number)
 
     def act():
         action(task)
 
-    @offline.workflow(deadline=5 if what == "deadline" else 50)
+    @offline.workflow
     async def acts():
         await wf.step(act)
         await wf.step(act)
@@ -357,6 +354,50 @@ def test_what_is_not_simulated_causes_a_warning(offline, what, action):
 
     with pytest.warns(UserWarning, match=f"does not simulate.* {what}"):
         InlineRun().run(acts)
+
+
+@pytest.mark.parametrize(
+    ("what", "action"),
+    [
+        ("versions", lambda _: current().when(txn.version("a").less(2))),
+        ("nested", lambda _: current().txn(then=[txn.put("a")])),
+        ("unique_key", lambda task: current().submit(task.using(unique_key="k", delay=5))),
+        ("deadline", lambda _: None),
+    ],
+)
+def test_what_is_not_simulated_raises_past_the_workflow(offline, what, action):
+    task = offline.task(name="nothing")(lambda: None)
+
+    def act():
+        action(task)
+
+    @offline.workflow(deadline=5 if what == "deadline" else 50)
+    async def acts():
+        with suppress(Exception):
+            await wf.step(act)
+            await wf.step(act)
+        await wf.sleep(10)
+
+    with pytest.raises(NotImplementedError, match=f"does not simulate.* {what}"):
+        InlineRun().run(acts)
+
+
+@pytest.mark.parametrize(("retries", "outcome"), [(2, 3), (1, "failed")])
+def test_a_task_is_retried(offline, retries, outcome):
+    @offline.task(retries=retries)
+    def flaky() -> int:
+        if current().number < 3:
+            raise OSError
+        return current().number
+
+    @offline.workflow
+    async def parent():
+        try:
+            return await (await wf.child(flaky)).result()
+        except TaskFailed:
+            return "failed"
+
+    assert InlineRun().run(parent) == outcome
 
 
 def test_a_step_reads_ttls_and_finds_that_keys_have_no_lease(offline):
