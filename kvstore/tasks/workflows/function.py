@@ -13,7 +13,6 @@ from types import CodeType
 from typing import Any, NoReturn, ParamSpec, TypeVar, final
 from weakref import WeakSet
 
-from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current, running
@@ -32,7 +31,6 @@ from kvstore.tasks.workflows.sync_bridge import run_branch
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
-log = Logger(__name__)
 # The code objects of all workflow functions. They show on the stack whether a workflow has called another directly.
 _bodies = WeakSet[CodeType]()
 
@@ -42,14 +40,15 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
 
     The run keeps its id, its parent, and the signals that it has not received yet. Its children continue without it.
 
-    A workflow that another one calls directly becomes a part of the caller's run, so start one that continues as new
-    with `child`.
+    The run is dead-lettered without compensation if it has written through `current()` outside steps, or if another
+    workflow has called this one directly instead of starting it with `child`.
     """
-    function = current_run().function
+    run = current_run()
+    function = run.function
     inner = _innermost_workflow()
     if inner is not None and inner != function._code:
-        text = "continue_as_new in a directly called workflow restarts its caller; start it with `child` instead"
-        log_once(log, text, workflow=inner.co_name, caller=function.name)
+        problem = f"continue_as_new would restart {function.name}; start {inner.co_name} with child() instead"
+        raise run.stop(Failure(problem, is_final=True))
     raise ContinueAsNew(function._signature().encode_arguments(args, kwargs, exact=False))
 
 

@@ -90,15 +90,20 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
         error = TimeoutError(f"the signal {name} has not arrived in time")
         run.causes.blame(error, entry_numbers=[first_entry.number, outcome.number])
         raise error
-    return _signal_value(run, outcome, name, value_type=kind)
+    return await _signal_value(run, outcome, name, value_type=kind)
 
 
-def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> Any:
+async def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> Any:
     warning_if_any = codec.key_warning(f"the signal {name}", entry.data, value_type)
     warn(warning_if_any)
-    if value_type in (bool, int, float) and entry.data.startswith(b'"'):
+    is_text = value_type in (bool, int, float) and entry.data.startswith(b'"')
+    # Older releases have accepted such text, and their runs must replay as they ran. A patch tells them apart.
+    is_refused = is_text and await run.patched("kvstore: text is no number", retired=False)
+    if is_text and not is_refused:
         log_once(log, "a signal arrives as text, not as its declared type", signal=name, declared=value_type.__name__)
     try:
+        if is_refused:
+            raise TypeError(f"it is text, not {value_type.__name__}")
         return codec.decode_untagged(json.loads(entry.data or b"null"), value_type)
     except Exception as error:  # a constructor or a validator may raise anything
         decode_error = ValueError(f"the signal {name} has an unfit value: {error}")

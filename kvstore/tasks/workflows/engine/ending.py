@@ -10,7 +10,7 @@ The worker represents each outcome other than a result as a `Failure`, even an o
 import asyncio
 from typing import Any
 
-from kvstore.client.logs import Logger, log_once
+from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.change import Attempt
@@ -68,8 +68,8 @@ async def _record_failure(run: Run, error: BaseException) -> Failure:
 async def _continue_as_new(run: Run, attempt: Attempt, payload: bytes) -> Failure:
     """Write the CONTINUED entry, with the new arguments and the entries to delete. Returns the attempt's outcome."""
     if attempt.operations or attempt.tasks:
-        text = "continue_as_new discards what was written or submitted outside steps; do that in a step"
-        log_once(log, text, workflow=run.function.name)
+        problem = "what was written or submitted outside steps cannot commit before continue_as_new; do that in a step"
+        return Failure(problem, is_final=True)
 
     journal = run.journal
     kept = _entries_to_keep(run)

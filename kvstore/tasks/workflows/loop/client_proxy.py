@@ -43,8 +43,7 @@ def _method_on_host(loop: WorkflowLoop, name: str, method: Callable[..., Any]) -
         raise loop.io_guard.fail_run(f"uses the client's {name}")
 
     async def call(*args: Any, **kwargs: Any) -> Any:
-        loop.io_guard.raise_if_forbidden()
-        loop.io_guard.warn_once_per_line(f"the client's {name}")
+        loop.io_guard.check_client_call(name)
         return await loop.on_host(lambda: method(*args, **kwargs))
 
     return call

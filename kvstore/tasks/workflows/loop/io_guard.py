@@ -1,8 +1,9 @@
 """Decides what happens when a workflow's function does I/O outside a step, which each replay would repeat.
 
-    opening a socket or a subprocess       fails the run
-    awaiting a call of kvstore's client    is tolerated, with a warning
-    `asyncio.to_thread`                    is tolerated
+    opening a socket or a subprocess    fails the run
+    a write with kvstore's client       fails the run, unless an older release has taken the run past it
+    another call of that client         is tolerated, with a warning
+    `asyncio.to_thread`                 is tolerated
 
 A dry run, which only tests whether the code fits a journal, forbids even the tolerated I/O. It then ends undecided.
 """
@@ -13,6 +14,7 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.engine.replay import Replay
 from kvstore.tasks.workflows.errors import UNDECIDED, io_failure
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branches
@@ -22,10 +24,14 @@ LoopT = TypeVar("LoopT", bound=type)
 log = Logger(__name__)
 
 _IO_PREFIXES: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
+_CLIENT_WRITES: Final = frozenset(
+    {"put", "delete", "increment", "expire", "txn", "append", "publish", "submit", "_submit_group", "cancel", "retry"}
+)
 
 
 class GuardedRun(Protocol):
     journal: Journal
+    replay: Replay
     is_closed: bool
 
     def stop(self, reason: Failure) -> BaseException:
@@ -49,7 +55,12 @@ class IoGuard:
         if self._run.journal.store.is_dry or self._run.is_closed:
             raise self._run.stop(UNDECIDED)
 
-    def warn_once_per_line(self, call: str) -> None:
+    def check_client_call(self, method: str) -> None:
+        """Fail the run for a write, and warn once for each line that makes another call."""
+        self.raise_if_forbidden()
+        call = f"the client's {method}"
+        if method in _CLIENT_WRITES and not self._run.replay.is_in_past:
+            raise self.fail_run(f"writes with {call}")
         line = self._branches.current().calling_line()
         if line in self._warned_lines:
             return

@@ -243,13 +243,46 @@ def test_deadlock_and_sockets_fail_the_run_with_their_line_and_without_compensat
         assert inline(stuck, error=TaskFailed, match=rf"{text} .*test_asyncio.py:\d+")[1].keys == {}
 
 
-async def test_client_works_outside_a_step_with_a_warning(app, caplog):
+async def test_client_reads_outside_a_step_with_a_warning(app, caplog):
     @app.workflow
     async def careless():
-        await app.client.put("a", "1")
-        return [(await app.client.get("a")).value.decode(), (await current().aget("a")).decode()]
+        stored = (await app.client.get("a")).value.decode()
+        return [stored, (await current().aget("a")).decode()]
 
+    await app.client.put("a", "1")
     async with working(app):
         assert await (await app.submit(careless)).result(SECONDS) == ["1", "1"]
     warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     assert len([text for text in warnings if "outside a step" in text and "test_asyncio.py" in text]) == 2
+
+
+@pytest.mark.parametrize("call", ["increment", "submit"])
+async def test_client_write_outside_a_step_fails_the_run(app, call):
+    task = app.task(name="count")(count)
+
+    @app.workflow
+    async def careless():
+        await (app.client.increment("n") if call == "increment" else app.submit(task, "n"))
+        await wf.sleep(0.01)
+
+    async with working(app):
+        with pytest.raises(TaskFailed, match=rf"client's \w*{call}\w* at .*test_asyncio.py:\d+"):
+            await (await app.submit(careless)).result(SECONDS)
+    assert not (await app.client.get("n")).kvs
+
+
+async def test_run_that_has_passed_a_client_write_goes_on(app):
+    is_careless = False
+
+    @app.workflow
+    async def order():
+        if is_careless:  # the journal is that of a release which has allowed this write
+            await app.client.put("a", "1")
+        await wf.wait_for("go")
+
+    async with working(app):
+        await suspended(handle := await app.submit(order), "go")
+        is_careless = True
+        await handle.signal("go")
+        await handle.result(SECONDS)
+    assert (await app.client.get("a")).value == b"1"

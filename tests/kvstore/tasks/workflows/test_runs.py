@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from structlog.testing import capture_logs
 
 from kvstore.client import txn
 from kvstore.client.errors import NotFound, PreconditionFailed
@@ -249,19 +248,46 @@ async def test_continue_as_new_keeps_signals_in_order_and_drops_the_rest(app):
     assert await kinds(app.handle("c")) == ["signal", "continued", "step"]
 
 
-async def test_continue_as_new_warns_of_the_writes_that_it_discards(app):
+@pytest.mark.parametrize("what", ["write", "task", "late write"])
+async def test_continue_as_new_fails_a_run_whose_writes_it_would_discard(app, what):
+    task = app.task(name="nothing")(lambda: None)
+
     @app.workflow
-    async def rounds(number: int, writes: bool):
-        if writes:
-            current().put(f"round/{number}", "1")
-        if number:
-            wf.continue_as_new(number - 1, writes)
+    async def rounds(number: int):
+        try:
+            if what == "write":
+                current().put("round", "1")
+            elif what == "task":
+                current().submit(task)
+            if number:
+                wf.continue_as_new(number - 1)
+        except Exception:
+            await wf.step(count, "refund")
+        finally:
+            if what == "late write":
+                current().put("round", "1")
 
     async with working(app):
-        for writes in (False, True):
-            with capture_logs() as logs:
-                await (await app.submit(rounds, 1, writes)).result(SECONDS)
-            assert any("continue_as_new discards" in one["event"] for one in logs) == writes
+        with pytest.raises(TaskFailed, match="cannot commit"):
+            await (await app.submit(rounds, 1)).result(SECONDS)
+    assert await counted(app, "round") == await counted(app, "refund") == 0
+
+
+async def test_continue_as_new_in_a_directly_called_workflow_fails_the_run(app):
+    @app.workflow
+    async def inner(number: int):
+        if number:
+            wf.continue_as_new(number - 1)
+
+    @app.workflow
+    async def outer(number: int):
+        await wf.step(count, "outer")
+        await inner(number)
+
+    async with working(app):
+        with pytest.raises(TaskFailed, match="start inner with child"):
+            await (await app.submit(outer, 1)).result(SECONDS)
+    assert await counted(app, "outer") == 1
 
 
 async def test_new_code_resumes_and_compensates_old_runs(app):

@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.tasks import App, NonRetryable, TaskFailed, current
 from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import SECONDS, suspended
 from tests.support.waiting import until, wait_for
@@ -203,3 +204,34 @@ async def test_refused_run_waits_for_its_interrupted_step(member):
             await run.result(SECONDS)
         assert [entry.state for entry in await run.journal() if entry.name.endswith("charge")] == ["waiting"]
     assert events == ["charging", "charged", "refunded"]
+
+
+def test_text_in_place_of_a_boolean_is_an_unfit_signal():
+    @App().workflow
+    async def review() -> list[bool]:
+        with suppress(ValueError):
+            return [await wf.wait_for("approved", bool)]
+        return [await wf.wait_for("approved", bool), await wf.wait_for("approved", bool)]
+
+    test = InlineRun(crash=True)
+    for after, value in enumerate(["false", False, True]):
+        test.signal("approved", value, after=after)
+    assert test.run(review) == [False, True]
+
+
+async def test_run_that_has_accepted_text_for_a_number_goes_on(app):
+    kind = str  # the journal is that of a release which has accepted the text
+
+    @app.workflow
+    async def order():
+        amount = await wf.wait_for("amount", kind)
+        await wf.wait_for("go")
+        return amount
+
+    handle = await app.submit(order)
+    await handle.signal("amount", "21")
+    async with working(app):
+        await suspended(handle, "go")
+        kind = int
+        await handle.signal("go")
+        assert await handle.result(SECONDS) == "21"
