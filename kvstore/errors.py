@@ -183,7 +183,8 @@ JOURNAL_FULL: Final = "kvstore: the run's journal is full: "
 STALE_ATTEMPT: Final = "kvstore: this attempt is over: "
 NOT_CONFIRMED: Final = KvError(
     Code.FAILED_PRECONDITION,
-    "kvstore: the run has compensated, and resuming it does not undo that; pass `confirmed`, or --yes to kvctl",
+    "kvstore: the run has compensated, and resuming it does not undo that; "
+    "pass `confirmed` or --yes, with a client or kvctl of release 0.8 or newer",
 )
 CANNOT_USE: Final = "kvstore: cannot use "
 DELETE_TOO_LARGE: Final = "kvstore: a delete may remove at most "

@@ -107,7 +107,11 @@ MODULES: Final = {
     "version": ("version",),
 }
 SUBCOMMANDS: Final = {path: module for module, paths in MODULES.items() for path in paths}
-ALIASES: Final = {"compaction": "compact"}  # etcdctl's names, which the help text hides
+# The help text hides these.
+ALIASES: Final = {
+    "compaction": "compact",  # etcdctl's name
+    "history budget": "history retention",  # or a script of 0.7 would silently get the history of the key `budget`
+}
 GROUPS: Final = {
     "lease": "Manage leases, which delete their keys when they expire.",
     "topic": "Publish and follow messages on topics.",

@@ -40,7 +40,7 @@ async def check_level(connection: Connection, timeout: float) -> None:
     if level < levels.FLOOR:
         raise UpgradeRequired(
             f"the cluster at {connection.url} has feature level {level}, and this client needs {levels.FLOOR}: "
-            "upgrade the members that are older than 0.7, and run `kvctl feature-level --raise`"
+            "run `kvctl feature-level --raise`, once all members run 0.7 or newer and none holds the level"
         )
 
 

@@ -49,17 +49,17 @@ async def feature_level(
         raise Failure(f"{error.message}; {step}", ExitCode.UNAVAILABLE) from None
     session.show({"level": level}, f"feature level: {level}")
     if level < levels.NEWEST:
-        await _say_whether_level_is_held(session)
+        await _say_whether_level_is_held(session, level)
 
 
-async def _say_whether_level_is_held(session: Session) -> None:
+async def _say_whether_level_is_held(session: Session, level: int) -> None:
     """Report whether something, such as an older member or --hold-feature-level, keeps the level from rising."""
     try:
-        await session.client.check_feature_level(levels.NEWEST)
+        await session.client.check_feature_level(level + 1)  # the members may run an older release than kvctl
     except UpgradeRequired as error:
         reason = error.message.rpartition(" yet: ")[2]  # the message has the form "cannot use ... yet: REASON"
-        say(f"The level stays as it is: {reason}")
+        say(f"It cannot rise to {level + 1} yet: {reason}")
     except ClientError as error:
         say(f"Could not check whether the level is held: {error.message}")
     else:
-        say(f"The level is not held. `--raise` raises it to {levels.NEWEST}.")
+        say("The level is not held. `--raise` raises it to the newest one that the members have.")

@@ -14,7 +14,7 @@ from tests.support.builds import build_of, commit_of
 from tests.support.releases import releases
 from tests.support.waiting import until
 
-ADVICE = "feature level 10, and this client needs 11: upgrade the members .* `kvctl feature-level --raise`"
+ADVICE = "feature level 10, and this client needs 11: run `kvctl feature-level --raise`, once all members run 0.7"
 
 
 async def check_refusals(client):
