@@ -1553,7 +1553,7 @@ class TaskCancelRequest(_message.Message):
     refused, and a dead letter is only marked as cancelled.
     """
     force: _builtins.bool
-    """Cancel a workflow run like any other task. It cannot compensate, and its children continue."""
+    """Free the task's key at once. A workflow run cannot compensate, and its children continue."""
     if_state: Global___TaskState.ValueType
     """With `dismiss`: the task must be in this state. UNKNOWN: no check."""
     is_exact: _builtins.bool
