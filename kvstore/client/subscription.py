@@ -58,8 +58,9 @@ class Subscription:
     acknowledged. A subscriber whose lease has expired, and from which nobody has taken over, continues at the stored
     offset.
 
-    `done` takes 127 operations, because the offset is the 128th. After a `done` has failed, `done` and `ack` of a
-    later change raise `ValueError`, until you call `done` again, `failed` to retry the change, or `ack` to skip it.
+    `done` takes 127 operations, because the offset is the 128th. After a `done` has failed, `done`, `ack` and `failed`
+    of a later change raise `RuntimeError`, until you call `done` again, `failed` to retry the change, or `ack` to skip
+    it.
 
     Unlike a consumer group, a subscriber of a topic also receives the deletions that users make of the topic's keys,
     which `Message.of` refuses. It skips those that a nearly full store makes, which have the request id

@@ -159,7 +159,7 @@ async def test_passing_a_change_whose_done_has_failed_raises(client: Client, rea
         if reaction != "none":
             await (orders.failed(first, "conflict") if reaction == "failed" else getattr(orders, reaction)(first))
         await anext(changes)  # this one is acknowledged as a part of a batch
-        with pytest.raises(ValueError, match="would skip") if reaction == "none" else nullcontext():
+        with pytest.raises(RuntimeError, match="would skip") if reaction == "none" else nullcontext():
             await getattr(orders, later)(await anext(changes))
         if reaction == "none":
             assert await orders.done(first, [txn.put("total", "1")])
@@ -176,7 +176,7 @@ async def test_concurrent_call_does_not_pass_a_done_that_fails(client: Client, f
         first, second = await anext(changes), await anext(changes)
         calls = orders.done(first, **arguments), getattr(orders, later)(second)
         _, outcome = await asyncio.gather(*calls, return_exceptions=True)
-        assert isinstance(outcome, ValueError)
+        assert isinstance(outcome, RuntimeError)
         assert orders.has(first)
 
 
@@ -191,8 +191,27 @@ async def test_next_subscriber_receives_the_change_whose_done_has_failed(client:
                     return
 
     await client.txn(then=[txn.put(f"orders/{number}", "") for number in range(2)])
-    with pytest.raises(ValueError, match="would skip"):
+    with pytest.raises(RuntimeError, match="would skip"):
         await asyncio.to_thread(overlook_the_failure)
+    assert [letter async for letter in client.dead_letters("totals")] == []
+    async with client.subscribe("totals", "orders/", prefix=True) as orders:
+        assert (await anext(aiter(orders))).sub == 0
+
+
+@pytest.mark.parametrize("caught", [ValueError, Exception])
+async def test_failed_done_is_not_counted_against_a_later_change(client: Client, caught: type[Exception]) -> None:
+    async def overlook_the_failure() -> None:
+        async with client.subscribe("totals", "orders/", prefix=True, retries=0) as orders:
+            async for change in orders:
+                try:
+                    await orders.done(change, compares=[] if change.sub else NEVER)
+                except caught as error:
+                    await orders.failed(change, error)
+                    return
+
+    await client.txn(then=[txn.put(f"orders/{number}", "") for number in range(2)])
+    with pytest.raises(RuntimeError, match="would skip"):
+        await overlook_the_failure()
     assert [letter async for letter in client.dead_letters("totals")] == []
     async with client.subscribe("totals", "orders/", prefix=True) as orders:
         assert (await anext(aiter(orders))).sub == 0

@@ -21,10 +21,10 @@ class FailedCommits:
         return any(failed < offset for failed in self.offsets)
 
     def check_not_skipped(self, offset: Offset) -> None:
-        """Raise ValueError if a commit of `offset` would skip one of the changes."""
+        """Raise if `offset` lies past one of the changes. Handlers catch ValueError, so this is a RuntimeError."""
         if self.precede(offset):
             revision, _ = min(self.offsets)
-            raise ValueError(
+            raise RuntimeError(
                 f"the subscription {self._name} would skip the change at revision {revision}, whose `done` has failed; "
                 "call `done` for it again, `failed` to retry it, or `ack` to skip it"
             )

@@ -205,6 +205,8 @@ class Subscriber:
         """Count a failed attempt, and deliver again from this change on. After its last attempt, dead-letter it."""
         if is_final and not self._is_registered:
             raise Unimplemented(UNREGISTERED)
+        if not self._is_redelivered(change) and self.delivery.may_commit(change):
+            self.delivery.failed_commits.check_not_skipped(offset_of(change))  # it may fail only for the earlier one
         self.delivery.finish_handling(change)
         if self._is_redelivered(change):
             await self._redelivery.fail(error, is_final=is_final, delay=delay)
