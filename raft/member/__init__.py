@@ -27,7 +27,7 @@ from raft.errors import ChangeRefused, ConfigError, DeadlineExceeded, Forked, No
 from raft.member.backup import Backup
 from raft.member.lifecycle import Environment, Lifecycle
 from raft.member.process import DaemonRuntime
-from raft.member.state import State, decode, decode_error, encode_exactly
+from raft.member.state import State, decode, decode_error, encode_command
 from raft.storage.file_system import OsFileSystem
 from raft.transport.grpc_network import GrpcNetwork, Tls
 from raft.types import NO_NODE
@@ -146,7 +146,7 @@ class Member(Generic[S]):
             raise NotLeader(f"{self.address} is not the leader of term {term!r}, and the command was not applied")
         cluster = self._life.cluster
         outbox = self._life.outbox
-        data = encode_exactly(command, "command")
+        data = encode_command(command)
         call = outbox.add(data, b"" if idempotency_key is None else str(idempotency_key).encode(), term)
         timer = None
         try:

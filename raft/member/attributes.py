@@ -9,7 +9,7 @@ from hashlib import sha256
 from typing import Any, Final, TypeAlias, final
 
 from raft.errors import ConfigError
-from raft.member.state import State, encode, encode_exactly
+from raft.member.state import State, encode
 
 Hashes: TypeAlias = dict[str, str]  # by attribute; the entry VERSION lists the attributes that the class declares
 VERSION: Final = ""
@@ -89,8 +89,8 @@ class Attributes:
         """Return the encoded dump, and the encoding of each attribute if the dump consists of attributes."""
         dump = self._state.dump()
         if type(dump) is not dict or not dump.keys() <= _saved_as(vars(self._state)):
-            return encode_exactly(dump, "dump"), None
-        parts = {name: encode_exactly({name: value}, "dump")[2:-1] for name, value in dump.items()}
+            return encode(dump), None
+        parts = {name: encode({name: value})[2:-1] for name, value in dump.items()}
         return b"j{%b}" % b",".join(parts.values()), parts
 
     def hashes(self, parts: dict[str, bytes]) -> Hashes:

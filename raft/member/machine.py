@@ -26,7 +26,7 @@ from raft.errors import Diverged, RaftError, UnknownFormat
 from raft.member.attributes import Attributes, Hashes, hashed
 from raft.member.backup import Backup
 from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, Outbox, record, records
-from raft.member.state import State, changes_keys, decode, encode, encode_error, encode_exactly
+from raft.member.state import State, changes_keys, decode, encode, encode_error
 from raft.runtime import Runtime
 from raft.snapshot import MemorySnapshot, SnapshotReader
 from raft.state_machine import FileStateMachine
@@ -310,7 +310,7 @@ class Machine(FileStateMachine):
         return index, term, state
 
     def dump(self) -> bytes:
-        return self._with_sessions(encode_exactly(self._state.dump(), "dump"))
+        return self._with_sessions(encode(self._state.dump()))
 
     def _with_sessions(self, dump: bytes) -> bytes:
         """Serialize the roster and digests, the state's `dump`, the idempotency keys, and the sessions."""

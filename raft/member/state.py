@@ -80,11 +80,11 @@ def encode(value: Any) -> bytes:
     return b"j" + _to_json(value).encode()
 
 
-def encode_exactly(value: Any, what: str) -> bytes:
+def encode_command(value: Any) -> bytes:
     """Like `encode`, but also raise TypeError if a key of a dict would come back as a string."""
     data = encode(value)
     if changes_keys(value, data):
-        raise TypeError(f"JSON would turn a key of the {what} into a string; use str(key), or a list of pairs")
+        raise TypeError("JSON would turn a key of the command into a string; use str(key), or a list of pairs")
     return data
 
 

@@ -15,6 +15,7 @@ from raft.member import Environment, Member, S, T
 from raft.member.attributes import UNSTABLE_DUMP
 from raft.member.cluster import contradiction
 from raft.member.machine import Machine
+from raft.member.state import changes_keys
 from raft.messages import Message
 from raft.runtime import Runtime, SeededRng
 from raft.snapshot import PIECE_BYTES, SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver, pieces
@@ -190,6 +191,8 @@ class SimulatedCluster(Generic[S]):
                 copy.restore(machine.dump())
                 if contradiction(digests[address], copy.capture()[1]()):
                     raise Diverged(f"`restore` does not bring back the state that `dump` has saved; or {UNSTABLE_DUMP}")
+                if changes_keys(machine._state.dump()) and not changes_keys(state.dump()):
+                    raise Diverged("JSON has turned a key into a string, and `restore` does not turn it back")
 
     # The network
 

@@ -234,7 +234,7 @@ def restoring(restore, seats=list):
         (storing(lambda: monotonic() // 3600), 3, "clocks differ"),
         (restoring(lambda self, dump: dump["places"]), 1, "places"),
         (restoring(lambda self, dump: None), 1, "`restore` does not bring back"),
-        (restoring(lambda self, dump: vars(self).update(dump), dict), 1, "a key of the dump"),
+        (restoring(lambda self, dump: vars(self).update(dump), dict), 1, "turned a key into a string"),
         (storing(itertools.count().__next__), 3, r"not deterministic.*\['seats'\]"),
         (creating_sometimes(itertools.count()), 3, r"not deterministic.*\['flag'\]"),
         (storing(lambda: (1, 2)), 1, "cannot restore a tuple in Storing.seats"),
@@ -255,3 +255,23 @@ def test_simulated_cluster_accepts_a_state_that_logs_and_a_member_that_lags():
         cluster.execute(C, "seat")
         cluster.partition([C])
         cluster.execute(A, "seat")
+
+
+def test_own_dump_may_have_integer_keys_that_restore_converts_back(raft_cluster):
+    class Numbered(State):
+        def __init__(self):
+            self.seats = {}
+
+        def apply(self, command):
+            self.seats[command] = "taken"
+            return list(self.seats)
+
+        def dump(self):
+            return {"seats": self.seats}
+
+        def restore(self, dump):
+            self.seats = {int(number): name for number, name in dump["seats"].items()}
+
+    cluster = raft_cluster(Numbered, size=1)
+    assert cluster.execute(A, 7) == [7]
+    cluster.close()  # checks that `restore` brings back what `dump` has saved
