@@ -15,10 +15,12 @@ from abc import ABC, abstractmethod
 from contextlib import nullcontext, suppress
 from types import TracebackType
 from typing import Final, Self, final
+from weakref import WeakSet
 
 from kvstore.client.errors import ClientError, NotLeader, SessionExpired
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.recipes.callers import Caller, identify
+from kvstore.client.lease import KeepAlive
+from kvstore.client.recipes.callers import Caller, acts_for, identify
 from kvstore.client.recipes.lock_queue import Contender, WaitLimit, prefix_of
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, to_bytes
@@ -32,6 +34,7 @@ class Claim:
 
     def __init__(self, session: Session, name: Bytes) -> None:
         self.contender = Contender(session, name)
+        self.kept = session._kept  # a session that is entered again has another lease
         self.is_won = False
         self.was_lost = False  # set by `release`
         self._session = session
@@ -43,7 +46,7 @@ class Claim:
 
     async def win(self, value: Bytes, limit: WaitLimit) -> None:
         """Wait until the name is held, with this value. Call `release` afterwards, also if this raises."""
-        self._session._raise_if_lost()
+        self._raise_if_lost()
         wait = asyncio.create_task(self._win(value, limit))  # a task, so that `release` can end it
         self._waits.add(wait)
         try:
@@ -57,8 +60,13 @@ class Claim:
         if wait.cancelled():
             self._session._raise_if_client_closed()
         wait.result()
-        self._session._raise_if_lost()  # the response may have waited for a paused process
+        self._raise_if_lost()  # the response may have waited for a paused process
         self.is_won = True
+
+    def _raise_if_lost(self) -> None:
+        self._session._raise_if_lost()
+        if self.kept is not self._session._kept:
+            raise SessionExpired("the candidate's session has ended, so another client may lead")
 
     async def _win(self, value: Bytes, limit: WaitLimit) -> None:
         async with self._winning:
@@ -77,7 +85,8 @@ class Claim:
         if not self._has_turn:
             return
 
-        self.was_lost = self.is_won and self._session._may_have_expired_by_now  # unless the cluster knows better
+        assert self.kept is not None
+        self.was_lost = self.is_won and self.kept._has_run_out  # unless the cluster knows better
         try:
             had_key = await self.contender.delete()
             if had_key is not None:
@@ -100,7 +109,10 @@ class LockBase(ABC):
         self._name = name
         self._block = asyncio.Lock()
         self._caller: Caller | None = None  # who is in the block
+        self._queued = 0  # how many wait for the block with a shared session
+        self._sharers = WeakSet[object]()  # the threads and tasks that have been in the block
         self._claim: Claim | None = None
+        self._newest_claim: Claim | None = None  # of the latest block; it stays after the release
         self._was_lost = False  # a release has found a loss that the program had not seen
         self._is_loss_seen = False
 
@@ -113,8 +125,8 @@ class LockBase(ABC):
     ) -> None:
         await self._leave()
         if self._was_lost and kind is None:
-            self._session._is_loss_seen = True
-            reason = self._session._loss or "its key is gone"
+            self._see_loss_of_session()
+            reason = (self._kept and self._kept._loss) or "its key is gone"
             raise SessionExpired(f"{self._title} was lost before its block ended; another client may hold it: {reason}")
 
     @abstractmethod
@@ -122,7 +134,7 @@ class LockBase(ABC):
 
     async def _begin_block(self, caller: Caller, limit: WaitLimit = nullcontext) -> None:
         async with limit():
-            await self._block.acquire()
+            await self._wait_for_block()
         try:
             if self._own_session:
                 await self._session.__aenter__()
@@ -130,15 +142,33 @@ class LockBase(ABC):
             self._block.release()
             raise
         self._caller = caller
-        caller.blocks.append(self)
+        caller.block = self
+        self._sharers.add(caller.runner())
+        self._newest_claim = self._claim
         self._was_lost = False
+
+    async def _wait_for_block(self) -> None:
+        """Wait until nobody else is in the block. Raises `SessionExpired` if a shared session is lost first."""
+        if self._own_session or not (self._block.locked() or self._queued):
+            await self._block.acquire()
+            return
+        self._queued += 1
+        turn = asyncio.create_task(self._block.acquire())
+        try:
+            await self._session.run(turn)
+        except BaseException:
+            if turn.done() and not turn.cancelled():
+                self._block.release()
+            raise
+        finally:
+            self._queued -= 1
 
     async def _leave(self) -> None:
         caller = self._caller
         if caller is None:
             return
         self._caller = None
-        caller.blocks.remove(self)
+        caller.block = None
         try:
             with suppress(ClientError):  # if the release fails, the key is deleted with the session
                 await self._release()
@@ -151,7 +181,7 @@ class LockBase(ABC):
 
     async def _acquire(self, value: Bytes = b"", limit: WaitLimit = nullcontext) -> Contender:
         if self._claim is None:
-            self._claim = Claim(self._session, self._name)
+            self._claim = self._newest_claim = Claim(self._session, self._name)
             self._is_loss_seen = False
         claim = self._claim
         try:
@@ -181,7 +211,7 @@ class LockBase(ABC):
 
     def _is_ahead_of(self, other: "LockBase") -> bool:
         """Whether this object holds a key that `other` would wait for. The keys of `a/b` are under `a/` too."""
-        if self._claim is None or not self._claim.is_won or self._session._is_lost:
+        if self._claim is None or not self._claim.is_won or self._is_lost:
             return False
         return self._claim.contender.key.startswith(prefix_of(other._name))
 
@@ -198,21 +228,45 @@ class LockBase(ABC):
     @property
     def is_lost(self) -> bool:
         """Whether the lease may have expired, so that another client may have taken over."""
-        is_lost = self._session.is_lost
+        is_lost = self._is_lost
         if is_lost:
-            self._see_loss()
+            self._report_loss()
         return is_lost
+
+    @property
+    def _is_lost(self) -> bool:
+        kept = self._kept
+        return kept is None or kept.is_lost
+
+    @property
+    def _kept(self) -> KeepAlive | None:
+        claim = self._newest_claim
+        return self._session._kept if claim is None else claim.kept
 
     async def lost(self) -> None:
         """Wait until `is_lost` is True. Leaving the block does not end the wait."""
-        lease = self._session.lease
-        await self._session.lost()
-        if lease == self._session.lease:  # the next holder may have a new one
+        kept = self._kept
+        if kept is not None:
+            await kept.lost()
+        if kept is self._kept:  # the next holder may have a new lease
+            self._report_loss()
+
+    def _report_loss(self) -> None:
+        """Note that the running code knows of the loss. That spares the holder its error only if it is the holder's."""
+        holder = self._caller
+        if holder is not None and acts_for(holder, self._sharers):
             self._see_loss()
+        if self._kept is self._session._kept:
+            self._session._see_loss()
 
     def _see_loss(self) -> None:
-        self._is_loss_seen = self._session._is_loss_seen = True
+        self._is_loss_seen = True
         self._was_lost = False
+        self._see_loss_of_session()
+
+    def _see_loss_of_session(self) -> None:
+        if self._kept is self._session._kept:
+            self._session._is_loss_seen = True
 
     @property
     @abstractmethod

@@ -161,7 +161,7 @@ class Session:
         """Note that the running code knows of the loss. The holders in other threads and tasks do not."""
         self._is_loss_seen = True
         for block in enclosing_blocks():
-            if block._session is self:
+            if block._kept is self._kept:
                 block._see_loss()
 
     def _raise_if_lost(self) -> None:

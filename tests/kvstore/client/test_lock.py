@@ -25,11 +25,11 @@ TIMEOUT_SECONDS = 20.0
 async def queued(client: Client, prefix: str, count: int) -> list[bytes]:
     """Wait until the prefix has `count` keys, and return them oldest first."""
 
-    async def filled() -> GetResult | None:
+    async def filled() -> list[GetResult]:  # a list, because a result without keys is false
         found = await client.get(prefix, prefix=True, sort_by="create", order="ascend")
-        return found if found.count == count else None
+        return [found] if found.count == count else []
 
-    found = await until(filled, f"{count} keys under {prefix}", TIMEOUT_SECONDS)
+    [found] = await until(filled, f"{count} keys under {prefix}", TIMEOUT_SECONDS)
     return [kv.key for kv in found.kvs]
 
 

@@ -316,6 +316,67 @@ async def test_loss_that_one_task_has_seen_still_raises_in_another(client, sleep
             await other
 
 
+async def test_lock_stays_lost_when_its_session_is_entered_again(client):
+    session = client.session(TTL)
+    async with AsyncExitStack() as stack:
+        async with session:
+            lock = await stack.enter_async_context(client.lock("a", session=session))
+        async with session:
+            assert lock.is_lost
+            await lock.lost()
+            assert not session.is_lost
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+async def test_only_a_task_of_the_block_sees_the_loss_for_its_holder(client, is_inside, sleep_machine):
+    async def look():
+        await is_due.wait()
+        assert lock.is_lost
+        await lock.lost()
+
+    is_due = asyncio.Event()
+    lock = client.lock("a", ttl=TTL)
+    await enter(lock)
+    outsider = None if is_inside else asyncio.create_task(look())
+    with nullcontext() if is_inside else pytest.raises(errors.SessionExpired, match="was lost"):
+        async with lock:
+            await client.lease_revoke(lease_of(lock))
+            sleep_machine(TTL)
+            is_due.set()
+            await (outsider or asyncio.create_task(look()))
+
+
+@pytest.mark.parametrize("has_held", [False, True])
+async def test_watcher_thread_sees_the_loss_for_the_holder_unless_it_shares_the_lock(url, has_held, sleep_machine):
+    def hold(lock):
+        with lock:
+            pass
+
+    def lose():
+        with SyncClient(url, timeout=30) as blocking, ThreadPoolExecutor(1) as other:
+            lock = blocking.lock("a", ttl=TTL)
+            if has_held:
+                other.submit(hold, lock).result()
+            with pytest.raises(errors.SessionExpired, match="was lost") if has_held else nullcontext(), lock:
+                blocking.lease_revoke(blocking.get(lock.key).kvs[0].lease)
+                sleep_machine(TTL)
+                assert other.submit(lambda: lock.is_lost and lock.lost(30)).result()
+
+    await asyncio.to_thread(lose)
+
+
+async def test_waiter_for_a_shared_object_is_woken_by_the_loss_of_its_session(client, sleep_machine):
+    async with client.session(TTL) as session:
+        lock = client.lock("a", session=session)
+        with pytest.raises(errors.SessionExpired, match="was lost"):  # noqa: PT012 - its end raises
+            async with lock:
+                waiter = asyncio.create_task(enter(lock))
+                await client.lease_revoke(session.lease)
+                sleep_machine(TTL)
+                await asyncio.wait([waiter], timeout=10)
+                assert isinstance(waiter.exception(), errors.SessionExpired)
+
+
 async def test_end_of_a_session_is_a_loss_for_its_holders(client):
     async with AsyncExitStack() as stack:
         async with client.session(TTL) as session:
