@@ -28,9 +28,8 @@ Outages:
   holds up to 1,000 other events and replies in memory. The pool solo runs its tasks in that loop.
 - The main process records that a task has expired, timed out, been revoked or lost its process, and calls its errbacks.
   If the cluster does not take one of these writes or an errback's message within a second, the worker goes on. A thread
-  holds up to 10,000 such writes in order until the cluster is reachable and has room; beyond that, the main loop
-  waits. A deferred write never replaces a finished state. If it completes a chord, that thread also fails the chord's
-  body and calls the body's errbacks.
+  holds such writes in memory, in order, until the cluster is reachable and has room. A deferred write never replaces a
+  finished state. If it completes a chord, that thread also fails the chord's body and calls the body's errbacks.
 - A warm shutdown waits for the deferred writes through any outage. A cold shutdown or a kill loses them.
 - `retry_policy` in `result_backend_transport_options` by default repeats a request 20 times if no task has made it,
   which takes over a minute. Celery's own reads in a worker's main loop are not repeated.

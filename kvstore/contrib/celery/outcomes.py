@@ -24,7 +24,6 @@ from kvstore.client.logs import Logger
 R = TypeVar("R")
 
 WAIT_SECONDS: Final = 1.0
-WRITES_MAX: Final = 10_000
 
 log = Logger(__name__)
 
@@ -84,7 +83,9 @@ def is_recording_late() -> bool:
 @final
 class Recorder:
     def __init__(self) -> None:
-        self._waiting: Queue[Outcome] = Queue(WRITES_MAX)
+        # A limit would drop writes, or stop the main loop, whose consuming makes room in a full store. The messages
+        # bound the queue instead: an unreachable cluster delivers none, and a full one takes no new ones.
+        self._waiting: Queue[Outcome] = Queue()
         self._newest_done: Event | None = None
         self._recorded = 0
         self._stalled_at: int | None = None  # the value of `_recorded` when the last wait that timed out began
@@ -95,7 +96,7 @@ class Recorder:
         """Make a write. While the cluster takes writes, wait for it, and raise its error if it is refused."""
         recorded = self._recorded
         seconds = 0 if recorded == self._stalled_at else WAIT_SECONDS
-        self._waiting.put(outcome)  # a full queue stops the main loop, so that it takes no further messages
+        self._waiting.put(outcome)
         self._newest_done = outcome.done
         try:
             outcome.done.wait(seconds)
@@ -136,11 +137,18 @@ class Recorder:
 
     def _finish(self, **_: object) -> None:
         """Wait for the deferred writes, as a warm shutdown waits for running tasks. A cold shutdown gives them up."""
+        is_logged = False
         while self._newest_done is not None and not self._newest_done.wait(WAIT_SECONDS):
             # Celery stores an exit code here, which may be 0.
             if state.should_terminate is not None and state.should_terminate is not False:
                 log.error("stopping although outcomes wait for the cluster", count=self._waiting.qsize() + 1)
                 return
+            if not is_logged:
+                is_logged = True
+                log.warning(
+                    "shutdown waits until the cluster takes the outcomes of tasks; a cold shutdown loses them",
+                    count=self._waiting.qsize() + 1,
+                )
 
 
 @cache

@@ -2,7 +2,8 @@
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from threading import current_thread
+from functools import partial
+from threading import Event, current_thread
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -159,29 +160,41 @@ def test_only_the_writes_of_an_outcome_wait_for_the_end_of_an_outage(app, client
     assert {app.AsyncResult(id_).state for id_ in ("job", "next", "body")} == {"FAILURE"}
 
 
-def test_no_deferred_write_is_dropped_by_a_full_queue_or_a_warm_shutdown(app, client, monkeypatch):
+def test_main_loop_goes_on_however_many_writes_are_deferred(monkeypatch):
+    monkeypatch.setattr(outcomes, "WAIT_SECONDS", 0.01)
+    recorder = outcomes.Recorder()
+    has_room = Event()
+    written = []
+
+    def main_loop():
+        recorder.record(outcomes.Outcome("first", has_room.wait))
+        for number in range(10_010):
+            recorder.record(outcomes.Outcome("job", partial(written.append, number)))
+
+    with ThreadPoolExecutor() as pool:
+        try:
+            pool.submit(main_loop).result(WAIT_SECONDS)
+        finally:
+            has_room.set()
+    worker_shutdown.send(None)
+    assert written == list(range(10_010))
+
+
+def test_warm_shutdown_waits_for_the_deferred_writes_and_says_so(app, client, monkeypatch):
     monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0.01)
     monkeypatch.setattr(outcomes, "WAIT_SECONDS", 0.01)
-    monkeypatch.setattr(outcomes, "WRITES_MAX", 5)
-    outcomes.recorder_of.cache_clear()
+    monkeypatch.setattr(outcomes, "log", Mock())
     successors = [app.tasks["total"].s().set(task_id=f"next{number}") for number in range(50)]
-    for chain in (successors, []):  # the first fills the queue, and the second is there at the shutdown
-        request = received_request(app, chain=chain)
-        client.delete("celery/results/job")
-        refuse = Mock(side_effect=NoSpace("full"))
-        with ThreadPoolExecutor() as pool:
-            with monkeypatch.context() as trouble:
-                trouble.setattr(results, "_under_way", refuse)
-                waiting = pool.submit(request.on_timeout, soft=False, timeout=1)
-                if not chain:
-                    waiting.result()
-                    waiting = pool.submit(worker_shutdown.send, None)
-                wait_for(lambda refuse=refuse: refuse.call_count > 20)
-                assert not waiting.done()
-            waiting.result()
-        worker_shutdown.send(None)
-        assert client.get("celery/results/", prefix=True).count == 51
-    outcomes.recorder_of.cache_clear()
+    refuse = Mock(side_effect=NoSpace("full"))
+    with ThreadPoolExecutor() as pool:
+        with monkeypatch.context() as trouble:
+            trouble.setattr(results, "_under_way", refuse)
+            received_request(app, chain=successors).on_timeout(soft=False, timeout=1)
+            shutdown = pool.submit(worker_shutdown.send, None)
+            wait_for(lambda: outcomes.log.warning.called and refuse.call_count > 20)
+            assert not shutdown.done()
+        shutdown.result()
+    assert client.get("celery/results/", prefix=True).count == 51
 
 
 def test_cold_shutdown_does_not_wait_for_the_end_of_an_outage(app, monkeypatch):
