@@ -26,6 +26,7 @@ from langgraph.store.base import (
 )
 
 from kvstore.client import Client, GetResult, KeyValue, txn
+from kvstore.client.logs import warn
 from kvstore.contrib.key_paths import Scan, folder, map_concurrently, root, segment, text_of
 from kvstore.contrib.langgraph.connection import Cluster, Connection
 from kvstore.contrib.langgraph.filters import fixed_prefix, namespace_matches, value_filter
@@ -196,10 +197,10 @@ class _Items:
 
 
 def _checked(ops: Iterable[Op]) -> list[Op]:
-    """Return the operations as a list, and raise if one asks for semantic search."""
+    """Return the operations as a list, and warn if one asks for semantic search."""
     batch = list(ops)
     if any(isinstance(op, SearchOp) and op.query for op in batch):
-        raise NotImplementedError("KvstoreStore has no semantic search; omit `query`, and use `filter`")
+        warn("KvstoreStore has no semantic search, so `query` neither selects nor ranks items")
     return batch
 
 

@@ -388,9 +388,13 @@ def test_store_rejects_invalid_ttl_settings_with_a_clear_error(client):
     KvstoreStore(client, ttl={"default_ttl": 60, "refresh_on_read": False, "sweep_interval_minutes": 5})
 
 
-def test_search_refuses_a_query(client):
-    with pytest.raises(NotImplementedError, match="no semantic search"):
-        KvstoreStore(client).search(("a",), query="pasta")
+def test_search_ignores_a_query_like_langgraphs_store_without_an_index(client):
+    ours, theirs = KvstoreStore(client), InMemoryStore()
+    for store in (ours, theirs):
+        store.put(("a",), "diet", {"likes": "rice"})
+    with pytest.warns(UserWarning, match="no semantic search"):
+        found = ours.search(("a",), query="pasta")
+    assert [item.key for item in found] == [item.key for item in theirs.search(("a",), query="pasta")] == ["diet"]
 
 
 def test_items_expire_unless_they_are_read(client):
