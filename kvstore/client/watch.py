@@ -98,6 +98,7 @@ class Watch:
         self._buffer = _Buffer()
         self._arrived = asyncio.Event()  # wakes the consumer
         self._is_paused = False
+        self._skips_puts_itself = False  # see `_needs_puts`
 
         self.was_permitted = False  # a member has created it, and none has refused it since
         self.cluster_id = 0  # the cluster that has last created it, whose revisions it counts
@@ -140,6 +141,14 @@ class Watch:
         return self
 
     async def __anext__(self) -> WatchResponse:
+        while True:
+            response = await self._next_response()
+            if not (self._skips_puts_itself and response.events):
+                return response
+            if deletions := tuple(event for event in response.events if event.type == "DELETE"):
+                return WatchResponse(response.header, deletions)
+
+    async def _next_response(self) -> WatchResponse:
         while not self._buffer.responses:
             if self._error is not None:
                 raise self._error
@@ -147,17 +156,21 @@ class Watch:
                 raise StopAsyncIteration
             if not self._is_entered:
                 raise RuntimeError("the watch has not been entered; use it in a `with` block")
+            self._resume_if_room()
             self._arrived.clear()
             await self._arrived.wait()
 
         response = self._buffer.pop()
         if self._request.prev_kv:
             self._check_previous_values(response)
+        self._resume_if_room()
+        return response
+
+    def _resume_if_room(self) -> None:
         has_room = self._buffer.event_count <= BUFFERED_EVENTS_MAX // 2
         if self._is_paused and has_room and not self._is_closed:
             self._is_paused = False
             self._hub.resume(self)
-        return response
 
     def _check_previous_values(self, response: WatchResponse) -> None:
         """End the watch at an event that lacks its previous value, since it would look like the creation of its key."""
@@ -189,6 +202,8 @@ class Watch:
         request.CopyFrom(self._request)
         request.start_revision = self.next_revision
         request.progress_notify = True
+        if self._skips_puts_itself:
+            request.ClearField("filters")
 
         # etcd ignores the next three fields.
         request.ttls = True  # include TTLs in the events
@@ -209,13 +224,28 @@ class Watch:
         self._arrived.set()
 
     def received(self, message: rpc_pb2.WatchResponse) -> bool:
-        """Buffer a response. Returns False if the buffer is now full: the hub must then stop the watch."""
+        """Buffer a response. Returns False if the hub must stop the watch until it resumes, as for a full buffer."""
         self._fragments.extend(message.events)
         if message.fragment:  # the rest of the response follows
             return True
+        if self._needs_puts():
+            self.next_revision = max(self.next_revision, self._fragments[0].kv.mod_revision)
+            self._skips_puts_itself = self._is_paused = True
+            self._arrived.set()  # the consumer recreates the watch
+            return False
         self._finish_response(message)
         self._is_paused = self._buffer.event_count >= BUFFERED_EVENTS_MAX
         return not self._is_paused
+
+    def _needs_puts(self) -> bool:
+        """Whether a watch of deletions has received one without a previous value, and must read it again with the puts.
+
+        Only they tell whether that value has been compacted, or the same transaction has created the key.
+        """
+        request = self._request
+        if self._skips_puts_itself or not request.prev_kv or rpc_pb2.WatchCreateRequest.NOPUT not in request.filters:
+            return False
+        return not all(event.HasField("prev_kv") for event in self._fragments)
 
     def _finish_response(self, message: rpc_pb2.WatchResponse) -> None:
         """Move the new events from the fragments into the buffer, and advance `next_revision` past them."""

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.client import Client, SyncClient, errors
+from kvstore.client import Client, SyncClient, errors, txn
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.pb.rpc_pb2_grpc import WatchStub
 from tests.kvstore.services.member import RunningMember
@@ -26,10 +26,11 @@ async def test_previous_value_outlasts_a_compaction_but_not_pruning(
 
     await client.set_history_retention(size=0)
     await member.server.space.prune_history()
-    async with client.watch("route", start_revision=revision, prev_kv=True) as watch:
-        with pytest.raises(errors.Compacted, match="previous value") as raised:
-            await anext(watch)
-    assert raised.value.compact_revision == revision + 1
+    for only in (None, "DELETE" if is_delete else "PUT"):
+        async with client.watch("route", start_revision=revision, prev_kv=True, only=only) as watch:
+            with pytest.raises(errors.Compacted, match="previous value") as raised:
+                await anext(watch)
+        assert raised.value.compact_revision == revision + 1
 
     # etcd's clients get the event without it, although this member still has it in memory.
     request = WatchCreateRequest(key=b"route", start_revision=revision, prev_kv=True)
@@ -38,3 +39,13 @@ async def test_previous_value_outlasts_a_compaction_but_not_pruning(
             if response.events:
                 break
     assert not response.events[0].HasField("prev_kv")
+
+
+async def test_watch_of_deletions_gets_a_key_that_one_transaction_creates_and_deletes(client: Client) -> None:
+    async with client.watch("route", prev_kv=True, only="DELETE") as watch:
+        await client.txn(then=[txn.txn(then=[txn.put("route")]), txn.txn(then=[txn.delete("route")])])
+        await client.put("route", "old")
+        await client.delete("route")
+        events = watch.events()
+        first, second = await anext(events), await anext(events)
+    assert (first.type, first.prev_kv, second.type, second.prev_kv.value) == ("DELETE", None, "DELETE", b"old")
