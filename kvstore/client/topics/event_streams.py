@@ -92,6 +92,14 @@ class EventStream:
 
     async def append(self, events: Sequence[Bytes], expected: int | None) -> int:
         """Number the events here, append them, and return the new version."""
+        try:
+            return await self._append(events, expected)
+        except PermissionDenied as error:
+            key = self._version_key.decode(errors="replace")
+            needs = f"an append needs readwrite on the prefix {self._name}/ and on the key {key}"
+            raise PermissionDenied(f"{error.message}: {needs}") from None
+
+    async def _append(self, events: Sequence[Bytes], expected: int | None) -> int:
         while True:  # the loop repeats only if a concurrent append has succeeded
             stored_version, version_revision = await self._read_version_key()
             version = max(stored_version, await self._last_event())
@@ -129,11 +137,7 @@ class EventStream:
 
     async def _read_version_key(self) -> tuple[int, int]:
         """Return the stored version, and the revision at which it was written. Both are 0 if the key is missing."""
-        try:
-            result = await self._client.get(self._version_key, timeout=self._timeout)
-        except PermissionDenied as error:
-            key = self._version_key.decode(errors="replace")
-            raise PermissionDenied(f"{error.message}: an append needs readwrite on the version key {key}") from None
+        result = await self._client.get(self._version_key, timeout=self._timeout)
         if not result.kvs:
             return 0, 0
         kv = result.kvs[0]

@@ -88,8 +88,13 @@ async def test_append_needs_permissions_only_on_the_streams_prefix_and_version_k
                 await anybody.auth.user_grant_role(name, name)
             await anybody.auth.role_grant_permission("ann", "readwrite", "s/", prefix=True)
             await anybody.auth.role_grant_permission("ann", "readwrite", "kvstore/streams/s")
+            await anybody.auth.role_grant_permission("ann", "readwrite", "t", prefix=True)
+            await anybody.auth.role_grant_permission("ann", "read", "kvstore/streams/t1")
             await anybody.auth.enable()
         async with Client(member.address, user="ann", password="secret") as ann:
+            for stream in ("t1", "t2"):
+                with pytest.raises(errors.PermissionDenied, match=f"readwrite on .* kvstore/streams/{stream}"):
+                    await ann.append(stream, "a")
             assert await ann.append("s", "a", "b") == 2
             await ann.delete("s/0000000000000001")
             assert await conflict(ann.append("s", "x", expected=0)) == (0, 2)
