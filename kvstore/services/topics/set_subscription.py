@@ -101,7 +101,7 @@ class SubscriptionSetter:
         name = request.subscription.name
         command = TaskCommand(set_subscription=request)
         existing = self._catalog.get(name)
-        warning = warning_for(server.store, request, existing)
+        warning = warning_for(request, existing)
         checks_start = not warning and starts_in_history(server.store, request, existing)
         subscription = updated(existing, request.subscription)
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import FUTURE_REVISION, KvError
-from kvstore.mvcc.history.records import pruned_error, revision_since
+from kvstore.mvcc.history.records import pruned_error, revision_since, skipped_warning, snapshot_warning
 from kvstore.mvcc.history.start import is_future
 from kvstore.mvcc.history.time_corrections import read_offset as read_clock_correction
 from kvstore.pb import tasks_pb2 as pb
@@ -35,6 +35,7 @@ def resolve_start(server: KvServer, request: pb.TaskSetSubscriptionRequest, exis
         request.from_time = 0
         return
 
+    _check_not_lost_by_restore(server, request)
     if request.from_time:
         request.from_revision = _revision_since(server, request.from_time)
     if request.from_revision < 0:
@@ -45,6 +46,16 @@ def resolve_start(server: KvServer, request: pb.TaskSetSubscriptionRequest, exis
     is_seek = not request.keep and (has_definition or has_offset_key)
     if is_seek and request.from_revision > 0:
         _check_not_pruned(server, updated(existing, request.subscription), request.from_revision)
+
+
+def _check_not_lost_by_restore(server: KvServer, request: pb.TaskSetSubscriptionRequest) -> None:
+    """Refuse a start time that would leave out undated changes, or a revision whose changes a restore has lost."""
+    if request.from_time:
+        reason = snapshot_warning(server.store, revision=0, time=request.from_time)
+    else:
+        reason = skipped_warning(server.store, request.from_revision - 1)
+    if reason:
+        raise KvError(FUTURE_REVISION.code, f"kvstore: {reason}")
 
 
 def _revision_since(server: KvServer, time: int) -> int:

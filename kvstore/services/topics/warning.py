@@ -15,8 +15,7 @@ from kvstore.common.task_rules import (
     BACKOFF_MS,
     RETRIES,
 )
-from kvstore.mvcc.history.records import snapshot_warning
-from kvstore.mvcc.history.start import start_warning
+from kvstore.mvcc.history.start import UNCHECKED, start_warning
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription
@@ -27,16 +26,15 @@ from kvstore.state.topics.selection import is_wanted, pattern_of
 CHECK_SECONDS: Final = 2.0  # the check of a start must not make the call miss its deadline
 
 
-def warning_for(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existing: Subscription | None) -> str:
+def warning_for(request: pb.TaskSetSubscriptionRequest, existing: Subscription | None) -> str:
     """Return the warning for a request that creates a subscription or changes the `existing` one, or ""."""
+    if existing is None:
+        return ""
     subscription = updated(existing, request.subscription)  # as the request would leave it
     is_consumer_connecting = request.keep  # such a request does not replace the subscription's settings
-    if existing is not None and is_consumer_connecting:
+    if is_consumer_connecting:
         return _ignored_options_warning(existing, subscription)
-
-    if existing is None:
-        return _start_time_warning(store, request)
-    return _changed_keys_warning(request, existing, subscription) or _start_time_warning(store, request)
+    return _changed_keys_warning(request, existing, subscription)
 
 
 def starts_in_history(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existing: Subscription | None) -> bool:
@@ -52,12 +50,7 @@ async def missed_changes_warning(store: MvccStore, subscription: Subscription, s
         async with timeouts.timeout(CHECK_SECONDS):
             return await start_warning(store, start, [key_range], partial(is_wanted, pattern_of(subscription)))
     except TimeoutError:
-        return "some of these keys may be older than the history; it has too many changes to check them all"
-
-
-def _start_time_warning(store: MvccStore, request: pb.TaskSetSubscriptionRequest) -> str:
-    """Changes that were restored from a snapshot file have no times, so a start time may leave them out."""
-    return snapshot_warning(store, revision=0, time=request.from_time)
+        return UNCHECKED
 
 
 def _changed_keys_warning(request: pb.TaskSetSubscriptionRequest, existing: Subscription, changed: Subscription) -> str:

@@ -20,7 +20,7 @@ def warns(text):
 
 async def check_reads(client, warning, **start):
     with warns(warning):
-        _ = [change async for change in client.history(**start, partial=True)]
+        _ = [change async for change in client.history(**start)]
     with pytest.raises(RevisionError, match=warning) if warning else nullcontext():
         async with aclosing(client.follow(**start)) as items:
             while not isinstance(await anext(items), CaughtUp):
@@ -49,9 +49,10 @@ async def test_readers_are_warned_after_a_restore(tmp_path, kind):
             await check_reads(client, undated, user="ann")
             await check_reads(client, "", user="ann", from_time=began, from_revision=104)
             await check_reads(client, "", user="ann", from_time=time.time_ns())
-            with warns(undated):
+            with pytest.raises(RevisionError, match=undated) if undated else nullcontext():
                 await client.set_subscription("mail", topic="orders", from_time=began)
-            await client.set_subscription("mail", from_time=time.time_ns())
+            assert len(await client.tasks.subscriptions()) == (0 if undated else 1)
+            await client.set_subscription("mail", topic="orders", from_time=time.time_ns())
 
 
 @pytest.mark.parametrize("kind", ["backup", "snapshot"])
@@ -82,8 +83,10 @@ async def test_kept_prefix_outlasts_a_restore_and_pruning_but_can_be_erased(tmp_
             for revision in (0, offset + 1, last + 1):
                 await check_reads(client, "", key="account", from_revision=revision)
             await check_reads(client, "restore has skipped", key="account", from_revision=last + 2)
-            with warns("restore has skipped"):
+            with pytest.raises(RevisionError, match="restore has skipped"):
                 await client.set_subscription("mail", "account", from_revision=50)
+            assert not await client.tasks.subscriptions()
+            await client.set_subscription("mail", "account", from_revision=last + 1)
 
             await client.erase_history("account")
             async with asyncio.timeout(60):
