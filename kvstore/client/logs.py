@@ -40,13 +40,13 @@ def caller_context() -> Context:
     return context
 
 
-def warn(text: str) -> None:
+def warn(text: str, category: type[KvstoreWarning] = KvstoreWarning) -> None:
     """Issue `text` as a warning, attributed to the program's line that called the client. Ignores an empty text."""
     if text:
         file, line, module_globals = caller()
         registry = module_globals.setdefault("__warningregistry__", {})  # where Python notes the warnings already shown
         module = module_globals.get("__name__", "<string>")
-        warnings.warn_explicit(text, KvstoreWarning, file, line, module, registry)
+        warnings.warn_explicit(text, category, file, line, module, registry)
 
 
 @lru_cache(maxsize=1024)

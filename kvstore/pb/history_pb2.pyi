@@ -660,10 +660,13 @@ class HistoryBudget(_message.Message):
     BYTES_FIELD_NUMBER: _builtins.int
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     PREFIXES_FIELD_NUMBER: _builtins.int
+    FOLLOWS_QUOTA_FIELD_NUMBER: _builtins.int
     bytes: _builtins.int
     """Maximum size of the compacted history, which etcd's API can no longer read. Unset: no limit."""
     age_seconds: _builtins.int
     """Limit on the age of the history. Unset: no limit."""
+    follows_quota: _builtins.bool
+    """The size limit follows the storage quota. Members of 0.7 use `bytes` instead. A response has `is_default` for this."""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrefixAge]:
         """At most 64 prefixes with their own age limits. The longest prefix that matches a key applies."""
@@ -674,10 +677,11 @@ class HistoryBudget(_message.Message):
         bytes: _builtins.int | None = ...,
         age_seconds: _builtins.int | None = ...,
         prefixes: _abc.Iterable[Global___PrefixAge] | None = ...,
+        follows_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_age_seconds", b"_age_seconds", "_bytes", b"_bytes", "age_seconds", b"age_seconds", "bytes", b"bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_seconds", b"_age_seconds", "_bytes", b"_bytes", "age_seconds", b"age_seconds", "bytes", b"bytes", "prefixes", b"prefixes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_seconds", b"_age_seconds", "_bytes", b"_bytes", "age_seconds", b"age_seconds", "bytes", b"bytes", "follows_quota", b"follows_quota", "prefixes", b"prefixes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__age_seconds: _TypeAlias = _typing.Literal["age_seconds"]  # noqa: Y015
     _WhichOneofArgType__age_seconds: _TypeAlias = _typing.Literal["_age_seconds", b"_age_seconds"]  # noqa: Y015
@@ -834,7 +838,7 @@ class HistoryBudgetResponse(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     KEPT_BYTES_FIELD_NUMBER: _builtins.int
     is_default: _builtins.bool
-    """No policy has been set, so the size limit follows the storage quota."""
+    """No size has been set, so the size limit follows the storage quota."""
     bytes: _builtins.int
     """Size of the history that counts towards `budget.bytes`."""
     first_revision: _builtins.int

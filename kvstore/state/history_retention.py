@@ -48,6 +48,11 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
     return AppliedResult(group.current_revision, b"")
 
 
+def has_default_size(state: HistoryState) -> bool:
+    """Whether the size limit of the history follows the quota."""
+    return not state.HasField("budget") or state.budget.follows_quota
+
+
 def policy_digest(policy: HistoryBudget) -> int:
     limits = [getattr(policy, name) if policy.HasField(name) else None for name in ("bytes", "age_seconds")]
     ages = sorted((rule.prefix.hex(), rule.age_seconds) for rule in policy.prefixes)

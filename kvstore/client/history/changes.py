@@ -6,13 +6,13 @@ from typing import final
 
 from kvstore.client.calls import BREAKS_MAX, Calls
 from kvstore.client.errors import Unavailable
-from kvstore.client.history.missing import Report
+from kvstore.client.history.missing import warn_of_missing
 from kvstore.client.types import Change
 from kvstore.pb import history_pb2 as pb
 
 
 async def read_changes(
-    calls: Calls, request: pb.ReadHistoryRequest, limit: int, timeout: float, report: Report
+    calls: Calls, request: pb.ReadHistoryRequest, limit: int, timeout: float
 ) -> AsyncIterator[Change]:
     """Yield the items of `Client.history`."""
     cursor = _Cursor()
@@ -24,7 +24,7 @@ async def read_changes(
         try:
             async with aclosing(stream.messages(timeout)) as messages:
                 async for message in messages:
-                    report(message.warning)
+                    warn_of_missing(message.warning)
                     for change in map(Change.of, message.changes):
                         if cursor.advance(change):
                             yield change

@@ -45,7 +45,6 @@ class HistoryCalls:
         from_time: Time | None = None,
         to_time: Time | None = None,
         after: Change | tuple[int, int] | None = None,
-        partial: bool | None = None,
     ) -> AsyncIterator[Change]:
         """Iterate over past changes, oldest first, including compacted ones that are retained. Not in etcd.
 
@@ -59,11 +58,9 @@ class HistoryCalls:
         user: return only changes made by this user.
         only: "PUT" or "DELETE" to return only changes of that type.
         after: start after this change or (revision, sub), for pagination.
-        partial: if changes are known to be missing, True returns what is left with a warning, and False raises
-            `RevisionError`. The default is True for a read from the beginning, and False for one with a start.
 
-        A start that the retention policy has pruned always raises `RevisionError`. If the connection breaks, the stream
-        resumes on another member.
+        If changes are known to be missing, it returns what is left, and warns. A start that the retention policy has
+        pruned raises `RevisionError`. If the connection breaks, the stream resumes on another member.
         """
         first, end = _selected_range(key, range_end, prefix, from_key)
         request = pb.ReadHistoryRequest(
@@ -80,10 +77,7 @@ class HistoryCalls:
             to_time=nanoseconds(to_time),
             after=_wire_offset(after),
         )
-        if partial is None:
-            has_start = from_revision > 1 or from_time is not None or (after is not None and not backwards)
-            partial = not has_start
-        return read_changes(self._calls, request, limit, timeout or self._calls.timeout, report_for(partial=partial))
+        return read_changes(self._calls, request, limit, timeout or self._calls.timeout)
 
     async def state_at(
         self,
@@ -225,8 +219,9 @@ class HistoryCalls:
             raise ValueError("give a limit to change, or replace=True to remove all limits")
 
         while True:  # the loop repeats only if a concurrent change has succeeded
-            current = (await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)).budget
-            request = pb.HistoryBudgetRequest(budget=change.applied_to(current), expected=current)
+            current = await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)
+            policy = change.applied_to(current.budget, has_default_size=current.is_default)
+            request = pb.HistoryBudgetRequest(budget=policy, expected=current.budget)
             try:
                 return await self._retention(request, timeout)
             except PreconditionFailed as error:

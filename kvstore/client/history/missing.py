@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from kvstore.client.errors import RevisionError
+from kvstore.client.errors import KvstoreWarning, RevisionError
 from kvstore.client.logs import warn
 
 Report: TypeAlias = Callable[[str], object]  # takes the `warning` of each response, which is usually empty
@@ -11,10 +11,18 @@ Report: TypeAlias = Callable[[str], object]  # takes the `warning` of each respo
 ADVICE: Final = "; to accept what is left, pass partial=True"
 
 
+class MissingChanges(KvstoreWarning):
+    """A result lacks changes. The class lets kvctl's export tell this warning from others."""
+
+
+def warn_of_missing(warning: str) -> None:
+    warn(warning, MissingChanges)
+
+
 def report_for(*, partial: bool) -> Report:
-    return warn if partial else _refuse
+    return warn_of_missing if partial else refuse
 
 
-def _refuse(warning: str) -> None:
+def refuse(warning: str) -> None:
     if warning:
         raise RevisionError(warning + ADVICE)

@@ -29,7 +29,7 @@ class HistoryRetention:
 
     size: int | None  # the limit in bytes for compacted changes, or None for no limit
     age: timedelta | None  # the maximum age, or None for no limit
-    is_default: bool  # True if no policy was set, so that `size` is derived from the quota
+    is_default: bool  # True if no size was set, so that `size` follows the quota
     bytes: int  # the current size of the history
     first_revision: int  # the oldest retained revision
     first_time_ns: int  # Unix time of that revision, or 0 if it is unknown
@@ -85,9 +85,10 @@ class PolicyChange:
     def is_empty(self) -> bool:
         return not (self._limits or self._ages or self._removed)
 
-    def applied_to(self, current: pb.HistoryBudget) -> pb.HistoryBudget:
+    def applied_to(self, current: pb.HistoryBudget, *, has_default_size: bool = False) -> pb.HistoryBudget:
         ages = {rule.prefix: rule.age_seconds for rule in current.prefixes if rule.prefix not in self._removed}
         rules = [pb.PrefixAge(prefix=prefix, age_seconds=age) for prefix, age in (ages | self._ages).items()]
         limits = {field: getattr(current, field) for field in ("bytes", "age_seconds") if current.HasField(field)}
         finite = {field: round(limit) for field, limit in (limits | self._limits).items() if limit != math.inf}
-        return pb.HistoryBudget(prefixes=rules, **finite)
+        follows_quota = has_default_size and "bytes" not in self._limits
+        return pb.HistoryBudget(prefixes=rules, follows_quota=follows_quota, **finite)

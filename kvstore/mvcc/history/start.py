@@ -9,6 +9,7 @@ deleted before the history begins leaves no trace. A topic with limits begins wh
 that they have dropped do not count as missing from its beginning.
 """
 
+import math
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -26,6 +27,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 _KEY: Final = slice(None, -schema.POSITION_BYTES)  # the part of a row of `versions` that names its key
 _ROWS_PER_STEP: Final = 512
 
+UNCHECKED: Final = "some of these keys may be older than the history; it has too many changes to check them all"
+
 
 def is_future(store: MvccStore, start: int) -> bool:
     return start > store.current_revision + 1
@@ -41,9 +44,18 @@ def future_warning(store: MvccStore, start: int) -> str:
 
 
 async def start_warning(
-    store: MvccStore, start: int, key_ranges: Sequence[Bounds], wants: Callable[[bytes], bool] = bool
+    store: MvccStore,
+    start: int,
+    key_ranges: Sequence[Bounds],
+    wants: Callable[[bytes], bool] = bool,
+    *,
+    changes_max: float = math.inf,
 ) -> str:
-    """Return what a reader from the revision `start` on will miss, or "". `wants` selects among the ranges' keys."""
+    """Return what a reader from the revision `start` on will miss, or "".
+
+    wants: selects among the ranges' keys.
+    changes_max: how many stored changes to look at. If there are more, the result says that the check is incomplete.
+    """
     if start > REVISION_EMPTY:
         return (
             future_warning(store, start)
@@ -58,29 +70,40 @@ async def start_warning(
         complete_from = max(pruned_to, first_known(store))  # a snapshot file lacks the changes that were compacted
         if complete_from <= REVISION_FIRST_CHANGE:
             continue
-        async with aclosing(_oldest_changes(store, low, high, complete_from)) as changes:
-            async for key, revision, sub in changes:
-                if wants(key) and (revision < pruned_to or _had_predecessor(store, revision, sub)):
+        async with aclosing(_oldest_changes(store, low, high, complete_from)) as steps:
+            async for count, oldest in steps:
+                if any(
+                    wants(key) and (revision < pruned_to or _had_predecessor(store, revision, sub))
+                    for key, revision, sub in oldest
+                ):
                     return (
                         f"changes before revision {complete_from} are missing, because some of these keys are older "
                         "than the history; `get` them, and start after the revision of that read"
                     )
+                changes_max -= count
+                if changes_max < 0:
+                    return UNCHECKED
     return ""
 
 
 async def _oldest_changes(
     store: MvccStore, low: bytes, high: bytes | None, last_revision: int
-) -> AsyncGenerator[tuple[bytes, int, int], None]:
-    """Yield (key, revision, sub) of each key's oldest stored change, if that is at or before `last_revision`."""
+) -> AsyncGenerator[tuple[int, list[tuple[bytes, int, int]]], None]:
+    """Find (key, revision, sub) of each key's oldest stored change, if that is at or before `last_revision`.
+
+    Each step yields how many changes it has looked at, and those that it has found.
+    """
     # Revisions are inverted in these rows, so a key's oldest change comes first in a backward scan.
     first_position = schema.pack_u64(schema.REVISION_MAX - last_revision)
     previous_key = b""
     first_row, end_row = schema.version_rows(low, high)
     async for rows in walk(store.scan_back, first_row, end_row, store.budget(), _ROWS_PER_STEP):
+        oldest = []
         for row, _ in rows:
             if row[-schema.POSITION_BYTES :] >= first_position and row[_KEY] != previous_key:
                 previous_key, revision, sub = schema.split_version(row)
-                yield schema.version_user_key(previous_key), revision, sub
+                oldest.append((schema.version_user_key(previous_key), revision, sub))
+        yield len(rows), oldest
 
 
 def _had_predecessor(store: MvccStore, revision: int, sub: int) -> bool:

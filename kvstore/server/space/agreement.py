@@ -98,7 +98,8 @@ class LimitAgreement:
         if limits.reclaims and is_nearly_full and not is_compaction_enough(usage, limits.quota_bytes):
             return False
         # The quota is the default for the retention policy, and for the unread messages beyond a policy.
-        return history_bytes(store) <= store.history.budget.bytes + limits.quota_bytes
+        own_size = 0 if store.history.budget.follows_quota else store.history.budget.bytes
+        return history_bytes(store) <= own_size + limits.quota_bytes
 
     def _recorded(self) -> ClusterLimits | None:
         row = self._replica.store.get(schema.LIMITS)

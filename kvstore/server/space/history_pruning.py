@@ -28,7 +28,7 @@ from kvstore.server.space.policy_horizon import HorizonFinder, time_for_age_limi
 from kvstore.server.space.subscription_catch_up import SubscriptionCatchUp
 from kvstore.server.space.subscription_holds import HeldBytes, SubscriptionHolds
 from kvstore.state.command import Op
-from kvstore.state.history_retention import policy_digest
+from kvstore.state.history_retention import has_default_size, policy_digest
 
 log = structlog.get_logger(__name__)
 
@@ -66,10 +66,12 @@ class HistoryPruner:
 
     @property
     def budget(self) -> HistoryBudget:
-        state = self._replica.store.history
-        if state.HasField("budget"):
-            return state.budget
-        return HistoryBudget(bytes=self._default_bytes)
+        policy = HistoryBudget()
+        policy.CopyFrom(self._replica.store.history.budget)
+        if has_default_size(self._replica.store.history):
+            policy.bytes = self._default_bytes
+            policy.follows_quota = False  # a client that sends the policy back with another size means that size
+        return policy
 
     @property
     def bytes(self) -> int:
@@ -120,6 +122,8 @@ class HistoryPruner:
     ) -> None:
         """Set the retention policy, unless it has changed since it was `expected`. Raises KvError."""
         _check_prefixes([rule.prefix for rule in budget.prefixes])
+        if expected is not None and policy_digest(expected) == policy_digest(self.budget):
+            expected = self._replica.store.history.budget  # whose size may be that of an earlier quota
         command = HistoryCommand(budget=budget, expected_digest=None if expected is None else policy_digest(expected))
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision, tag=tag)
 
@@ -155,7 +159,7 @@ class HistoryPruner:
         await prune_dropped_messages(self._replica)
 
         knows_default = self._replica.agreed_limits() is not None
-        if not knows_default and not store.history.HasField("budget"):
+        if not knows_default and has_default_size(store.history):
             return
         unread_bytes = self.unread_bytes if knows_default or store.history.HasField("unread_bytes") else _NO_LIMIT
 

@@ -4,9 +4,11 @@
 A response has a warning if pruning or a restore from a backup has removed changes that the client asks for.
 """
 
+import math
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
+from typing import Final
 
 from kvstore.mvcc.history.changes import Bounds, read_history
 from kvstore.mvcc.history.records import (
@@ -26,6 +28,8 @@ from kvstore.server.server import KvServer
 from kvstore.services.history.follow import follow
 from kvstore.services.history.heartbeats import with_heartbeats
 from kvstore.services.history.requests import invalid_argument, is_empty_range
+
+CHECKED_CHANGES_MAX: Final = 10_000  # bounds the check of the beginning, so that a read with a limit stays short
 
 
 async def read_changes(
@@ -73,13 +77,14 @@ async def _read(
 ) -> AsyncGenerator[tuple[list[pb.Change], str], None]:
     """Yield each list of changes with a warning, which is "" except where the oldest changes are missing."""
     must_check = is_from_beginning
+    changes_max = CHECKED_CHANGES_MAX if request.limit else math.inf
     count = 0
     async with aclosing(read_history(store, request, key_ranges)) as batches:
         async for changes in batches:
             warning = ""
             if must_check and not request.backwards:  # after the first read, since pruning may go on until then
                 must_check = False
-                warning = await start_warning(store, 0, key_ranges)
+                warning = await start_warning(store, 0, key_ranges, changes_max=changes_max)
             count += len(changes)
             yield changes, warning
 
@@ -87,7 +92,7 @@ async def _read(
     if must_check and not stops_at_limit:
         if not count:
             _check_end_is_retained(store, request, key_ranges)  # an error says more than the warning
-        if warning := await start_warning(store, 0, key_ranges):
+        if warning := await start_warning(store, 0, key_ranges, changes_max=changes_max):
             yield [], warning
 
 

@@ -30,6 +30,7 @@ from kvstore.services.history.requests import authorized_stream, invalid_argumen
 from kvstore.services.history.states import read_diff, read_state
 from kvstore.services.permissions import check, check_root, check_user, identify
 from kvstore.services.refusals import refuse_unless_applied
+from kvstore.state.history_retention import has_default_size
 from kvstore.state.kept_prefixes import check_kept_prefix
 
 DIGEST_SLOTS: Final = (16, 32)  # concurrent digests: per client, and in total
@@ -104,7 +105,7 @@ class HistoryService(HistoryServicer):
         return pb.HistoryBudgetResponse(
             header=server.header_message(store.current_revision),
             budget=budget,
-            is_default=not store.history.HasField("budget"),
+            is_default=has_default_size(store.history),
             bytes=server.history.bytes,
             first_revision=first,
             whole_revision=max(first, store.pruned.highest()),  # the oldest revision that is retained for all keys

@@ -72,8 +72,6 @@ async def test_every_reader_from_the_beginning_is_told_of_pruned_changes(member,
     for start in (0, 1):
         with pytest.raises(RevisionError, match="older than the history"):
             await follow(client, start)
-        with pytest.raises(RevisionError, match="older than the history"):
-            await history(client, start, partial=False)
     assert len([change async for change in client.history(ORDERS, prefix=True, backwards=True, limit=2)]) == 2
 
 
@@ -106,12 +104,12 @@ async def test_follow_from_the_future_raises(member, client) -> None:
         await follow(client, next_revision + 1)
 
 
-async def test_history_from_the_future_raises(client) -> None:
+async def test_history_from_the_future_warns(client) -> None:
     revision = (await client.put("a", "x")).header.revision
     for start in ({"after": (revision, 0)}, {"from_revision": revision + 1}):
         await anext(client.history(**start), None)
     for start in ({"after": (revision + 1, 0)}, {"from_revision": revision + 2}):
-        with pytest.raises(RevisionError, match="future"):
+        with pytest.warns(KvstoreWarning, match="future"):
             await anext(client.history(**start), None)
 
 
@@ -129,3 +127,16 @@ async def test_topic_that_was_kept_before_its_first_message_is_not_searched(memb
     monkeypatch.delattr("kvstore.mvcc.history.start._oldest_changes")
     for reader in (follow, seek, consume):
         await reader(client, 0)
+
+
+async def test_limited_read_checks_only_a_part_of_a_large_range_and_says_so(member, client, monkeypatch) -> None:
+    for _ in range(2):
+        await client.publish("clicks", "1")
+    await prune(member, client)
+    await publish(client, range(5))
+    assert await anext(client.history(ORDERS, prefix=True, limit=1))
+
+    monkeypatch.setattr("kvstore.services.history.changes.CHECKED_CHANGES_MAX", 3)
+    with pytest.warns(KvstoreWarning, match="too many changes to check"):
+        assert await anext(client.history(ORDERS, prefix=True, limit=1))
+    await history(client, 0)  # a read of everything checks everything

@@ -9,7 +9,9 @@ import pytest
 
 from kvstore.client import Client, SyncClient
 from kvstore.common import levels
+from kvstore.embedded import Member
 from kvstore.pb.history_pb2 import HistoryBudget
+from kvstore.server.space.history_pruning import HistoryPruner
 from tests.kvstore.services.member import RunningMember
 
 DAY = timedelta(days=1)
@@ -61,3 +63,17 @@ async def test_expected_policy_is_ignored_below_its_level(tmp_path: Path) -> Non
         await member.server.history.set(HistoryBudget(bytes=1), "", 0)
         await member.server.history.set(HistoryBudget(bytes=2), "", 0, expected=HistoryBudget(bytes=9))
         assert member.server.history.budget.bytes == 2
+
+
+async def test_size_follows_the_quota_until_it_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Member() as member:
+        async with Client(member.address) as client:
+            await client.set_history_retention(age=DAY)
+            monkeypatch.setattr(HistoryPruner, "_default_bytes", 77)
+            policy = await client.set_history_retention(prefixes={"a/": DAY})
+            assert (policy.size, policy.age, policy.is_default) == (77, DAY, True)
+
+            await client.set_history_retention(size=77)
+            monkeypatch.setattr(HistoryPruner, "_default_bytes", 88)
+            policy = await client.set_history_retention(age=2 * DAY)
+            assert (policy.size, policy.is_default) == (77, False)

@@ -84,8 +84,8 @@ async def test_wider_readers_fail_for_dropped_messages_unless_they_accept_a_part
     await limiter.drop_messages()
     last = await prune(member, client)
 
-    async def history(revision: int, **options: bool) -> None:
-        [one async for one in client.history(from_revision=revision, to_revision=revision, **options)]
+    async def history(revision: int) -> None:
+        [one async for one in client.history(from_revision=revision, to_revision=revision)]
 
     async def follow(revision: int, **options: bool) -> None:
         async for one in client.follow(from_revision=revision, **options):
@@ -98,7 +98,13 @@ async def test_wider_readers_fail_for_dropped_messages_unless_they_accept_a_part
     async def diff(revision: int, **options: bool) -> None:
         [one async for one in await client.diff(from_revision=revision or 1, **options)]
 
-    for query in (history, follow, state, diff):
+    await history(0)
+    await history(last)
+    with pytest.warns(UserWarning, match="may be missing"):
+        await history(3)
+    with pytest.warns(UserWarning, match="may be missing"):
+        assert [one async for one in client.history(after=(2, 0))]
+    for query in (follow, state, diff):
         await query(0)
         await query(last)
         with pytest.raises(errors.RevisionError, match="may be missing"):
@@ -166,8 +172,9 @@ async def test_commits_that_keep_timing_out_are_logged(client: Client, kind: str
 async def test_warnings_of_the_blocking_client_name_the_line_of_each_call(member: RunningMember) -> None:
     def blocking() -> None:
         with SyncClient(member.url) as store:
-            store.tasks.set_schedule("a", Task(id="ignored", name="job"), every=3600)
-            store.tasks.set_schedule("b", Task(id="ignored", name="job"), every=3600)
+            store.set_subscription("mail", topic="orders")
+            list(store.dead_letters("mail", "typo"))
+            list(store.dead_letters("mail", "typo"))
 
     with warnings.catch_warnings(record=True, action="default", category=UserWarning) as caught:
         await asyncio.to_thread(blocking)
@@ -198,7 +205,7 @@ async def test_kvctl_prints_a_warning_of_the_client(member: RunningMember, capsy
         await session.client.set_subscription("mail", topic="orders")
         await anext(session.client.dead_letters("mail", "typo"), None)
 
-    assert await asyncio.to_thread(run_reporting, look_up, "", {"endpoints": member.url}, {}) == 0
+    assert await asyncio.to_thread(run_reporting, look_up, {"endpoints": member.url}, {}) == 0
     assert capsys.readouterr().err.startswith("warning: skipped: typo")
 
 

@@ -66,9 +66,7 @@ class MemberComparison:
     async def _end_of_enlarged_window(self, search_from: int, last: int) -> int:
         """End at most one normal window after the next change, since one request cannot hash more changes."""
         with warnings.catch_warnings(action="ignore", category=UserWarning):  # the client warns of skipped revisions
-            changes = [
-                change async for change in self._client.history(from_revision=search_from, limit=1, partial=True)
-            ]
+            changes = [change async for change in self._client.history(from_revision=search_from, limit=1)]
         if not changes:
             return last
         return min(last, changes[0].revision + _WINDOW_REVISIONS)

@@ -4,8 +4,9 @@ import codecs
 import csv
 import json
 import re
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import IO, Annotated, Any, Final
 
 import typer
 
+from kvstore.client.history.missing import MissingChanges, refuse
 from kvstore.client.types import Change
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import (
@@ -58,6 +60,16 @@ class _Tally:
             self.with_ttl += 1
 
 
+@contextmanager
+def _reporting_missing(*, partial: bool) -> Iterator[None]:
+    """Unless a part is accepted, fail like `follow` where `history` warns of missing changes."""
+    try:
+        with nullcontext() if partial else warnings.catch_warnings(action="error", category=MissingChanges):
+            yield
+    except MissingChanges as warning:
+        refuse(str(warning))
+
+
 async def history_export(
     session: Session,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The output file: *.jsonl, *.csv or *.parquet.")],
@@ -90,9 +102,8 @@ async def history_export(
         **to_arguments(to),
         user=by,
         only=change_type(only),
-        partial=partial,
     )
-    with replacing(str(file)) as out, open_writer(out) as write_change:
+    with _reporting_missing(partial=partial), replacing(str(file)) as out, open_writer(out) as write_change:
         async for change in changes:
             write_change(change)
             tally.add(change)

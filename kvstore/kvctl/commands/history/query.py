@@ -58,9 +58,7 @@ async def history(
     kvctl history config/ --prefix --from 3 --to 9 -w table
     """
     keys = readable_key_arguments("history", key, prefix=prefix)
-    changes = session.client.history(
-        **keys, from_revision=from_revision, to_revision=to_revision, limit=limit, partial=True
-    )
+    changes = session.client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
     await print_changes(session, changes)
 
 
@@ -98,7 +96,6 @@ async def history_log(
         user=by,
         only=change_type(only),
         after=position,
-        partial=True,
     )
     last, count = await print_changes(session, changes)
     if last is not None and count == limit:

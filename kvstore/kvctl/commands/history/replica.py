@@ -146,7 +146,7 @@ class Replica:
 
     async def _replay_after(self, client: "Client", starts: _StartRevisions, revision: int) -> None:
         """Replay the changes up to `revision` that the copied keys do not reflect yet."""
-        changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision, partial=True)
+        changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision)
         # The client warns that some messages were pruned. They are not needed, because the keys of topics were
         # copied at a later revision.
         with warnings.catch_warnings(action="ignore", category=UserWarning):

@@ -211,17 +211,15 @@ def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
 def _policy_text(retention: "HistoryRetention") -> str:
     bounds = []
     if retention.size is not None:
-        bounds.append(shown_size(retention.size))
+        bounds.append(shown_size(retention.size) + (" (the default)" if retention.is_default else ""))
     if retention.age is not None:
         bounds.append(_age_text(retention.age))
 
     if bounds:
-        text = " and ".join(bounds)
-    elif retention.prefixes:
-        text = "none, except for"  # the prefixes follow on the next lines
-    else:
-        text = "none, everything is kept"
-    return f"{text} (the default)" if retention.is_default else text
+        return " and ".join(bounds)
+    if retention.prefixes:
+        return "none, except for"  # the prefixes follow on the next lines
+    return "none, everything is kept"
 
 
 def _age_text(age: timedelta) -> str:
