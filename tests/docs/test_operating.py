@@ -137,7 +137,7 @@ def lose_the_majority(site: Machines) -> None:
     site.run("m1 m2 m4 m5", LOSE_DISK)
     site.paste("m3", "troubleshooting#a-majority-is-lost", r"m1\W+voter")
     # test_disaster_recovery.py covers the other recovery procedures.
-    site.run("m3", f"kvctl snapshot save /{BACKUP}", "Snapshot saved")
+    site.run("m3", f"kvctl snapshot save --stale /{BACKUP}", "Snapshot saved")
     site.run("m1 m2", "rm -r /etc/kvstore /var/lib/kvstore")
     site.paste("m1 m2", "deploy#2-configure")
     # Set a small quota, so that `repair` can fill the store.

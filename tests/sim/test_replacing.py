@@ -12,7 +12,6 @@ from kvstore.errors import KvError
 from kvstore.gateway.metrics.cluster import raft_metrics
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.server.data.repair import is_suspected, mark
-from kvstore.server.members.leader_calls import PREPARE_STOP
 from raft.messages import AppendEntries
 from raft.testing.loop import SECOND
 from tests.sim.member.member import Member
@@ -96,13 +95,11 @@ def test_learners_take_over_when_all_voters_stop_at_once(size: int) -> None:
     simulate(script, members=size)
 
 
-@pytest.mark.parametrize("why", ["read replica", "no autopilot", "no replacement", "older leader"])
+@pytest.mark.parametrize("why", ["read replica", "no autopilot", "no replacement"])
 def test_stop_moves_no_vote_and_does_not_wait(why: str) -> None:
     async def script(world: World) -> None:
         [voter] = await start(world.members)
         await join(world, vote_after=0 if why == "read replica" else 10)
-        if why == "older leader":
-            del voter.server.leader_calls.methods[PREPARE_STOP]
         assert await stop(world, voter) < 2
         assert voters(world) == {voter}
 

@@ -15,6 +15,7 @@ SIGKILL does not lose data that has reached the kernel, so the order of fsyncs a
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -22,7 +23,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -234,7 +234,8 @@ def test_snapshot_files_are_synced_before_current_points_to_them(children: Child
     world = asyncio.run(prepare(tmp_path))
     names = [name for name, _ in children.steps("receive", world.follower)]
     part = f"state-{NEW}.part"
-    files = [sha256(path.read_bytes()).hexdigest() for path in (world.follower / SNAPSHOT).iterdir()]
+    files = re.findall(rf"rename data/{part}/(\w+)\.part", "\n".join(names))  # a file arrives under its tag or hash
+    assert len(files) == len(list((world.follower / SNAPSHOT).iterdir()))
     renamed = names.index(f"rename data/{part}")
     swing = names.index("replace data/CURRENT.new")
     written = max(at for at, name in enumerate(names) if name.startswith(f"posix_fadvise data/{part}/"))

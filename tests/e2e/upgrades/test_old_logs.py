@@ -128,7 +128,7 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
     with old_cluster(make_cluster, FORMATS[store_format]) as cluster:
         with old_client(cluster) as client:
             client.tasks.submit([Task(id="old", queue="q")])
-            client.tasks.set_schedule("daily", Task(queue="q"), every=timedelta(days=1))
+            client.tasks.set_schedule("daily", Task(queue="q"), every=timedelta(days=1), paused=False)
             schedules = [(one.name, one.next_ms) for one in client.tasks.schedules()]
             client.set_subscription("group", topic="t")
             client.publish("t", "unread", key="k")

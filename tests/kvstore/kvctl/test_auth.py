@@ -174,7 +174,7 @@ async def test_streams_log_in_again_after_their_token_is_invalidated(with_auth: 
         granted = await ann.lease_grant(60)
         async with ann.lease_keep_alive(granted.id) as kept:
             await root.auth.user_change_password("ann", "secret")
-            kept.ask()
+            kept.send_renewal()
             async with asyncio.timeout(20):
                 await ann.lease_keep_alive_once(granted.id)
         changes = [change async for change in ann.history("a/", prefix=True)]

@@ -532,3 +532,10 @@ async def cancelled_task_keeps_its_key_if_its_id_is_reused(runs):
     await runs.ask(cancel={"id": "a"})
     await runs.submit(Task(id="a", queue="q", key="k"))
     return token in runs.ledger.running
+
+
+@from_level(12)
+async def change_of_an_outdated_policy_is_refused(runs):
+    await runs.must(HistoryCommand(budget={"bytes": 1}))
+    [result] = await runs.state.apply(HistoryCommand(budget={"bytes": 2}, expected_digest=7))
+    return isinstance(result, KvError)

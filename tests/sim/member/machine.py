@@ -75,6 +75,7 @@ def simulated_machine(loop: SimLoop, tcp: Tcp, threads: Threads, seed: int) -> I
         patch("kvstore.client.topics.session.loop_thread", lambda: SimpleNamespace(loop=loop)),
         patch("kvstore.tasks.threads.Threads.start", start_thread),
         patch("time.sleep", threads.sleep),
+        patch("concurrent.futures.Future.result", lambda future, timeout=None: threads.result_of(future, timeout)),
         patch("time.monotonic", loop.time),
         patch("kvstore.client.lease_hub.time_since_boot", lambda: loop.time() * SECOND),
         patch("time.time_ns", lambda: WALL + loop.now),

@@ -1,6 +1,7 @@
 """Threads that take turns with a SimLoop, so that blocking code runs in virtual time and in a repeatable order."""
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
@@ -9,6 +10,8 @@ from time import sleep
 from typing import Any, final
 
 from raft.testing.loop import SECOND, SimLoop
+
+_result = Future.result
 
 
 class _Killed(BaseException):
@@ -72,6 +75,17 @@ class Threads:
         else:
             self._yielded.put(seconds)
             self._wait()
+
+    def result_of(self, future: Future[Any], timeout: float | None = None) -> Any:
+        """Stands in for `Future.result`. A thread that waits for the loop must let the loop run."""
+        if threading.current_thread() in self._unfinished:
+            deadline = math.inf if timeout is None else self.monotonic() + timeout
+            pause = 0.001
+            while not future.done() and not self.is_frozen and self.monotonic() < deadline:
+                self.sleep(pause)
+                pause = min(2 * pause, 0.05)
+            timeout = 0
+        return _result(future, timeout)
 
     def close(self) -> None:
         self.is_frozen = True
