@@ -46,8 +46,8 @@ class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
     data, such as connections and `SecretStr`, do not count. A step is identified by its name, its agent run, the tool
     calls and results so far, and the ID of its tool call. A durable operation is also identified by its arguments.
 
-    The run is dead-lettered without compensation if a tool changes the data in `deps`, or in a public attribute of
-    `deps`. A change inside any other object is an outside effect, which a replay does not repeat.
+    The worker logs a warning if a tool changes the data in `deps`, or in a public attribute of `deps`. A change inside
+    any other object is an outside effect, which a replay does not repeat.
     """
 
     # Describes kvstore to Pydantic AI: the nouns for its error messages, and when to open each kind of toolset.

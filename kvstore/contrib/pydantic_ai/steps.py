@@ -13,12 +13,13 @@ from typing import Any, Final
 from pydantic_ai import RunContext
 from pydantic_ai import durable_exec as durable
 
+from kvstore.client.logs import Logger, log_once
 from kvstore.contrib.pydantic_ai.fingerprints import deps_fingerprint
 from kvstore.contrib.pydantic_ai.keys import step_key
 from kvstore.tasks import current
-from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.step_attempt import StepAttempt
+
+log = Logger("kvstore.contrib.pydantic_ai")
 
 _FAILURE_KINDS: Final = ("model_retry", "validation_error", "tool_failed")
 
@@ -42,7 +43,7 @@ class StepBackend(durable.JournalCallableOperationBackend[Any]):
         async def unit() -> Any:
             deps_before = deps_fingerprint(ctx.deps)
             result = await body()
-            _refuse_changed_deps(name, ctx.deps, deps_before)
+            _warn_of_changed_deps(name, ctx.deps, deps_before)
             if role == "tool":
                 _discard_writes_of_failed_tool(result)
             return result
@@ -63,11 +64,10 @@ class _StepKey(durable.CacheIdentity[Any]):
         return step_key(ctx, self._operation, params)
 
 
-def _refuse_changed_deps(step_name: str, deps: object, fingerprint_before: object) -> None:
-    """Dead-letter the run. An ordinary exception would retry the step, and then start the run's compensation."""
+def _warn_of_changed_deps(step_name: str, deps: object, fingerprint_before: object) -> None:
+    """This is no error, since the tool has had its effect, and another run may have changed data that they share."""
     if deps_fingerprint(deps) != fingerprint_before:
-        problem = f"the step {step_name} or a parallel one has changed deps, which a replay cannot do; return the data"
-        raise RunStopped(Failure(problem, is_final=True))
+        log_once(log, "a step has changed deps, which a replay will not do; return the data", step=step_name)
 
 
 def _discard_writes_of_failed_tool(result: object) -> None:

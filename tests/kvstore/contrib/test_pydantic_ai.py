@@ -4,7 +4,6 @@ import asyncio
 import os
 import signal
 import sys
-from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import count
@@ -21,8 +20,10 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolRetu
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as AnyToolModel
 from pydantic_ai.toolsets import FunctionToolset
+from structlog.testing import capture_logs
 
 from kvstore.client import txn
+from kvstore.client.logs import log_once
 from kvstore.contrib.pydantic_ai import KvstoreDurability
 from kvstore.embedded import Member
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
@@ -446,7 +447,8 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("changes", [False, True])
 @pytest.mark.parametrize("kind", ["data", "object", "connection"])
-async def test_tool_that_changes_deps_fails_the_run_without_compensation(kind, changes):
+async def test_tool_that_changes_deps_is_reported(kind, changes):
+    log_once.cache_clear()
     seen = []
     deps = {"data": seen, "object": SimpleNamespace(seen=seen), "connection": SimpleNamespace(seen=seen, close=bool)}
 
@@ -458,13 +460,11 @@ async def test_tool_that_changes_deps_fails_the_run_without_compensation(kind, c
 
     @App().workflow(name="noting")
     async def noting():
-        with suppress(Exception):
-            await agent.run("go", deps=deps[kind])
+        await agent.run("go", deps=deps[kind])
 
-    is_refused = changes and kind != "connection"
-    with pytest.raises(TaskFailed, match="changed deps") if is_refused else nullcontext():
+    with capture_logs() as lines:
         await InlineRun().arun(noting)
-    assert len(seen) == changes
+    assert any("changed deps" in line["event"] for line in lines) == (changes and kind != "connection")
 
 
 @pytest.mark.parametrize("error", [ModelRetry("too many"), ToolFailed("too many"), "invalid"])
