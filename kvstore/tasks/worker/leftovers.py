@@ -4,8 +4,9 @@ The cluster frees the task's key, and starts its duplicate, when the worker repo
 that report until the function has ended. The wait also ends when the attempt does: at its `run_timeout` or `deadline`,
 by a forced cancellation, or because the worker is about to exit.
 
-The wait covers a child process and the steps of a run, but no thread that the function has started, as with
-`asyncio.to_thread`. Meanwhile the task keeps its place in the worker, and a request to retry or delete it is refused.
+The wait covers a child process, and the thread of a run's step until that step's `grace` or `run_timeout` has passed.
+It covers no thread that the function has started, as with `asyncio.to_thread`. Meanwhile the task keeps its place in
+the worker, and a request to retry or delete it is refused.
 """
 
 import asyncio

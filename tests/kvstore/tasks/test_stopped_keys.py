@@ -159,6 +159,27 @@ async def test_task_that_has_timed_out_holds_no_key(index: Index) -> None:
             await old.result(WAIT_SECONDS)
 
 
+@pytest.mark.parametrize("limit", ["run_timeout", "grace"])
+async def test_run_that_stops_itself_waits_for_a_thread_only_until_the_limit_of_its_step(
+    index: Index, limit: str
+) -> None:
+    def hang() -> None:
+        index.has_started = True
+        index.may_end.wait()
+
+    async def stop() -> None:
+        await workflows.step(asyncio.sleep, 0)
+        await index.app.client.put("outside", "a step")
+
+    @index.app.workflow(name="careless")
+    async def careless() -> None:
+        await asyncio.gather(workflows.step.using(retries=0, **{limit: 1})(hang), stop())
+
+    async with index.running("careless", **KEY) as (_, old):
+        with pytest.raises(TaskFailed, match="do I/O in a step"):
+            await old.result(WAIT_SECONDS)
+
+
 async def test_stopping_worker_puts_a_task_back_when_its_function_has_ended(
     index: Index, monkeypatch: pytest.MonkeyPatch
 ) -> None:

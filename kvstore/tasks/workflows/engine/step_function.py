@@ -33,7 +33,7 @@ async def call_step_function(
         interrupted_thread = ended
         attempt.is_cancelled = True
         if run.is_closed and not run.is_handing_over:
-            run.attempt._leftovers += (ended,)
+            run.attempt._leftovers += (_give_up_after(_seconds_left(limit) if grace is None else grace, ended),)
             return False
         return grace is not None or not _has_expired(limit)
 
@@ -61,3 +61,16 @@ async def call_step_function(
 
 def _has_expired(limit: asyncio.Timeout | None) -> bool:
     return limit is not None and limit.expired()
+
+
+def _seconds_left(limit: asyncio.Timeout | None) -> float:
+    deadline = None if limit is None else limit.when()
+    return math.inf if deadline is None else deadline - asyncio.get_running_loop().time()
+
+
+def _give_up_after(seconds: float, ended: "asyncio.Future[Any]") -> "asyncio.Future[Any]":
+    """Return a future that is done when `ended` is, or after this time."""
+    wait = asyncio.shield(ended)
+    if seconds < math.inf:
+        wait.get_loop().call_later(seconds, wait.cancel)
+    return wait
