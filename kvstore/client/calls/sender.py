@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from kvstore.client.calls.attempts import Call
+from kvstore.client.calls.context import before_write
 from kvstore.client.calls.dispatch import Dispatcher
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
@@ -102,6 +103,7 @@ class Calls:
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, own_key: str | None = None
     ) -> Coroutine[Any, Any, R]:
         """Send a write that is applied at most once. `own_key` is the program's idempotency key, if it has one."""
+        before_write.get()()
         timeout = timeout or self.timeout
         if own_key is None:
             write_class = self._dispatcher.write_class(request, is_idempotent=False)
@@ -115,12 +117,14 @@ class Calls:
 
     def put_batched(self, key: bytes, value: bytes, timeout: float | None) -> Coroutine[Any, Any, int]:
         """Write a key, possibly in one request with other puts, and return the revision."""
+        before_write.get()()
         return self._in_flight.run(partial(self._put_batcher.put, key, value), timeout or self.timeout)
 
     def repeat(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
+        before_write.get()()
         write_class = self._dispatcher.write_class(request, is_idempotent=True)
         return self._call_in_turn(write_class, method, request, timeout, is_idempotent=True)
 

@@ -8,7 +8,8 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, final
 
-from kvstore.tasks.workflows.loop.io_guard import IoGuard
+from kvstore.client.calls.context import before_write
+from kvstore.tasks.workflows.loop.io_guard import IoGuard, RefusedWrite
 
 
 class WorkflowLoop(Protocol):
@@ -43,7 +44,20 @@ def _method_on_host(loop: WorkflowLoop, name: str, method: Callable[..., Any]) -
         raise loop.io_guard.fail_run(f"uses the client's {name}")
 
     async def call(*args: Any, **kwargs: Any) -> Any:
-        loop.io_guard.check_client_call(name)
-        return await loop.on_host(lambda: method(*args, **kwargs))
+        guard = loop.io_guard
+
+        async def call_without_writes() -> Any:
+            token = before_write.set(guard.refuse_write)
+            try:
+                return await method(*args, **kwargs)
+            finally:
+                before_write.reset(token)
+
+        guard.raise_if_forbidden()
+        guard.warn_once_per_line(f"the client's {name}")
+        try:
+            return await loop.on_host(call_without_writes)
+        except RefusedWrite:
+            raise guard.fail_run(f"writes with the client's {name}") from None
 
     return call

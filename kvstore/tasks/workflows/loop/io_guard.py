@@ -24,9 +24,10 @@ LoopT = TypeVar("LoopT", bound=type)
 log = Logger(__name__)
 
 _IO_PREFIXES: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
-_CLIENT_WRITES: Final = frozenset(
-    {"put", "delete", "increment", "expire", "txn", "append", "publish", "submit", "_submit_group", "cancel", "retry"}
-)
+
+
+class RefusedWrite(Exception):
+    """Ends a call of the client before its write is sent."""
 
 
 class GuardedRun(Protocol):
@@ -55,12 +56,12 @@ class IoGuard:
         if self._run.journal.store.is_dry or self._run.is_closed:
             raise self._run.stop(UNDECIDED)
 
-    def check_client_call(self, method: str) -> None:
-        """Fail the run for a write, and warn once for each line that makes another call."""
-        self.raise_if_forbidden()
-        call = f"the client's {method}"
-        if method in _CLIENT_WRITES and not self._run.replay.is_in_past:
-            raise self.fail_run(f"writes with {call}")
+    def refuse_write(self) -> None:
+        """Called on the worker's event loop, before the client sends a write for the workflow's function."""
+        if not self._run.replay.is_in_past:
+            raise RefusedWrite
+
+    def warn_once_per_line(self, call: str) -> None:
         line = self._branches.current().calling_line()
         if line in self._warned_lines:
             return

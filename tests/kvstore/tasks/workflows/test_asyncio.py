@@ -9,6 +9,7 @@ from contextlib import suppress
 import anyio
 import pytest
 
+from kvstore.client import txn
 from kvstore.tasks import App, NonRetryable, TaskCancelled, TaskFailed, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows import sync
@@ -256,13 +257,32 @@ async def test_client_reads_outside_a_step_with_a_warning(app, caplog):
     assert len([text for text in warnings if "outside a step" in text and "test_asyncio.py" in text]) == 2
 
 
-@pytest.mark.parametrize("call", ["increment", "submit"])
+async def test_client_reads_with_a_transaction_outside_a_step(app):
+    @app.workflow
+    async def careless():
+        await app.client.history_retention()
+        return (await app.client.txn(then=[txn.get("a")])).succeeded
+
+    async with working(app):
+        assert await (await app.submit(careless)).result(SECONDS)
+
+
+@pytest.mark.parametrize("call", ["put", "increment", "txn", "submit", "set_schedule", "cancel_all"])
 async def test_client_write_outside_a_step_fails_the_run(app, call):
     task = app.task(name="count")(count)
+    calls = {
+        "put": lambda: app.client.put("n", "1"),
+        "increment": lambda: app.client.increment("n"),
+        "txn": lambda: app.client.txn(then=[txn.put("n", "1")], idempotency_key="once"),
+        "submit": lambda: app.submit(task, "n"),
+        "set_schedule": lambda: app.schedule("often", task.task("n"), every=1),
+        "cancel_all": lambda: app.client.tasks.cancel_all(queue="other"),
+    }
+    await app.submit(task.using(queue="other"), "n")
 
     @app.workflow
     async def careless():
-        await (app.client.increment("n") if call == "increment" else app.submit(task, "n"))
+        await calls[call]()
         await wf.sleep(0.01)
 
     async with working(app):
