@@ -25,6 +25,7 @@ from kvstore.common.codec.untyped import (
     encode_tagged,
     encode_untyped,
     key_warning,
+    loss_of,
 )
 
 __all__ = [
@@ -39,6 +40,7 @@ __all__ = [
     "has_text_for_number",
     "is_plain",
     "key_warning",
+    "loss_of",
     "resolve",
     "skipped_fields",
 ]

@@ -39,6 +39,11 @@ def change_of(value: Any, hint: Any = None) -> str:
         arrived = decode_untagged(data, hint)
     except Exception as error:  # constructors and validators may raise anything
         return f"does not fit its kind: {error}"
+    return loss_of(data, arrived, hint)
+
+
+def loss_of(data: Any, arrived: Any, hint: Any) -> str:
+    """Return how `arrived`, which is `data` decoded as `hint`, differs from what was meant, or "" if it does not."""
     if skipped := skipped_fields(data, arrived):
         return f"has fields that its kind lacks: {', '.join(sorted(skipped))}"
     return "has text where its kind declares a number or a bool" if has_text_for_number(arrived, hint) else ""

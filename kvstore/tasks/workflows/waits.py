@@ -63,7 +63,8 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     timeout: raise `TimeoutError` if no signal arrives in this time. A later signal is kept for the next `wait_for`.
 
     The value is converted like a task's argument, and a signal without a value gives None. If no worker can convert it,
-    this raises `ValueError`. Catch that and wait again, or a sender's mistake fails the run.
+    or each would drop a field or take text for a number, this raises `ValueError`. Catch that and wait again, or a
+    sender's mistake fails the run.
 
     `kvctl task show`, the web UI and `info().unread_signals` count the signals that a finished run has not received.
     """
@@ -96,15 +97,15 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
 async def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> Any:
     warning_if_any = codec.key_warning(f"the signal {name}", entry.data, value_type)
     warn(warning_if_any)
-    is_text = value_type in (bool, int, float) and entry.data.startswith(b'"')
-    # Older releases have accepted such text, and their runs must replay as they ran. A patch tells them apart.
-    is_refused = is_text and await run.patched("kvstore: text is no number", retired=False)
-    if is_text and not is_refused:
-        log_once(log, "a signal arrives as text, not as its declared type", signal=name, declared=value_type.__name__)
     try:
-        if is_refused:
-            raise TypeError(f"it is text, not {value_type.__name__}")
-        return codec.decode_untagged(json.loads(entry.data or b"null"), value_type)
+        data = json.loads(entry.data or b"null")
+        value = codec.decode_untagged(data, value_type)
+        if loss := codec.loss_of(data, value, value_type):
+            # Older releases have accepted such a value, and their runs must replay as they ran.
+            if await run.patched("kvstore: exact signals", retired=False):
+                raise TypeError(f"it {loss}")
+            log_once(log, "a run goes on with a signal that does not fit its type", signal=name, problem=loss)
+        return value
     except Exception as error:  # a constructor or a validator may raise anything
         decode_error = ValueError(f"the signal {name} has an unfit value: {error}")
         run.journal.unfit_signals += 1

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
 from datetime import date
 from enum import Enum
 
@@ -206,32 +207,68 @@ async def test_refused_run_waits_for_its_interrupted_step(member):
     assert events == ["charging", "charged", "refunded"]
 
 
-def test_text_in_place_of_a_boolean_is_an_unfit_signal():
+@dataclass
+class Payment:
+    amount: int
+
+
+@dataclass
+class ForeignPayment(Payment):
+    currency: str
+
+
+YEN = {"amount": 100, "currency": "JPY"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "unfit", "fit"),
+    [(bool, "false", False), (int | None, "21", 21), (Payment, YEN, Payment(1)), (Payment, Payment("1"), Payment(1))],
+    ids=str,
+)
+def test_signal_that_would_arrive_changed_is_unfit(kind, unfit, fit):
     @App().workflow
-    async def review() -> list[bool]:
-        with suppress(ValueError):
-            return [await wf.wait_for("approved", bool)]
-        return [await wf.wait_for("approved", bool), await wf.wait_for("approved", bool)]
+    async def review():
+        with pytest.raises(ValueError, match="unfit"):
+            await wf.wait_for("it", kind)
+        return await wf.wait_for("it", kind) == fit
 
     test = InlineRun(crash=True)
-    for after, value in enumerate(["false", False, True]):
-        test.signal("approved", value, after=after)
-    assert test.run(review) == [False, True]
+    for after, value in enumerate([unfit, fit]):
+        test.signal("it", value, after=after)
+    assert test.run(review)
 
 
-async def test_run_that_has_accepted_text_for_a_number_goes_on(app):
-    kind = str  # the journal is that of a release which has accepted the text
+async def test_signal_with_a_new_field_goes_to_the_worker_that_knows_it(apps):
+    def release(app, kind):
+        async def pay():
+            return repr(await wf.wait_for("it", kind))
+
+        return app.workflow(name="pay")(pay)
+
+    old, new = apps
+    pay = release(old, Payment)
+    release(new, ForeignPayment)
+    async with both_working(old, new):
+        for _ in range(4):
+            await suspended(handle := await old.submit(pay))
+            await handle.signal("it", YEN)
+            assert await handle.result(SECONDS) == repr(ForeignPayment(**YEN))
+
+
+@pytest.mark.parametrize(("later_kind", "value", "received"), [(int, "21", "21"), (Payment, YEN, Payment(100))])
+async def test_run_that_has_accepted_a_changed_signal_goes_on(app, later_kind, value, received):
+    kind = object  # the journal is that of a release which has accepted the value
 
     @app.workflow
     async def order():
         amount = await wf.wait_for("amount", kind)
         await wf.wait_for("go")
-        return amount
+        return repr(amount)
 
     handle = await app.submit(order)
-    await handle.signal("amount", "21")
+    await handle.signal("amount", value)
     async with working(app):
         await suspended(handle, "go")
-        kind = int
+        kind = later_kind
         await handle.signal("go")
-        assert await handle.result(SECONDS) == "21"
+        assert await handle.result(SECONDS) == repr(received)
