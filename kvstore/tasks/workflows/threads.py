@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
@@ -19,6 +20,8 @@ R = TypeVar("R")
 log = Logger(__name__)
 
 _MustWait: TypeAlias = Callable[[asyncio.Future[Any]], bool]
+
+_this_thread = threading.local()
 
 
 class Result(NamedTuple):
@@ -39,7 +42,13 @@ def _threads(_process: int) -> Threads:
     return Threads(is_daemon=True)  # a step that hangs must not keep a stopped worker from exiting
 
 
+def in_pool_thread() -> bool:
+    """Return whether this module has started the calling thread, and not the user's code."""
+    return hasattr(_this_thread, "is_in_pool")
+
+
 def _result_of(function: Callable[[], Any]) -> Result:
+    _this_thread.is_in_pool = True
     try:
         with fresh_connections():
             return Result(function())

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from kvstore.tasks import App, TaskCancelled, TaskFailed, current
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.workflows.engine import closing
+from kvstore.tasks.workflows.engine import closing, taken_keys
 from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.store import Store
 from tests.kvstore.tasks.workers import working
@@ -179,17 +179,47 @@ async def test_thread_gets_no_key_that_could_not_be_recorded(shop, app, monkeypa
     assert outcomes == ["RunStopped"]
 
 
-async def test_coroutine_that_blocks_on_a_thread_which_reads_the_key_fails(shop, app, monkeypatch):
+@pytest.fixture
+def impatient(monkeypatch):
+    monkeypatch.setattr(taken_keys, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(taken_keys, "BLOCKED_SECONDS", 0)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_coroutine_that_blocks_on_a_thread_which_reads_the_key_gets_it(shop):
     async def charge():
         attempt = current()
         with ThreadPoolExecutor() as pool:
-            pool.submit(lambda: attempt.idempotency_key).result()
+            assert pool.submit(lambda: attempt.idempotency_key).result() == attempt.idempotency_key
 
-    monkeypatch.setattr("kvstore.tasks.workflows.engine.taken_keys.BLOCKED_SECONDS", 0)
     shop_app, order = shop.release(partial(once, charge))
     async with shop_app, working(shop_app):
-        with pytest.raises(TaskFailed, match="event loop is blocked"):
-            await (await shop_app.submit(order)).result(SECONDS)
+        await (await shop_app.submit(order)).result(SECONDS)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_thread_waits_for_its_key_while_the_loop_is_blocked(app):
+    has_started, is_blocked, has_read = threading.Event(), threading.Event(), threading.Event()
+
+    def charge():
+        has_started.set()
+        is_blocked.wait(SECONDS)
+        try:
+            return current().idempotency_key
+        finally:
+            has_read.set()
+
+    @app.workflow
+    async def order():
+        return await once(charge)
+
+    async with working(app):
+        handle = await app.submit(order)
+        await until(has_started.is_set)
+        is_blocked.set()
+        assert not has_read.wait(0.2)  # this blocks the worker's loop
+        assert await handle.result(SECONDS)
+    assert await kinds(handle) == ["value", "step"]
 
 
 async def test_unguarded_change_of_an_interrupted_step_goes_astray(shop):
