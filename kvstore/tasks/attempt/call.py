@@ -102,9 +102,8 @@ class Call:
         if self.is_result_invalid and not failure.is_requested:
             return replace(failure, is_final=True)  # a retry would only repeat the function's effects
         if self.are_arguments_invalid:
-            return replace(
-                failure, is_unfit=not isinstance(error, InvalidPayload), is_astray=self.function._is_workflow
-            )
+            is_unfit = not isinstance(error, InvalidPayload)  # other code may accept it, now or in a retry
+            return replace(failure, is_final=not is_unfit, is_unfit=is_unfit, is_astray=self.function._is_workflow)
         # Only binding tells this from an error of the function itself. It is too slow to do before each call.
         if self.arguments is not None:
             return replace(failure, is_unfit=bool(self.function._signature().mismatch(*self.arguments)))

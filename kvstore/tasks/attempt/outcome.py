@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from kvstore.client.durations import ChangedData
 from kvstore.client.errors import NoSpace, RateLimited, RequestTooLarge
 from kvstore.client.tracebacks import full_traceback, stored_error
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
@@ -57,7 +58,7 @@ class Failure:
         return Failure(
             stored_error(error),
             full_traceback(error, LOGGED_LENGTH_MAX),
-            is_final=any(isinstance(leaf, NonRetryable | RequestTooLarge) for leaf in errors),
+            is_final=any(isinstance(leaf, NonRetryable | RequestTooLarge | ChangedData) for leaf in errors),
             is_released=is_throttled,
             is_throttled=is_throttled,
             delay=_longest_delay(retries),

@@ -17,6 +17,7 @@ from kvstore.client.durations import ChangedData, Duration, InvalidOption, durat
 from kvstore.client.errors import ClientError
 from kvstore.common import timeouts
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
+from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import current
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
@@ -132,7 +133,7 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
     refusal = None
     try:
         task = function.task(*args, **kwargs)
-    except ChangedData as error:  # it is raised only for a new child, since one that the journal has must replay
+    except ChangedData as error:  # it stops the run only for a new child, since a recorded one must replay
         refusal = error
         task = function._task_with(b"")
     # A replay recognises the call by the child's id, or by its arguments if that id is random.
@@ -148,14 +149,15 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
     entry = await run.receive(EntryRequest(operation, lambda: _submit(run, operation, task, refusal)))
     if entry.error:
         raise run.causes.blame(load_error(entry), entry_numbers=[entry.number])
+    run.note_effect(operation, entry)
     return Child(run, operation, entry, function.decode_result)
 
 
-async def _submit(run: Run, operation: Operation, task: Task, refusal: ClientError | None) -> None:
-    """Submit the child in one commit with its entry. If it is refused, record that error instead."""
+async def _submit(run: Run, operation: Operation, task: Task, refusal: ChangedData | None) -> None:
+    """Submit the child in one commit with its entry. If the cluster refuses it, record that error instead."""
+    if refusal is not None:
+        raise run.stop(Failure.of(refusal))
     try:
-        if refusal is not None:
-            raise refusal
         await run.journal.write(run.make_entry(operation, Kind.CHILD, data=task.id.encode()), tasks=[task])
     except ClientError as error:
         await run.journal.write(failed_entry(run, operation, error, error.message))

@@ -103,7 +103,7 @@ class WorkflowFunction(TaskFunction[P, R]):
             try:
                 run = self._new_run(journal, args, kwargs)
             except ValueError as error:  # the arguments do not fit this code
-                attempt._failure = replace(Failure.of(error), is_unfit=True, is_astray=True)
+                attempt._failure = replace(Failure.of(error), is_final=False, is_unfit=True, is_astray=True)
                 raise
 
         try:

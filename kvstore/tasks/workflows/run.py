@@ -27,7 +27,7 @@ from kvstore.tasks.workflows.engine import lenient
 from kvstore.tasks.workflows.engine.actions import Actions
 from kvstore.tasks.workflows.engine.arguments import value_hashes
 from kvstore.tasks.workflows.engine.cancellation import ChildCanceller
-from kvstore.tasks.workflows.engine.causes import Causes
+from kvstore.tasks.workflows.engine.causes import Causes, ReturnedStep
 from kvstore.tasks.workflows.engine.closing import record_steps, shut_down
 from kvstore.tasks.workflows.engine.deliveries import Deliveries
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
@@ -60,6 +60,12 @@ def current_run() -> "Run":
     return run
 
 
+def _stop_for_changed_data(error: Exception) -> None:
+    """Keep the error from the workflow's handlers, which would undo work that is good."""
+    if in_workflow():
+        raise current_run().stop(Failure.of(error)) from None
+
+
 @final
 class Run:
     """The state of a workflow's function and of its operations.
@@ -78,6 +84,7 @@ class Run:
         self.journal = journal
         self.function = function  # the WorkflowFunction
         self.attempt = current()
+        self.attempt._on_changed_data = _stop_for_changed_data
 
         # What the operations have noted
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
@@ -175,8 +182,8 @@ class Run:
         entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
         entry.branch = operation.branch.id
         entry.call = operation.call_hash
-        if kind == Kind.STEP and self.is_cancelled:
-            # Mark the step itself as compensation, because a run that is stopped by force gets no FAILED entry.
+        if kind in (Kind.STEP, Kind.CHILD) and self.is_cancelled:
+            # Mark the call itself as compensation, because a run that is stopped by force gets no FAILED entry.
             entry.compensated_from = self.journal.index.cancelling_at
 
         # If the run fails and is resumed, these two tell whether the call must be repeated. `called_after` is the
@@ -207,6 +214,10 @@ class Run:
         finally:
             self.deliveries.remove(request)
             self.actions.remove(request)
+
+    def note_effect(self, operation: Operation, entry: JournalEntry) -> None:
+        """Note that a step has ended or a child has started, which may turn out to be compensation."""
+        self.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, operation.branch is self.root))
 
     def _must_yield_first(self, operation: Operation) -> bool:
         """Whether an operation must yield to the event loop once before it begins to wait."""
@@ -314,6 +325,7 @@ class Run:
         """Go on in a new attempt, after `Journal.load_more`."""
         # In all branches, `current()` still returns the first attempt's object, so that object takes on the new state.
         self.attempt.__dict__ = vars(attempt)
+        self.attempt._on_changed_data = _stop_for_changed_data
         self.stamp = Stamp()  # another worker may have advanced the run since the last stamp was taken
         self.replay.load_records()
         self.step_failures.clear()

@@ -197,23 +197,58 @@ async def test_started_run_keeps_its_arguments_children_and_signals(app):
         assert await handle.result(SECONDS) == ["21", ["3"]]
 
 
-def test_new_child_and_its_signal_are_refused():
-    app = App()
+@pytest.mark.parametrize("sender", ["child", "child's signal", "step", "submit", "signal"])
+async def test_refusal_stops_a_run_without_compensation_until_its_code_is_corrected(app, sender):
+    items = {17: 2}
+    calls = []
 
     @app.workflow
-    async def inner(keys=None):
-        await wf.wait_for("go")
+    async def ship(items=None):
+        await wf.wait_for("items")
+
+    def refund():
+        calls.append("refund")
+
+    def charge():
+        calls.append("charge")
+        if sender == "step":
+            current().submit(ship, items)
 
     @app.workflow
-    async def outer():
-        with pytest.raises(InvalidOption, match="as text"):
-            await wf.child(inner, {1: 2})
-        started = await wf.child(inner)
-        with pytest.raises(InvalidOption, match="as text"):
-            await started.signal("go", {1: 2})
-        with pytest.raises(InvalidOption, match="as text"):
-            current().signal(started.id, "go", {1: 2})
-        await started.signal("go")
-        return "refused"
+    async def order():
+        try:
+            await wf.step(charge)
+            started = await wf.child(ship, items if sender == "child" else None)
+            if sender == "child's signal":
+                await started.signal("items", items)
+            elif sender == "submit":
+                current().submit(ship, items)
+            elif sender == "signal":
+                current().signal(started.id, "items", items)
+        except Exception:
+            await wf.step(refund)
+            raise
 
-    assert InlineRun().run(outer) == "refused"
+    async with working(app):
+        handle = await app.submit(order)
+        with pytest.raises(TaskFailed, match="as text"):
+            await handle.result(SECONDS)
+        assert calls == ["charge"]
+        items = {"17": 2}
+        await handle.retry()
+        await handle.result(SECONDS)
+    assert calls == ["charge"] * (2 if sender == "step" else 1)
+
+
+async def test_task_whose_submission_is_refused_is_not_retried(app):
+    calls = []
+
+    @app.task(retries=1)
+    def charge():
+        calls.append("charge")
+        current().submit(taking(Any), {17: 2})
+
+    async with working(app):
+        with pytest.raises(TaskFailed, match="as text"):
+            await (await app.submit(charge)).result(SECONDS)
+    assert calls == ["charge"]

@@ -8,6 +8,8 @@
         raise
 
 If somebody resumes the failed run, it ignores entry 2, so `charge` runs again. It need not repeat the call of entry 3.
+
+The start of a child counts as a step here. So does a step that fails in a handler, since it may have had its effect.
 """
 
 from bisect import bisect_left

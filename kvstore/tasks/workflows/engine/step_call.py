@@ -17,16 +17,15 @@ from functools import partial
 from typing import Any, Final
 
 from kvstore.client import tracing
-from kvstore.client.durations import Duration, duration_ms
+from kvstore.client.durations import ChangedData, Duration, duration_ms
 from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations, VersionConflict
 from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.common.transactions import conditions_of
 from kvstore.pb.tasks_pb2 import CANCELLED, WAITING, JournalEntry, Task
-from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
+from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure, leaves
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.signature import Signature
-from kvstore.tasks.workflows.engine.causes import ReturnedStep
 from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.engine.moved_errors import with_current_modules
 from kvstore.tasks.workflows.engine.replay import Operation
@@ -74,10 +73,10 @@ class StepCall:
             entry = await run.receive(request)
 
         # If the run fails and is resumed, `causes` tells which steps to try again.
+        if not entry.error or operation.is_handling_error:
+            run.note_effect(operation, entry)
         if entry.error:
             raise run.causes.blame(_recorded_error(entry), [*failed_entry_numbers, entry.number])
-        is_in_root_branch = operation.branch is run.root
-        run.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, is_in_root_branch))
         return self._decode_result(entry)
 
     def _decode_result(self, entry: JournalEntry) -> Any:
@@ -101,6 +100,8 @@ class StepCall:
         except BaseException as error:
             if self._is_interrupted(error):  # an interruption is not a failure
                 raise asyncio.CancelledError from error
+            if any(isinstance(leaf, ChangedData) for leaf in leaves(error)):
+                raise self.run.stop(Failure.of(error)) from None  # a handler would undo work that is good
             failure_entry = self._report_failure(error, try_number, started)
         await journal.write(failure_entry)
 

@@ -2,12 +2,12 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
 from typing import Generic, TypeVar
 
 import pytest
-from structlog.testing import capture_logs
 
 from kvstore.client import txn
 from kvstore.client.errors import Compensated, PreconditionFailed
@@ -284,6 +284,47 @@ async def test_a_run_that_is_stopped_by_force_while_it_compensates_has_compensat
     assert (await run.info()).has_compensated
 
 
+@pytest.mark.parametrize("end", ["failure", "cancellation", "force"])
+@pytest.mark.parametrize("how", ["started", "awaited", "finished", "failed step"])
+async def test_a_child_or_a_failed_step_in_a_handler_is_compensation(app, how, end):
+    refund = app.task(count)
+
+    def fail(what):
+        raise NonRetryable(what)
+
+    async def compensate():
+        if how == "failed step":  # it may have had its effect all the same
+            with suppress(NonRetryable):
+                await wf.step(fail, "refund")
+            return
+        started = await wf.child(refund, "refund")
+        if how != "started":
+            await started.result()
+
+    @app.workflow
+    async def saga():
+        try:
+            await wf.step(count, "charge")
+            await wf.wait_for("go")
+            await wf.step(fail, "ship")
+        except (Exception, asyncio.CancelledError):
+            await (wf.finish(compensate()) if how == "finished" else compensate())
+            if end == "force":
+                await wf.wait_for("receipt")
+            raise
+
+    async with working(app):
+        await suspended(run := await app.submit(saga), "go")
+        await (run.signal("go") if end == "failure" else run.cancel())
+        if end == "force":
+            await suspended(run, "receipt")
+            await run.cancel(force=True)
+        with pytest.raises((TaskFailed, TaskCancelled)):
+            await run.result(SECONDS)
+    with pytest.raises(Compensated):
+        await run.retry()
+
+
 async def test_a_step_may_use_a_client_that_the_function_has_passed_to_it(app):
     async def write(client):
         await client.put("color", "green")
@@ -295,22 +336,3 @@ async def test_a_step_may_use_a_client_that_the_function_has_passed_to_it(app):
     async with working(app):
         await (await app.submit(painter)).result(SECONDS)
     assert (await app.client.get("color")).value == b"green"
-
-
-async def test_continuing_in_a_directly_called_workflow_is_logged(app):
-    @app.workflow
-    async def inner(left: int):
-        if left == 2:
-            await inner(1)  # a workflow may call itself
-        if left:
-            wf.continue_as_new(0)
-
-    @app.workflow
-    async def outer(left: int):
-        await inner(left)
-
-    async with working(app):
-        for function, expected in ((inner, []), (outer, ["inner"])):
-            with capture_logs() as logs:
-                await (await app.submit(function, 2)).result(SECONDS)
-            assert [one["workflow"] for one in logs if "restarts its caller" in one["event"]] == expected

@@ -276,6 +276,8 @@ async def test_continue_as_new_fails_a_run_whose_writes_it_would_discard(app, wh
 async def test_continue_as_new_in_a_directly_called_workflow_fails_the_run(app):
     @app.workflow
     async def inner(number: int):
+        if number == 2:
+            await inner(1)  # a workflow may call itself
         if number:
             wf.continue_as_new(number - 1)
 
@@ -285,6 +287,7 @@ async def test_continue_as_new_in_a_directly_called_workflow_fails_the_run(app):
         await inner(number)
 
     async with working(app):
+        await (await app.submit(inner, 2)).result(SECONDS)
         with pytest.raises(TaskFailed, match="start inner with child"):
             await (await app.submit(outer, 1)).result(SECONDS)
     assert await counted(app, "outer") == 1
