@@ -28,7 +28,7 @@ TOTAL: Final = "tasks/total"  # a counter that tasks and transactions read, and 
 SCHEDULE: Final = "tasks/beat"
 STATES: Final = {TaskFailed: "failed", TaskCancelled: "cancelled"}
 WORKER: Final = ContextVar[Worker]("worker")
-HELD_SECONDS: Final = 4  # the least time for which a stopping worker holds the key of a function, by a fast clock
+HELD_SECONDS: Final = 7  # the ten seconds for which even a stopping worker holds a function's key, by a fast clock
 KEEP: Final = timedelta(days=50 * 365)  # outlasts a wrong clock, and prevents pruning
 # The features that a task can have, each with a choice of options.
 OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {

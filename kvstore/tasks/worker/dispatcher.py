@@ -12,7 +12,7 @@ from typing import Final, final
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream, must_confirm
-from kvstore.common.task_rules import runs_at_most_once
+from kvstore.common.task_rules import holds_key, runs_at_most_once
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import STOPPED
@@ -24,6 +24,7 @@ from kvstore.tasks.worker.runner import CANCEL_SECONDS
 log = Logger("kvstore.tasks.worker")
 
 RELEASE_SECONDS: Final = CANCEL_SECONDS + 2  # the time to release unfinished tasks after the grace period
+KEY_SECONDS: Final = 10.0  # that time if a task holds a key, which passes to the next task at the release
 REPORT_SECONDS: Final = 3.0  # the further time to release those that have held their keys until then
 
 
@@ -70,9 +71,10 @@ class Dispatcher:
             may_run_again = job.task.is_workflow or not (job.started_at and runs_at_most_once(job.task))
             job.stop(WORKER_STOPPING if may_run_again else LOST_AT_STOP)
         if self._handlers:
-            await asyncio.wait(self._handlers, timeout=RELEASE_SECONDS)
+            has_keys = any(holds_key(job.task) for job in self._jobs.values())
+            await asyncio.wait(self._handlers, timeout=KEY_SECONDS if has_keys else RELEASE_SECONDS)
 
-        # The functions that still run end with the process, so their keys are freed last.
+        # A stop takes bounded time, so the remaining keys are freed although their functions still run.
         releases = [job.key_release for job in self._jobs.values() if job.key_release is not None]
         for release in releases:
             release.set_result(None)

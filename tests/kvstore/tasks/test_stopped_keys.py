@@ -183,7 +183,8 @@ async def test_run_that_stops_itself_waits_for_a_thread_only_until_the_limit_of_
 async def test_stopping_worker_puts_a_task_back_when_its_function_has_ended(
     index: Index, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.tasks.worker.dispatcher.RELEASE_SECONDS", 3600)
+    monkeypatch.setattr("kvstore.tasks.worker.dispatcher.RELEASE_SECONDS", 0)  # does not apply to keys
+    monkeypatch.setattr("kvstore.tasks.worker.dispatcher.KEY_SECONDS", 3600)
     async with index.running("thread", **KEY) as (worker, old):
         worker.stop()
         await until(lambda: worker.abandoned)
@@ -197,7 +198,7 @@ async def test_stopping_worker_puts_a_task_back_when_its_function_has_ended(
 async def test_stopping_worker_does_not_wait_for_a_function_that_hangs(
     index: Index, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.tasks.worker.dispatcher.RELEASE_SECONDS", 0.5)
+    monkeypatch.setattr("kvstore.tasks.worker.dispatcher.KEY_SECONDS", 0.5)
     handle = await index.app.submit(index.app.functions["thread"].using(**KEY))
     try:
         async with working(index.app):
