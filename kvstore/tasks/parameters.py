@@ -28,7 +28,6 @@ class Parameters:
         inner_signature = _signature(function, follow_wrapped=True)
         inner = inspect.unwrap(function)
         self._is_wrapped = inner is not function
-        self._converts_arguments = hasattr(function, "raw_function")  # pydantic's `validate_call`
         # The shape of the last call and the names of its arguments, since finding them is slow.
         self._last_names: tuple[tuple[object, ...], list[str]] = (), []
 
@@ -57,29 +56,20 @@ class Parameters:
         is_proper_subset = set(self.wrapper_signature.parameters) < set(self.hints)
         return is_proper_subset and not self.may_shift_positions()
 
-    def text_for_number(self, task_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """Return which of the decoded arguments has text where the function declares a number, or "" if none has."""
+    def misplaced_text(self, task_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """Return which of the decoded arguments has text in place of a number or a container, or "" if none has."""
+        if self._is_wrapped:  # the decorator may convert the text
+            return ""
         shape = (len(args), *kwargs)
         known_shape, names = self._last_names
         if shape != known_shape:
-            names = self._certain_names(args, kwargs)
+            names = [*self.positional_names(args, kwargs), *self.keyword_names(kwargs).values()]
             self._last_names = shape, names
         for name, value in zip(names, (*args, *kwargs.values()), strict=True):
-            if codec.has_text_for_number(value, self.hints.get(name, Any)):
-                return f"the argument {name} of the task {task_name} has text where a number or a bool is declared"
+            if codec.has_misplaced_text(value, self.hints.get(name, Any)):
+                declared = "a number, a bool or a container"
+                return f"the argument {name} of the task {task_name} has text where {declared} is declared"
         return ""
-
-    def _certain_names(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the name of the parameter that gets each argument unchanged, or UNKNOWN_PARAMETER."""
-        if self._converts_arguments:
-            return [UNKNOWN_PARAMETER] * (len(args) + len(kwargs))
-        names = self.positional_names(args, kwargs)
-        keyword_names = self.keyword_names(kwargs).values()
-        open_positions = set(_names(self.naming_signature, *_POSITIONAL)).difference(names, keyword_names)
-        has_room = open_positions or _names(self.naming_signature, Parameter.VAR_POSITIONAL)
-        if has_room and self.may_shift_positions():
-            names = [UNKNOWN_PARAMETER] * len(args)
-        return [*names, *keyword_names]
 
     def positional_names(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Return the name of the parameter that takes each of `args`."""

@@ -9,9 +9,9 @@ inner function's unless the wrapper lists fewer parameters. With `wrapper(*args)
 
 To avoid that, pass the other arguments by keyword, or name them as the parameters of the wrapper.
 
-Arguments must arrive *exactly*: no key of a dict becomes text, no field is dropped, and no text stands for a number.
-That does not hold for results, nor for the arguments of a run that has started, because refusing those would come after
-their effects. An annotation that cannot be evaluated at run time counts as none.
+Arguments must arrive *exactly*: no key of a dict becomes text, no field is dropped, and no text stands for a number
+or a container. That does not hold for results, nor for the arguments of a run that has started, because refusing those
+would come after their effects. An annotation that cannot be evaluated at run time counts as none.
 """
 
 import json
@@ -69,7 +69,7 @@ class Signature:
         if self._are_arguments_plain:
             payload = dump_arguments(self._name, args, kwargs, self._encoder, exact=exact)
             if exact:
-                self._check_numbers(args, kwargs)
+                self._check_text(args, kwargs)
             return payload
 
         try:
@@ -97,11 +97,11 @@ class Signature:
         if not self._are_arguments_plain:
             args, kwargs = self._convert_arguments(partial(_decode_value, exact=exact), args, kwargs)
         if exact:
-            self._check_numbers(args, kwargs)
+            self._check_text(args, kwargs)
         return args, kwargs
 
-    def _check_numbers(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        if problem := self._parameters.text_for_number(self._name, args, kwargs):
+    def _check_text(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        if problem := self._parameters.misplaced_text(self._name, args, kwargs):
             raise ChangedData(problem)
 
     def normalise(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:

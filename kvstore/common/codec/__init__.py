@@ -17,7 +17,7 @@ from kvstore.common.codec.decoding import decode
 from kvstore.common.codec.encoding import encode
 from kvstore.common.codec.hints import is_plain, resolve
 from kvstore.common.codec.losses import check_keys, skipped_fields
-from kvstore.common.codec.numbers import has_text_for_number
+from kvstore.common.codec.misplaced_text import has_misplaced_text
 from kvstore.common.codec.untyped import (
     change_of,
     decode_untagged,
@@ -37,7 +37,7 @@ __all__ = [
     "encode",
     "encode_tagged",
     "encode_untyped",
-    "has_text_for_number",
+    "has_misplaced_text",
     "is_plain",
     "key_warning",
     "loss_of",

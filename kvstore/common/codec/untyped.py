@@ -8,7 +8,7 @@ from kvstore.common.codec.decoding import decode
 from kvstore.common.codec.encoding import encode, encode_key
 from kvstore.common.codec.hints import UNIONS, is_plain, is_record, origin_of, tagged, union_members, unwrap
 from kvstore.common.codec.losses import check_keys, skipped_fields, unique_dict
-from kvstore.common.codec.numbers import has_text_for_number
+from kvstore.common.codec.misplaced_text import has_misplaced_text
 
 
 def dump_untyped(value: Any, hint: Any = None) -> bytes:
@@ -46,7 +46,9 @@ def loss_of(data: Any, arrived: Any, hint: Any) -> str:
     """Return how `arrived`, which is `data` decoded as `hint`, differs from what was meant, or "" if it does not."""
     if skipped := skipped_fields(data, arrived):
         return f"has fields that its kind lacks: {', '.join(sorted(skipped))}"
-    return "has text where its kind declares a number or a bool" if has_text_for_number(arrived, hint) else ""
+    if has_misplaced_text(arrived, hint):
+        return "has text where its kind declares a number, a bool or a container"
+    return ""
 
 
 def key_warning(what: str, data: bytes, hint: Any) -> str:

@@ -63,9 +63,9 @@ def find_task(path: str, *, name_in_error: str) -> "base.Task[..., Any]":
 
 
 def check_numbers(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-    """Raise `ChangedData` if an argument has text where the task's function declares a number."""
+    """Raise `ChangedData` if an argument has text where the task's function declares a number or a container."""
     context = [None] if task.takes_context else []
-    if problem := parameters_of(task.func).text_for_number(task.module_path, [*context, *args], kwargs):
+    if problem := parameters_of(task.func).misplaced_text(task.module_path, [*context, *args], kwargs):
         raise ChangedData(problem)
 
 

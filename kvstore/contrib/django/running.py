@@ -67,7 +67,7 @@ class TaskRunner:
         kwargs.pop(records.ENQUEUED, None)
         context = [None] if self._task.takes_context else []
         call = self._task.module_path, [*context, *args], kwargs
-        return self._parameters.mismatch(*call) or self._parameters.text_for_number(*call)
+        return self._parameters.mismatch(*call) or self._parameters.misplaced_text(*call)
 
     def _warn_of_missing_options(self, message: Task) -> None:
         """Log a warning if the message lacks options that the backend has."""

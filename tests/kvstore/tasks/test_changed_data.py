@@ -1,6 +1,7 @@
 """Data that would arrive changed is refused by its sender, and does not fit a worker. Started runs go on."""
 
 import functools
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 from typing import Any, TypedDict
@@ -68,6 +69,11 @@ async def app():
         *[(hint, {1: 2}) for hint in (Any, dict, dict[str, int], dict[Any, Any])],
         (Any, [{"a": {None: 1}}]),
         *[(hint, "21") for hint in (int, float, bool, int | None, int | date)],
+        *[(hint, "12") for hint in (list, list[int], list[str], list[int] | None, set[int], tuple[int, ...])],
+        *[(hint, "12") for hint in (Sequence[int], Iterable[date])],
+        *[(hint, '{"a":1}') for hint in (dict, dict[int, int], Mapping[str, int], Row)],
+        (list[list[int]], ["12"]),
+        (Basket, Basket("12")),
         (list[int], [1, "2"]),
         (list[int] | None, ["2"]),
         (tuple[str, int], ("1", "2")),
@@ -104,7 +110,10 @@ def test_senders_without_an_annotation_refuse_keys_that_become_text():
         (Basket, Basket({1: 2})),
         (int | str, "21"),
         (list[int] | list[str], ["21"]),
-        (list[int] | str, "21"),
+        *[
+            (hint, "21")
+            for hint in (list[int] | str, Sequence[int] | str, Sequence, Sequence[str], Iterable[str | int])
+        ],
         (float, 21),
         (Prices, Prices(prices=[Price(sum=1)])),
         (OpenPrice, OpenPrice(sum=1, currency="JPY")),
@@ -127,6 +136,7 @@ def test_what_an_annotation_restores_is_sent(hint, value):
     ("hint", "argument"),
     [
         (int, '"21"'),
+        (list[int], '"21"'),
         (Payment, '{"amount": 100, "currency": "JPY"}'),
         (set[Payment], '[{"amount": 100, "currency": "JPY"}]'),
         (Prices, '{"prices": [{"sum": 100, "currency": "JPY"}]}'),
@@ -144,15 +154,13 @@ def test_model_may_declare_that_it_ignores_fields():
     assert not taking(LenientPrice)._refuses(b'[[{"sum": 100, "currency": "JPY"}],{}]')
 
 
-def test_decorated_function_is_checked_unless_positions_may_shift():
-    def pay(session: str, amount: int, note: str = ""): ...
+def test_decorator_may_convert_text():
+    def double(number: int):
+        return number * 2
 
-    wrapper = App().task(functools.wraps(pay)(lambda *args, **kwargs: None))
-    wrapper.task(100, "a note")
-    with pytest.raises(InvalidOption, match="text"):
-        wrapper.task(amount="100")
-    with pytest.raises(InvalidOption, match="text"):
-        wrapper.task("session", "100", "a note")
+    task = App().task(functools.wraps(double)(lambda number: double(int(number))))
+    assert not task._refuses(b'[["21"],{}]')
+    assert InlineAttempt().run(task, "21") == InlineAttempt().run(task, number="21") == 42
     assert InlineAttempt().run(App().task(pydantic.validate_call(taking(int).function)), "21") == "21"
 
 
