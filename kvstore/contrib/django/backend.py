@@ -20,11 +20,11 @@ from kvstore.client.background_loop import loop_thread
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError, RequestTooLarge
 from kvstore.contrib.django import records
-from kvstore.contrib.django.api import BaseTaskBackend, InvalidTask, base, signals, task_backends
+from kvstore.contrib.django.api import BaseTaskBackend, InvalidTask, base, exceptions, signals, task_backends
 from kvstore.contrib.django.messages import build_message, declare_schedules
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.results import build_result, read_task
-from kvstore.contrib.django.transactions import defer_until_commit, log_unsent
+from kvstore.contrib.django.transactions import defer_until_commit, is_deferred, log_unsent
 from kvstore.contrib.errors import also_as
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.options import task_template
@@ -79,11 +79,16 @@ class KvstoreBackend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> "base.TaskResult[Any]":
+        _refuse_deferred(str(result_id))
         stored = loop_thread().run(read_task(self.settings, str(result_id)))
         return build_result(self.alias, stored)
 
     async def aget_result(self, result_id: str) -> "base.TaskResult[Any]":
-        stored = await loop_thread().run_async(read_task(self.settings, str(result_id)))
+        try:
+            stored = await loop_thread().run_async(read_task(self.settings, str(result_id)))
+        except exceptions.TaskResultDoesNotExist:
+            await sync_to_async(_refuse_deferred)(str(result_id))  # only here, since it waits for the queries' thread
+            raise
         return build_result(self.alias, stored)
 
     def check(self, **kwargs: Any) -> list[Any]:
@@ -139,8 +144,8 @@ class KvstoreBackend(BaseTaskBackend):
     def _send_after_commit(self, message: Task, result: "base.TaskResult[Any]") -> None:
         try:
             self._send(message)
-        except BaseException as error:
-            log_unsent(message, reason=repr(error))
+        except BaseException:
+            log_unsent(message)
             raise
         signals.task_enqueued.send(type(self), task_result=result)
 
@@ -156,6 +161,11 @@ class KvstoreBackend(BaseTaskBackend):
             await self.settings.client.tasks.submit([message])
         except RequestTooLarge as error:
             raise also_as(InvalidTask, error) from None
+
+
+def _refuse_deferred(id_: str) -> None:
+    if is_deferred(id_):
+        raise exceptions.TaskResultDoesNotExist(f"the task {id_} is not sent until its SQL transaction commits")
 
 
 def _with_absolute_time(task: "base.Task[..., T]") -> "base.Task[..., T]":

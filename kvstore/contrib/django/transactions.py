@@ -12,13 +12,12 @@ from itertools import count
 from typing import Final, final
 
 from django.db import connections
+from django.db.transaction import TransactionManagementError
 
 from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import Task
 
 log = Logger(__name__)
-
-LOGGED_BYTES_MAX: Final = 10_000  # of a task's arguments
 
 
 class _Unsent(threading.local):
@@ -35,9 +34,17 @@ _unsent: Final = _Unsent()
 def defer_until_commit(message: Task, send: Callable[[], object]) -> bool:
     """Call `send` when each database that is in an atomic block has committed, and never if one rolls back.
 
-    Returns False, and does nothing, outside an atomic block.
+    Returns False, and does nothing, outside a transaction. Raises in a manual one, whose commit Django does not report.
     """
-    aliases = [database.alias for database in connections.all(initialized_only=True) if database.in_atomic_block]
+    aliases = []
+    for database in connections.all(initialized_only=True):
+        if database.in_atomic_block:
+            aliases.append(database.alias)
+        elif database.connection is not None and not database.get_autocommit():
+            raise TransactionManagementError(
+                f"a task cannot wait for the commit, because autocommit is off for the database {database.alias!r}; "
+                "use transaction.atomic instead, or enqueue the task after set_autocommit(True)"
+            )
     if aliases:
         task = _DeferredTask(message, send)
         for alias in aliases:
@@ -45,10 +52,14 @@ def defer_until_commit(message: Task, send: Callable[[], object]) -> bool:
     return bool(aliases)
 
 
-def log_unsent(message: Task, reason: str) -> None:
-    """Log a task whose transaction has committed, with all that it takes to enqueue it again."""
-    payload = message.payload[:LOGGED_BYTES_MAX].decode()
-    log.error("task not sent after the commit", task=message.id, name=message.name, payload=payload, reason=reason)
+def is_deferred(id_: str) -> bool:
+    """Return whether the task with this id waits for a transaction of this thread to commit."""
+    return any(task._message.id == id_ and not task._is_rolled_back for task in _unsent.tasks.values())
+
+
+def log_unsent(message: Task) -> None:
+    """Log a task whose transaction has committed. Its arguments are left out, since they may be secret."""
+    log.error("task not sent after the commit", task=message.id, name=message.name)
 
 
 @final
@@ -79,6 +90,6 @@ class _DeferredTask:
         except BaseException:
             for task in list(_unsent.tasks.values()):
                 if not task._is_rolled_back:
-                    log_unsent(task._message, reason=f"enqueuing the earlier task {self._message.id} has failed")
+                    log_unsent(task._message)
             _unsent.tasks.clear()
             raise

@@ -564,6 +564,37 @@ def test_error_after_the_commit_names_its_task_and_logs_all_that_are_unsent(stor
     raised.match(f"{note.module_path} with the id {failed.id}")
     assert stored(store) == {sent.id}
     assert [line["task"] for line in lines if line["log_level"] == "error"] == [failed.id, skipped.id]
+    assert "xxx" not in str(lines)
+    assert "skipped" not in str(lines)
+
+
+@pytest.mark.parametrize("enqueue", [note.enqueue, async_to_sync(note.aenqueue)], ids=["sync", "async"])
+def test_enqueue_is_refused_in_a_manual_transaction(store, databases, enqueue):
+    transaction.set_autocommit(False, "other")
+    with pytest.raises(transaction.TransactionManagementError, match="atomic"):
+        enqueue()
+    with transaction.atomic(), pytest.raises(transaction.TransactionManagementError, match="'other'"):
+        enqueue()
+    assert stored(store) == set()
+
+
+def test_result_says_that_its_task_waits_for_the_commit(store, databases):
+    with transaction.atomic():
+        result = note.enqueue()
+        for refresh in (result.refresh, async_to_sync(result.arefresh)):
+            with pytest.raises(exceptions.TaskResultDoesNotExist, match=f"{result.id} is not sent until"):
+                refresh()
+        with pytest.raises(exceptions.TaskResultDoesNotExist, match=r"^unknown$"):
+            note.get_result("unknown")
+    result.refresh()
+    assert result.status == "READY"
+
+
+def test_task_is_sent_after_a_robust_callback_has_failed(store, databases):
+    with transaction.atomic():
+        transaction.on_commit(lambda: 1 / 0, robust=True)
+        result = note.enqueue()
+    assert stored(store) == {result.id}
 
 
 @base.task
