@@ -139,9 +139,12 @@ class ReadHistoryResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     LAST_REVISION_FIELD_NUMBER: _builtins.int
+    BEGINS_AT_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
     last_revision: _builtins.int
     """The newest revision that the request covers."""
+    begins_at: _builtins.int
+    """Set if a read from the beginning finds nothing in a pruned history: the revision where it begins."""
     warning: _builtins.str
     """Set if the result lacks changes that were requested, or if its start lies in the future."""
     @_builtins.property
@@ -156,11 +159,12 @@ class ReadHistoryResponse(_message.Message):
         header: _rpc_pb2.ResponseHeader | None = ...,
         changes: _abc.Iterable[Global___Change] | None = ...,
         last_revision: _builtins.int = ...,
+        begins_at: _builtins.int = ...,
         warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "header", b"header", "last_revision", b"last_revision", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begins_at", b"begins_at", "changes", b"changes", "header", b"header", "last_revision", b"last_revision", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,7 @@ from typing import final
 
 from kvstore.client.calls import BREAKS_MAX, Calls
 from kvstore.client.errors import Unavailable
-from kvstore.client.history.missing import warn_of_missing
+from kvstore.client.history.missing import warn_of_beginning, warn_of_missing
 from kvstore.client.types import Change
 from kvstore.pb import history_pb2 as pb
 
@@ -25,6 +25,8 @@ async def read_changes(
             async with aclosing(stream.messages(timeout)) as messages:
                 async for message in messages:
                     warn_of_missing(message.warning)
+                    if message.begins_at:
+                        warn_of_beginning(message.begins_at)
                     for change in map(Change.of, message.changes):
                         if cursor.advance(change):
                             yield change

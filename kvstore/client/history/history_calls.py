@@ -59,8 +59,9 @@ class HistoryCalls:
         only: "PUT" or "DELETE" to return only changes of that type.
         after: start after this change or (revision, sub), for pagination.
 
-        If changes are known to be missing, it returns what is left, and warns. A start that the retention policy has
-        pruned raises `RevisionError`. If the connection breaks, the stream resumes on another member.
+        If changes are known to be missing, it returns what is left, and warns. If it finds nothing in a pruned history,
+        it warns where that begins. A start that the retention policy has pruned raises `RevisionError`. If the
+        connection breaks, the stream resumes on another member.
         """
         first, end = _selected_range(key, range_end, prefix, from_key)
         request = pb.ReadHistoryRequest(

@@ -15,6 +15,14 @@ class MissingChanges(KvstoreWarning):
     """A result lacks changes. The class lets kvctl's export tell this warning from others."""
 
 
+class NothingRetained(KvstoreWarning):
+    """A read has found nothing in a pruned history, which cannot tell whether there ever was a change."""
+
+
+def warn_of_beginning(revision: int) -> None:
+    warn(f"no changes were found, but the history of these keys only begins at revision {revision}", NothingRetained)
+
+
 def warn_of_missing(warning: str) -> None:
     warn(warning, MissingChanges)
 

@@ -43,6 +43,13 @@ def future_warning(store: MvccStore, start: int) -> str:
     return ""
 
 
+def pruned_beginning(store: MvccStore, key_ranges: Sequence[Bounds]) -> int:
+    """Return the revision at which the history of these ranges begins, or 0 if they have all of it."""
+    starts = [store.horizon.highest(*bounds) for bounds in key_ranges if not store.kept.is_complete(*bounds)]
+    start = max(*starts, first_known(store)) if starts else 0
+    return start if start > REVISION_FIRST_CHANGE else 0
+
+
 async def start_warning(
     store: MvccStore,
     start: int,

@@ -19,7 +19,7 @@ from kvstore.mvcc.history.records import (
     skipped_warning,
     snapshot_warning,
 )
-from kvstore.mvcc.history.start import future_warning, start_warning
+from kvstore.mvcc.history.start import future_warning, pruned_beginning, start_warning
 from kvstore.mvcc.meta_rows import REVISION_EMPTY
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import EMPTY_RANGE
@@ -55,17 +55,23 @@ async def read_changes(
     current_warning = partial(pruned_warning, store, first_revision, readable_ranges)
     last_batch_had_changes = False
     has_found_changes = False
+    has_warned = False
     is_from_beginning = first_revision <= REVISION_EMPTY < request.to_revision
     async with aclosing(with_heartbeats(_read(store, request, readable_ranges, is_from_beginning))) as batches:
         async for batch in batches:
             changes, warning = batch or ([], "")  # None is a heartbeat
             last_batch_had_changes = bool(changes)
             has_found_changes |= last_batch_had_changes
+            has_warned |= bool(warning)
             yield make_response(changes=changes, warning=warning or current_warning())
 
     # Pruning may be the reason why nothing more was found, and the client must then be told.
     if not has_found_changes:
         _check_end_is_retained(store, request, readable_ranges)
+        is_whole_result = is_from_beginning and not request.HasField("after")
+        # This is no `warning`, which fails an export: the keys may just as well never have existed.
+        if is_whole_result and not has_warned and (begins_at := pruned_beginning(store, readable_ranges)):
+            yield make_response(begins_at=begins_at)
     if not last_batch_had_changes:
         warning = current_warning()
         if warning:

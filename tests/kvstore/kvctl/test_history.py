@@ -308,6 +308,23 @@ async def test_pruned_changes_fail_an_export_and_are_mentioned_by_a_log(
     assert "exported 1 changes" in (await kvctl("history", "export", str(file), "d")).out
 
 
+async def test_log_of_a_key_that_has_left_no_trace_says_where_the_history_begins(
+    kvctl: Kvctl, member: RunningMember, tmp_path: Path
+) -> None:
+    assert (await kvctl("history", "log", "gone")).err == ""
+    for command in (("put", "gone", "1"), ("del", "gone"), ("put", "a", "1"), ("put", "a", "2")):
+        await kvctl(*command)
+    revision = member.server.store.current_revision
+    await kvctl("compact", str(revision))
+    await kvctl("history", "retention", "--size", "0")
+    await member.server.space.prune_history()
+
+    for command in (("gone",), ("log", "gone"), ("export", str(tmp_path / "changes.jsonl"), "gone")):
+        outcome = await kvctl("history", *command)
+        assert (outcome.code, outcome.err.count(f"begins at revision {revision}")) == (0, 1)
+    assert (await kvctl("history", "log", "gone", "--from", str(revision))).err == ""
+
+
 async def test_retention_keeps_prefixes_and_topics_apart_from_the_policy(kvctl: Kvctl) -> None:
     await kvctl("history", "retention", "--keep", "a/", "--keep-topic", "ledger")
     shown = (await kvctl("history", "retention", "--size", "1GB", "--prefix", "audit/=52w")).out

@@ -7,6 +7,7 @@ A Django task also stores the error of each attempt in a key, under a prefix of 
 keeps the past values of those keys, so each such task needs its own erasure.
 """
 
+import warnings
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
@@ -50,16 +51,18 @@ async def _may_have_django_errors(client: "Client") -> bool:
 
 async def _find_error_keys(client: "Client", ids: Collection[str]) -> dict[str, set[bytes]]:
     """Return the keys in the history that have held the errors of these tasks, by each task's prefix."""
+    from kvstore.client.history.missing import NothingRetained
     from kvstore.client.tasks.django_errors import django_prefix, is_django_attempt
 
     task_prefixes = set(map(django_prefix, ids))
     keys_by_prefix: dict[str, set[bytes]] = {}
-    async for change in client.history(DJANGO_KEYS, prefix=True):
-        key = change.event.kv.key
-        parent, slash, _ = key.rpartition(b"/")
-        prefix = (parent + slash).decode(errors="replace")
-        if prefix in task_prefixes and is_django_attempt(key, prefix):
-            keys_by_prefix.setdefault(prefix, set()).add(key)
+    with warnings.catch_warnings(action="ignore", category=NothingRetained):  # most clusters have no such keys
+        async for change in client.history(DJANGO_KEYS, prefix=True):
+            key = change.event.kv.key
+            parent, slash, _ = key.rpartition(b"/")
+            prefix = (parent + slash).decode(errors="replace")
+            if prefix in task_prefixes and is_django_attempt(key, prefix):
+                keys_by_prefix.setdefault(prefix, set()).add(key)
     return dict(sorted(keys_by_prefix.items()))
 
 
