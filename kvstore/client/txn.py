@@ -8,6 +8,7 @@
 
 `value`, `version`, `create_revision`, `mod_revision` and `lease` select what to compare. Call `equals`, `not_equals`,
 `greater` or `less` on the result to obtain the comparison. For a range, every key must satisfy it.
+All comparisons in `when` must hold. Python's `and`, `or`, `not` and `if` raise `TypeError` for a comparison.
 
 Transactions can be nested. All changes of a transaction have the same revision.
 """
@@ -358,11 +359,25 @@ _TARGETS: Final[dict[_NumberField, "rpc_pb2.Compare.CompareTarget.ValueType"]] =
 }
 
 
+def _refuse_truth(_compare: rpc_pb2.Compare) -> NoReturn:
+    raise TypeError(
+        "only the cluster can evaluate a comparison: write when=[a, b] instead of `a and b`, "
+        "a nested transaction in `otherwise` instead of `a or b`, and `a is not None` instead of `if a`"
+    )
+
+
+# Otherwise `a and b` would drop `a`. Protobuf allows no subclass, and this class belongs to kvstore's own pool.
+rpc_pb2.Compare.__bool__ = _refuse_truth  # type: ignore[attr-defined]
+
+
 class _Comparable:
     """Refuses Python's operators. Without this, `==` would return False instead of a comparison."""
 
     __slots__ = ()
     __hash__ = object.__hash__
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("write a comparison, such as .equals(x), and pass it in when=[...]")
 
     def __eq__(self, other: object) -> NoReturn:
         raise TypeError("write .equals(x) instead of == x")

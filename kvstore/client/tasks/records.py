@@ -10,22 +10,28 @@ from kvstore.pb.tasks_pb2 import TaskState
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    """The result of `TaskCalls.submit`."""
+    """The result of `TaskCalls.submit`. It is false if its transaction has failed."""
 
     ids: tuple[str, ...]  # empty if the transaction's comparisons failed
     repeated: bool  # the request was a duplicate
     txn: TxnResult | None
     duplicates: tuple[str, ...] = ()  # requested IDs of tasks skipped because their ID or unique key was taken
 
+    def __bool__(self) -> bool:
+        return self.txn is None or self.txn.succeeded
+
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The result of `TaskCalls.complete`."""
+    """The result of `TaskCalls.complete`. It is true if the task has completed."""
 
     completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
     txn: TxnResult | None
     duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty after a retry
     unread_signals: int = 0  # as in `TaskInfo`
+
+    def __bool__(self) -> bool:
+        return self.completed
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,10 +115,13 @@ class TaskInfo:
 
 @dataclass(frozen=True, slots=True)
 class CancelledTasks:
-    """The result of `TaskCalls.cancel_all`."""
+    """The result of `TaskCalls.cancel_all`. It is true if a task was cancelled."""
 
     ids: tuple[str, ...]  # the cancelled tasks, including those that a worker has yet to stop
     reasons: dict[str, str]  # for the id of each task that was refused, why it was not cancelled
+
+    def __bool__(self) -> bool:
+        return bool(self.ids)
 
     @property
     def cancelled(self) -> int:
@@ -127,12 +136,15 @@ class CancelledTasks:
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """The result of `TaskCalls.delete` and `TaskCalls.delete_all`."""
+    """The result of `TaskCalls.delete` and `TaskCalls.delete_all`. It is true if a task was deleted."""
 
     ids: tuple[str, ...]  # the deleted tasks, including the descendants of workflow runs and the tasks of groups
     reasons: dict[str, str]  # for the id of each task that was refused, why it stays
     parents: frozenset[str] = frozenset()  # the runs that have started the deleted tasks
     astray: frozenset[str] = frozenset()  # those of `ids` that were astray, and so had not finished or compensated
+
+    def __bool__(self) -> bool:
+        return bool(self.ids)
 
     @property
     def deleted(self) -> int:

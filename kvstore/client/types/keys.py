@@ -88,11 +88,14 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The result of `Client.delete`."""
+    """The result of `Client.delete`. It is true if a key was deleted."""
 
     header: Header
     deleted: int
     prev_kvs: tuple[KeyValue, ...]
+
+    def __bool__(self) -> bool:
+        return self.deleted > 0
 
     @classmethod
     def of(cls, message: rpc_pb2.DeleteRangeResponse) -> DeleteResult:

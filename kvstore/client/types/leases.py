@@ -26,13 +26,16 @@ class LeaseGrant:
 
 @dataclass(frozen=True, slots=True)
 class LeaseTtl:
-    """The result of `Client.lease_time_to_live`."""
+    """The result of `Client.lease_time_to_live`. It is true if the lease exists."""
 
     header: Header
     id: int
     ttl: int  # the remaining seconds, or -1 if there is no such lease
     granted_ttl: int
     keys: tuple[bytes, ...]  # the attached keys, if they were requested
+
+    def __bool__(self) -> bool:
+        return self.ttl >= 0
 
     @classmethod
     def of(cls, message: rpc_pb2.LeaseTimeToLiveResponse) -> LeaseTtl:
@@ -61,10 +64,13 @@ class LeaseRevoked:
 
 @dataclass(frozen=True, slots=True)
 class LeaseList:
-    """The result of `Client.leases`."""
+    """The result of `Client.leases`. It is true if there is a lease."""
 
     header: Header
     ids: tuple[int, ...]  # the leases known to the serving member
+
+    def __bool__(self) -> bool:
+        return bool(self.ids)
 
     @classmethod
     def of(cls, message: rpc_pb2.LeaseLeasesResponse) -> LeaseList:

@@ -93,10 +93,13 @@ class Alarm:
 
 @dataclass(frozen=True, slots=True)
 class AlarmList:
-    """A list of alarms."""
+    """A list of alarms. It is true if there is one."""
 
     header: Header
     alarms: tuple[Alarm, ...]
+
+    def __bool__(self) -> bool:
+        return bool(self.alarms)
 
     @classmethod
     def of(cls, message: rpc_pb2.AlarmResponse) -> AlarmList:

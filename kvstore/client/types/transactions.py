@@ -39,10 +39,13 @@ class AppendResult:
 
 @dataclass(frozen=True, slots=True)
 class ExpireResult:
-    """The result of `txn.expire`."""
+    """The result of `txn.expire`. It is true if the key exists."""
 
     header: Header
     exists: bool
+
+    def __bool__(self) -> bool:
+        return self.exists
 
     @classmethod
     def of(cls, message: keys_pb2.ExpireResponse) -> ExpireResult:
@@ -51,11 +54,14 @@ class ExpireResult:
 
 @dataclass(frozen=True, slots=True)
 class TtlResult:
-    """The result of `txn.ttl`."""
+    """The result of `txn.ttl`. It is true if the key exists."""
 
     header: Header
     exists: bool
     ttl: float | None  # the seconds left, or None if the key has no TTL or does not exist
+
+    def __bool__(self) -> bool:
+        return self.exists
 
     @classmethod
     def of(cls, message: keys_pb2.TimeToLiveResponse) -> TtlResult:
