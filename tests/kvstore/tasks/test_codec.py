@@ -124,7 +124,7 @@ def test_value_of_each_supported_type_round_trips(hint: Any, value: Any) -> None
     assert repr(InlineAttempt().run(function, value=value)) == repr(value)
 
 
-@pytest.mark.parametrize("hint", [Any, str, bytes, "Unknown", list[str], str | datetime, Callable[[], int], T])
+@pytest.mark.parametrize("hint", [Any, str, bytes, "Unknown", list[str] | str, str | datetime, Callable[[], int], T])
 def test_plain_json_data_is_sent_unchanged_whatever_the_annotation(hint: Any) -> None:
     function = echo(hint)
     for value, payload in (([1, "é"], b'[[[1,"\\u00e9"]],{}]'), ("text", b'[["text"],{}]'), (None, b"[[null],{}]")):
