@@ -55,7 +55,7 @@ async def read_changes(
     current_warning = partial(pruned_warning, store, first_revision, readable_ranges)
     last_batch_had_changes = False
     has_found_changes = False
-    has_warned = False
+    has_warned = bool(restore_warning)
     is_from_beginning = first_revision <= REVISION_EMPTY < request.to_revision
     async with aclosing(with_heartbeats(_read(store, request, readable_ranges, is_from_beginning))) as batches:
         async for batch in batches:
