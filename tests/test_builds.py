@@ -88,7 +88,8 @@ def test_a_timeout_may_be_any_number(client: SyncClient, timeout: Any) -> None:
     ("arguments", "error"),
     [
         ({"key": 5}, TypeError),
-        ({"key": None}, ClientError),
+        ({"key": None}, TypeError),
+        ({"key": ""}, ClientError),
         ({"timeout": "5"}, TypeError),
         ({"timeout": 10**400}, OverflowError),
         ({"revision": 2**64}, ValueError),

@@ -161,5 +161,5 @@ def test_three_processes_count_together_and_survive_a_kill(counters: Counters, q
 def test_names_in_the_readme_are_exported() -> None:
     assert [name for name in raft.__all__ if not hasattr(raft, name)] == []
     named = set(re.findall(r"`([A-Z][A-Za-z]+)`", README.read_text() + NODE.read_text()))
-    known = {*raft.__all__, "PeerIdentity", "OSError", "TimeoutError", "ValueError"}
+    known = {*raft.__all__, "PeerIdentity", "OSError", "TimeoutError", "TypeError", "ValueError"}
     assert named <= known, named - known
