@@ -14,7 +14,6 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.engine.replay import Replay
 from kvstore.tasks.workflows.errors import UNDECIDED, io_failure
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.loop.branches import Branches
@@ -30,10 +29,17 @@ class RefusedWrite(Exception):
     """Ends a call of the client before its write is sent."""
 
 
+class _Replay(Protocol):
+    @property
+    def is_in_past(self) -> bool: ...
+
+
 class GuardedRun(Protocol):
     journal: Journal
-    replay: Replay
     is_closed: bool
+
+    @property
+    def replay(self) -> _Replay: ...
 
     def stop(self, reason: Failure) -> BaseException:
         """End the run's attempt, and return the exception to raise in the workflow's function."""
