@@ -178,7 +178,8 @@ class Watch:
         for event in response.events:
             kv = event.kv
             had_value = event.type == "DELETE" or kv.create_revision < kv.mod_revision
-            if had_value and event.prev_kv is None and (kv.key, kv.mod_revision) not in changed:
+            is_wanted = event.type == "DELETE" or not self._skips_puts_itself
+            if is_wanted and had_value and event.prev_kv is None and (kv.key, kv.mod_revision) not in changed:
                 reason = f"the previous value of the change at revision {kv.mod_revision} has been compacted"
                 self._error = Compacted(reason, compact_revision=kv.mod_revision + 1)
                 self._buffer = _Buffer()

@@ -83,8 +83,8 @@ def is_recording_late() -> bool:
 @final
 class Recorder:
     def __init__(self) -> None:
-        # A limit would drop writes, or stop the main loop, whose consuming makes room in a full store. The messages
-        # bound the queue instead: an unreachable cluster delivers none, and a full one takes no new ones.
+        # A limit would drop writes, or stop the main loop, whose consuming makes room in a full store. If the cluster
+        # is the broker too, its messages bound the queue: it delivers none in an outage, and takes none when full.
         self._waiting: Queue[Outcome] = Queue()
         self._newest_done: Event | None = None
         self._recorded = 0

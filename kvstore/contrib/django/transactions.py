@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import Final, final
+from typing import Any, Final, final
 
 from django.db import connections
 from django.db.transaction import TransactionManagementError
@@ -38,18 +38,25 @@ def defer_until_commit(message: Task, send: Callable[[], object]) -> bool:
     """
     aliases = []
     for database in connections.all(initialized_only=True):
-        if database.in_atomic_block:
-            aliases.append(database.alias)
-        elif database.connection is not None and not database.get_autocommit():
+        if _is_manual(database):
             raise TransactionManagementError(
                 f"a task cannot wait for the commit, because autocommit is off for the database {database.alias!r}; "
-                "use transaction.atomic instead, or enqueue the task after set_autocommit(True)"
+                "turn it on and use transaction.atomic, or set enqueue_on_commit to False"
             )
+        if database.in_atomic_block:
+            aliases.append(database.alias)
     if aliases:
         task = _DeferredTask(message, send)
         for alias in aliases:
             task.wait_for(alias)
     return bool(aliases)
+
+
+def _is_manual(database: Any) -> bool:
+    """Whether the program commits by itself. An atomic block in such a transaction is only a savepoint."""
+    if database.in_atomic_block:
+        return not database.commit_on_exit
+    return database.connection is not None and not database.get_autocommit()
 
 
 def is_deferred(id_: str) -> bool:

@@ -573,8 +573,9 @@ def test_enqueue_is_refused_in_a_manual_transaction(store, databases, enqueue):
     transaction.set_autocommit(False, "other")
     with pytest.raises(transaction.TransactionManagementError, match="atomic"):
         enqueue()
-    with transaction.atomic(), pytest.raises(transaction.TransactionManagementError, match="'other'"):
-        enqueue()
+    for alias in ("default", "other"):
+        with transaction.atomic(alias), pytest.raises(transaction.TransactionManagementError, match="'other'"):
+            enqueue()
     assert stored(store) == set()
 
 

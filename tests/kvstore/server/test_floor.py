@@ -46,12 +46,31 @@ def act_as_older(member, view):
         server.floor.reach = asyncio.Event().wait
 
     member.prepare = prepare
+    member.is_older = True
+
+
+async def start_connected(live, old):
+    """Start all members. None decides before it is connected to `old`, which may take long on a busy machine."""
+
+    def prepare(server):
+        reach = server.floor.reach
+
+        async def reach_once_connected():
+            await until(lambda: old.running and server.peers.is_connected(old.id))
+            await reach()
+
+        server.floor.reach = reach_once_connected
+
+    for member in live.members.values():
+        if not getattr(member, "is_older", False) and member is not old:
+            member.prepare = prepare
+    await asyncio.gather(*[member.start() for member in live.members.values() if not member.running])
 
 
 async def start_beside(live, old):
     """Start all members, and return the others once they wait for `old` alone."""
-    await asyncio.gather(*[member.start() for member in live.members.values()])
-    new = [member for member in live.running if member is not old]
+    new = [member for member in live.members.values() if member is not old]
+    await start_connected(live, old)
 
     def waits(member):
         problem = member.server.floor.problem
@@ -129,16 +148,15 @@ async def test_connected_member_that_does_not_respond_is_waited_for(live):
         server.floor.reach = asyncio.Event().wait
 
     old.prepare = prepare
-    await old.start()
-    old.start = lambda: asyncio.sleep(0)
     new, _ = await start_beside(live, old)
-    await until(lambda: len(queries) > 50)
+    asked = len(queries)
+    await until(lambda: len(queries) > asked + 50 or levels(live) != {0})
     assert "m3 does not respond" in new.server.floor.problem
     assert levels(live) == {0}
 
 
 async def start_with_older_learner(live):
-    """Create a leased key and the user root. Return a running learner of 0.6, and the stopped voters."""
+    """Create a leased key and the user root. Return a learner of 0.6 and the voters, all stopped."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("kvstore.common.levels.FLOOR", 0)
         await start(*live.members.values())
@@ -151,8 +169,6 @@ async def start_with_older_learner(live):
             await client.auth.enable()
         await asyncio.gather(*[member.stop() for member in live.running])
     act_as_older(learner, OF_0_6)
-    await learner.start()
-    learner.start = lambda: asyncio.sleep(0)
     return learner, voters
 
 
@@ -172,7 +188,7 @@ async def test_leases_expire_and_operators_log_in_although_no_older_voter_can_le
 async def test_waiting_leader_hands_over_to_an_older_voter_that_it_does_not_wait_for(live):
     learner, (of_0_7, *_) = await start_with_older_learner(live)
     act_as_older(of_0_7, {"feature_level": FLOOR})
-    await asyncio.gather(*[member.start() for member in live.members.values()])
+    await start_connected(live, learner)
     new = live.members["m2"]
     await until(lambda: of_0_7.leads and learner.config.name in new.server.floor.problem)
     term = of_0_7.server.raft_term
