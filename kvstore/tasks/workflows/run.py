@@ -135,6 +135,11 @@ class Run:
         return self.replay.last_delivered <= last_handled_by_earlier_attempts
 
     @property
+    def has_come_further(self) -> bool:
+        """Whether the journal shows that an earlier attempt has passed this point."""
+        return self.replay.is_in_past or lenient.has_passed(self.journal, self.replay.last_delivered)
+
+    @property
     def poll_seconds(self) -> float:
         """How long the run may stay idle before it must look for new entries."""
         if self.loop.is_busy:
@@ -256,7 +261,7 @@ class Run:
         if operation.has_record:
             record = self.journal.undelivered[operation.key].popleft()
             return retired or record.data != PATCH_SKIPPED
-        if self.replay.is_in_past or lenient.has_passed(self.journal, self.replay.last_delivered):
+        if self.has_come_further:
             return retired
 
         operation.is_handling_error = is_handling_error()  # for the stamp; other operations set it as they wait

@@ -63,8 +63,8 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     timeout: raise `TimeoutError` if no signal arrives in this time. A later signal is kept for the next `wait_for`.
 
     The value is converted like a task's argument, and a signal without a value gives None. If no worker can convert it,
-    or each would drop a field or take text for a number, this raises `ValueError`. Catch that and wait again, or a
-    sender's mistake fails the run.
+    this raises `ValueError`. Catch that and wait again, or a sender's mistake fails the run. If each worker would drop
+    a field or take text for a number, the run goes astray, without compensation. Resume it with a `kind` that fits.
 
     `kvctl task show`, the web UI and `info().unread_signals` count the signals that a finished run has not received.
     """
@@ -91,21 +91,15 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
         error = TimeoutError(f"the signal {name} has not arrived in time")
         run.causes.blame(error, entry_numbers=[first_entry.number, outcome.number])
         raise error
-    return await _signal_value(run, outcome, name, value_type=kind)
+    return _signal_value(run, outcome, name, value_type=kind)
 
 
-async def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> Any:
+def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> Any:
     warning_if_any = codec.key_warning(f"the signal {name}", entry.data, value_type)
     warn(warning_if_any)
     try:
         data = json.loads(entry.data or b"null")
         value = codec.decode_untagged(data, value_type)
-        if loss := codec.loss_of(data, value, value_type):
-            # Older releases have accepted such a value, and their runs must replay as they ran.
-            if await run.patched("kvstore: exact signals", retired=False):
-                raise TypeError(f"it {loss}")
-            log_once(log, "a run goes on with a signal that does not fit its type", signal=name, problem=loss)
-        return value
     except Exception as error:  # a constructor or a validator may raise anything
         decode_error = ValueError(f"the signal {name} has an unfit value: {error}")
         run.journal.unfit_signals += 1
@@ -113,6 +107,15 @@ async def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: An
             raise run.stop(outcome) from None
         run.causes.blame(decode_error, entry_numbers=[entry.number])
         raise decode_error from error
+
+    if loss := codec.loss_of(data, value, value_type):
+        # Older releases have accepted such a value. Their runs must replay as they ran, and may have begun a step that
+        # has left no record, so a handler could undo work that is good.
+        if not run.has_come_further:
+            problem = f"the signal {name} has an unfit value: it {loss}; resume the run with a type that fits"
+            raise run.stop(Failure(problem, is_final=True, is_astray=True))
+        log_once(log, "a run goes on with a signal that does not fit its type", signal=name, problem=loss)
+    return value
 
 
 def _offer_to_other_workers(run: Run, reason: str) -> Failure | None:

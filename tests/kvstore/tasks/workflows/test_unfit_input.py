@@ -11,7 +11,6 @@ import pytest
 
 from kvstore.tasks import App, NonRetryable, TaskFailed, current
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import SECONDS, suspended
 from tests.support.waiting import until, wait_for
@@ -221,21 +220,36 @@ YEN = {"amount": 100, "currency": "JPY"}
 
 
 @pytest.mark.parametrize(
-    ("kind", "unfit", "fit"),
-    [(bool, "false", False), (int | None, "21", 21), (Payment, YEN, Payment(1)), (Payment, Payment("1"), Payment(1))],
-    ids=str,
+    ("kind", "value"), [(bool, "false"), (int | None, "21"), (Payment, YEN), (Payment, {"amount": "1"})], ids=str
 )
-def test_signal_that_would_arrive_changed_is_unfit(kind, unfit, fit):
-    @App().workflow
-    async def review():
-        with pytest.raises(ValueError, match="unfit"):
-            await wf.wait_for("it", kind)
-        return await wf.wait_for("it", kind) == fit
+async def test_signal_that_would_arrive_changed_stops_the_run_without_compensation(app, kind, value):
+    calls = []
 
-    test = InlineRun(crash=True)
-    for after, value in enumerate([unfit, fit]):
-        test.signal("it", value, after=after)
-    assert test.run(review)
+    def call(name):
+        calls.append(name)
+
+    @app.workflow
+    async def order():
+        try:
+            received = await wf.wait_for("it", kind)
+            await wf.step(call, "ship")
+        except Exception:
+            await wf.step(call, "refund")
+            raise
+        return received
+
+    async with working(app):
+        await suspended(handle := await app.submit(order))
+        await handle.signal("it", value)
+        for next_kind in (kind, object):  # resuming alone does not make the signal fit
+            with pytest.raises(TaskFailed, match="unfit"):
+                await handle.result(SECONDS)
+            assert (await handle.info()).is_astray
+            assert not calls
+            kind = next_kind
+            await handle.retry()
+        assert await handle.result(SECONDS) == value
+    assert calls == ["ship"]
 
 
 async def test_signal_with_a_new_field_goes_to_the_worker_that_knows_it(apps):
