@@ -3,7 +3,6 @@
 import asyncio
 import math
 import os
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
@@ -20,8 +19,6 @@ R = TypeVar("R")
 log = Logger(__name__)
 
 _MustWait: TypeAlias = Callable[[asyncio.Future[Any]], bool]
-
-_this_thread = threading.local()
 
 
 class Result(NamedTuple):
@@ -42,13 +39,7 @@ def _threads(_process: int) -> Threads:
     return Threads(is_daemon=True)  # a step that hangs must not keep a stopped worker from exiting
 
 
-def in_pool_thread() -> bool:
-    """Return whether this module has started the calling thread, and not the user's code."""
-    return hasattr(_this_thread, "is_in_pool")
-
-
 def _result_of(function: Callable[[], Any]) -> Result:
-    _this_thread.is_in_pool = True
     try:
         with fresh_connections():
             return Result(function())

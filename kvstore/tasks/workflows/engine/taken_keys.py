@@ -20,7 +20,6 @@ from kvstore.tasks.attempt.outcome import STOPPED
 from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.journal.entries import NOTE, STEPS_IN_PROGRESS, Kind
 from kvstore.tasks.workflows.run import Run
-from kvstore.tasks.workflows.threads import in_pool_thread
 
 CHECK_SECONDS: Final = 1.0  # how often a waiting thread checks that the worker's event loop is alive
 BLOCKED_SECONDS: Final = 10.0  # after this long without a response, that loop counts as blocked
@@ -51,11 +50,10 @@ def _wait_for_note(run: Run, step_key: str, host: asyncio.AbstractEventLoop) -> 
 
     if run.is_closed:  # its loop may be gone
         raise RunStopped(STOPPED)
-    # A coroutine may block the loop until a thread that it has started ends. That thread then goes on as the coroutine
+    # A coroutine may block the loop until this thread ends or releases a lock. The thread then goes on as a coroutine
     # would, and the note follows.
-    seconds = None if in_pool_thread() else CHECK_SECONDS + BLOCKED_SECONDS
     with suppress(TimeoutError):
-        while not asyncio.run_coroutine_threadsafe(is_recorded(), host).result(seconds):
+        while not asyncio.run_coroutine_threadsafe(is_recorded(), host).result(CHECK_SECONDS + BLOCKED_SECONDS):
             pass
 
 

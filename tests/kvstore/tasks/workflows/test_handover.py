@@ -198,7 +198,7 @@ async def test_coroutine_that_blocks_on_a_thread_which_reads_the_key_gets_it(sho
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_thread_waits_for_its_key_while_the_loop_is_blocked(app):
+async def test_step_gets_its_key_while_the_loop_waits_for_that_step(app):
     has_started, is_blocked, has_read = threading.Event(), threading.Event(), threading.Event()
 
     def charge():
@@ -217,9 +217,9 @@ async def test_thread_waits_for_its_key_while_the_loop_is_blocked(app):
         handle = await app.submit(order)
         await until(has_started.is_set)
         is_blocked.set()
-        assert not has_read.wait(0.2)  # this blocks the worker's loop
+        was_read = has_read.wait(SECONDS)  # this blocks the worker's loop, as a lock that the step holds would
         assert await handle.result(SECONDS)
-    assert await kinds(handle) == ["value", "step"]
+    assert was_read
 
 
 async def test_unguarded_change_of_an_interrupted_step_goes_astray(shop):
