@@ -13,8 +13,9 @@ All comparisons in `when` must hold. Python's `and`, `or`, `not` and `if` raise 
 Transactions can be nested. All changes of a transaction have the same revision.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from numbers import Integral
 from typing import Any, Final, Literal, NoReturn, TypeAlias, TypedDict, Unpack, overload
@@ -42,6 +43,9 @@ AnyRequest: TypeAlias = (
 Operation: TypeAlias = AnyRequest | Task  # tasks are allowed only in the `then` of the outermost transaction
 SortBy: TypeAlias = Literal["key", "version", "create", "mod", "value"]
 Order: TypeAlias = Literal["none", "ascend", "descend"]
+
+# Gets each `ChangedData` of a task or a signal before it is raised. A workflow's run stops there instead.
+_on_changed_data: ContextVar[Callable[[ChangedData], None] | None] = ContextVar("kvstore changed data", default=None)
 
 
 class GetOptions(TypedDict, total=False):
@@ -268,8 +272,15 @@ def signal(run_id: str, name: str, value: object = None, *, kind: Any = None) ->
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidOption(f"the value of the signal {name} must be JSON-serializable: {error}") from None
     if change := codec.change_of(value, kind):
-        raise ChangedData(f"the value of the signal {name} {change}")
+        _refuse_changed_data(f"the value of the signal {name} {change}")
     return keys_pb2.SignalRequest(id=run_id, name=name, data=data)
+
+
+def _refuse_changed_data(problem: str) -> NoReturn:
+    error = ChangedData(problem)
+    if callback := _on_changed_data.get():
+        callback(error)
+    raise error
 
 
 def _message_part(what: str, data: object) -> bytes:

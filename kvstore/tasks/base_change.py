@@ -15,7 +15,7 @@ from kvstore.client import Client
 from kvstore.client import txn as ops
 from kvstore.client.background_loop import loop_thread
 from kvstore.client.calls.idempotency import NO_LIMITS, Limits
-from kvstore.client.durations import ChangedData, Duration, InvalidOption
+from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import RequestTooLarge
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, to_bytes
@@ -84,9 +84,6 @@ class Change:
 
     _is_over = False
     _late_write_text: str
-
-    # Called before `submit` or `signal` raises `ChangedData`. A workflow's run stops there instead.
-    _on_changed_data: Callable[[Exception], None] = staticmethod(lambda _: None)
 
     def __init__(self, app: AppInterface | None = None, limits: Limits = NO_LIMITS) -> None:
         self.compares: list[Compare] = []
@@ -189,11 +186,7 @@ class Change:
 
     def signal(self, run_id: str, name: str, value: object = None, *, kind: Any = None) -> None:
         """Send a signal to a workflow run with the commit. The arguments are those of `txn.signal`."""
-        try:
-            self._append(ops.signal(run_id, name, value, kind=kind))
-        except ChangedData as error:
-            self._on_changed_data(error)
-            raise
+        self._append(ops.signal(run_id, name, value, kind=kind))
 
     def txn(
         self,
@@ -214,11 +207,7 @@ class Change:
         task's id. In a task or a step, the returned id becomes an alias of the older task if the same commit stores it.
         """
         check_registered(function)
-        try:
-            task = function.task(*args, **kwargs)
-        except ChangedData as error:
-            self._on_changed_data(error)
-            raise
+        task = function.task(*args, **kwargs)
         if task.unique_key and not task.debounce:
             for earlier in self.tasks:
                 if _queue_and_unique_key(earlier) == _queue_and_unique_key(task):

@@ -20,7 +20,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, final
 
-from kvstore.client.durations import ChangedData, InvalidOption
+from kvstore.client import txn
+from kvstore.client.durations import InvalidOption
 from kvstore.client.logs import Logger, log_once, warn
 from kvstore.common import codec
 from kvstore.tasks.errors import NonRetryable
@@ -102,7 +103,7 @@ class Signature:
 
     def _check_text(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         if problem := self._parameters.misplaced_text(self._name, args, kwargs):
-            raise ChangedData(problem)
+            txn._refuse_changed_data(problem)
 
     def normalise(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Return the arguments of a call, with as many of them by position as possible."""
@@ -208,7 +209,7 @@ def _dump(what: str, data: object, encoder: json.JSONEncoder, *, exact: bool = F
         ) from None
     if keys_became_text:
         if exact:
-            raise ChangedData(
+            txn._refuse_changed_data(
                 f"the keys of a dict in {what} would arrive as text; use text, or annotate it, as dict[int, str]"
             )
         warn(f"the keys of a dict in {what} arrive as text; annotate it, as dict[int, str]")
@@ -230,7 +231,7 @@ def _decode_value(what: str, value: Any, hint: Any, *, exact: bool = False) -> A
 
     skipped = codec.skipped_fields(value, decoded)
     if skipped and exact:
-        raise ChangedData(f"{what} has fields that this program does not know: {', '.join(sorted(skipped))}")
+        txn._refuse_changed_data(f"{what} has fields that this program does not know: {', '.join(sorted(skipped))}")
     if skipped:
         log_once(log, f"{what} has fields that this program does not know", skipped=tuple(sorted(skipped)))
     return decoded

@@ -84,7 +84,7 @@ class Child(Generic[R]):
         """Send a signal to the child, exactly once. The arguments and errors are those of `Handle.signal`."""
         refusal = None
         try:
-            signal = txn.signal(self.id, name, value, kind=kind)
+            signal = _without_stopping(partial(txn.signal, self.id, name, value, kind=kind))
             signal.is_exact = True  # the id comes from the cluster, and needs no look-up
         except ChangedData as error:
             refusal = error
@@ -132,7 +132,7 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
 
     refusal = None
     try:
-        task = function.task(*args, **kwargs)
+        task = _without_stopping(lambda: function.task(*args, **kwargs))
     except ChangedData as error:  # it stops the run only for a new child, since a recorded one must replay
         refusal = error
         task = function._task_with(b"")
@@ -151,6 +151,15 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
         raise run.causes.blame(load_error(entry), entry_numbers=[entry.number])
     run.note_effect(operation, entry)
     return Child(run, operation, entry, function.decode_result)
+
+
+def _without_stopping(build: Callable[[], R]) -> R:
+    """Build a task or a signal. Changed data raises here, so that the caller can look at the journal first."""
+    token = txn._on_changed_data.set(None)
+    try:
+        return build()
+    finally:
+        txn._on_changed_data.reset(token)
 
 
 async def _submit(run: Run, operation: Operation, task: Task, refusal: ChangedData | None) -> None:

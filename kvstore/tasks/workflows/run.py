@@ -20,6 +20,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, final
 
+from kvstore.client import txn
 from kvstore.pb.tasks_pb2 import CANCELLED, WAITING, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
@@ -84,7 +85,6 @@ class Run:
         self.journal = journal
         self.function = function  # the WorkflowFunction
         self.attempt = current()
-        self.attempt._on_changed_data = _stop_for_changed_data
 
         # What the operations have noted
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
@@ -118,6 +118,7 @@ class Run:
 
         context = copy_context()
         context.run(active.set, self)
+        context.run(txn._on_changed_data.set, _stop_for_changed_data)
         self.root = self.loop.create_task(body(), context=context)  # the branch of the function itself
 
     def _new_loop(self, begin_timer: Callable[[float, bool], Coroutine[Any, Any, None]]) -> RunLoop:
@@ -330,7 +331,6 @@ class Run:
         """Go on in a new attempt, after `Journal.load_more`."""
         # In all branches, `current()` still returns the first attempt's object, so that object takes on the new state.
         self.attempt.__dict__ = vars(attempt)
-        self.attempt._on_changed_data = _stop_for_changed_data
         self.stamp = Stamp()  # another worker may have advanced the run since the last stamp was taken
         self.replay.load_records()
         self.step_failures.clear()

@@ -1,5 +1,6 @@
 """Data that would arrive changed is refused by its sender, and does not fit a worker. Started runs go on."""
 
+import asyncio
 import functools
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, InlineAttempt, InvalidOption, TaskFailed, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.function import make_task
+from kvstore.tasks.workflows import sync
 from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.support import SECONDS, suspended
@@ -203,6 +205,43 @@ async def test_started_run_keeps_its_arguments_children_and_signals(app):
     await handle.signal("go")
     async with working(app):
         assert await handle.result(SECONDS) == ["21", ["3"]]
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+@pytest.mark.parametrize("sender", ["task", "txn.signal", "app.submit", "app.submit_group", "handle.signal"])
+async def test_refusal_reaches_no_handler_of_a_workflow(app, sender, is_async):
+    audit = taking(Any)
+    refunds = []
+    send = {
+        "task": audit.task,
+        "txn.signal": functools.partial(txn.signal, "run", "items"),
+        "app.submit": functools.partial(app.submit, audit),
+        "app.submit_group": functools.partial(app.submit_group, [], audit),
+        "handle.signal": functools.partial(app.handle("run").signal, "items"),
+    }[sender]
+
+    def refund():
+        refunds.append("refund")
+
+    async def order():
+        try:
+            await send({17: 2})
+        except Exception:
+            await wf.step(refund)
+            raise
+
+    def blocking_order():
+        try:
+            asyncio.run(send({17: 2}))
+        except Exception:
+            sync.step(refund)
+            raise
+
+    workflow = app.workflow(order if is_async else blocking_order)
+    async with working(app):
+        with pytest.raises(TaskFailed, match="as text"):
+            await (await app.submit(workflow)).result(SECONDS)
+    assert not refunds
 
 
 @pytest.mark.parametrize("sender", ["child", "child's signal", "step", "submit", "signal"])
