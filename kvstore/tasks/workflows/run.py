@@ -223,7 +223,9 @@ class Run:
 
     def note_effect(self, operation: Operation, entry: JournalEntry) -> None:
         """Note that a step has ended or a child has started, which may turn out to be compensation."""
-        self.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, operation.branch is self.root))
+        is_root = operation.branch is self.root
+        is_child = operation.kind == "child"
+        self.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, is_root, is_child))
 
     def _must_yield_first(self, operation: Operation) -> bool:
         """Whether an operation must yield to the event loop once before it begins to wait."""

@@ -23,10 +23,11 @@ class ReturnedStep(NamedTuple):
     entry_number: int
     is_handling_error: bool  # it was called while an exception was being handled
     is_root: bool  # the workflow's function called it directly, not in an asyncio task of its own
+    is_child: bool  # a child may only announce a failure, so it does not show that the run has recovered
 
     @property
     def is_main_work(self) -> bool:
-        return self.is_root and not self.is_handling_error
+        return self.is_root and not self.is_handling_error and not self.is_child
 
     @property
     def may_compensate(self) -> bool:
@@ -77,7 +78,7 @@ class Causes:
         if causes:
             later_steps = self._steps[min(cause.steps_before for cause in causes) :]
         else:  # the function has raised by itself, some time after its last ordinary step
-            later_steps = self._steps_after_main_work()
+            later_steps = [step for step in self._steps_after_main_work() if step.is_handling_error]
         return min([step.entry_number for step in later_steps if step.may_compensate], default=0)
 
     def _steps_after_main_work(self) -> list[ReturnedStep]:

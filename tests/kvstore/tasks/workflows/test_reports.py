@@ -325,6 +325,30 @@ async def test_a_child_or_a_failed_step_in_a_handler_is_compensation(app, how, e
         await run.retry()
 
 
+@pytest.mark.parametrize("is_refunded", [True, False])
+async def test_a_child_outside_a_handler_neither_hides_nor_is_compensation(app, is_refunded):
+    notify = app.task(count)
+
+    def ship():
+        raise NonRetryable("no parcel")
+
+    @app.workflow
+    async def saga():
+        try:
+            await wf.step(ship)
+        except NonRetryable:
+            if is_refunded:
+                await wf.step(count, "refund")
+        await wf.child(notify, "notice")
+        raise ValueError("the order has failed")
+
+    async with working(app):
+        run = await app.submit(saga)
+        with pytest.raises(TaskFailed, match="the order has failed"):
+            await run.result(SECONDS)
+    assert (await run.info()).has_compensated == is_refunded
+
+
 async def test_a_step_may_use_a_client_that_the_function_has_passed_to_it(app):
     async def write(client):
         await client.put("color", "green")
