@@ -15,7 +15,7 @@ from django.conf import settings
 from django.core.exceptions import SuspiciousOperation
 from django.utils.module_loading import import_string
 
-from kvstore.client.durations import ChangedData
+from kvstore.client import txn
 from kvstore.client.types import GetResult
 from kvstore.contrib.django.api import base
 from kvstore.tasks.parameters import Parameters
@@ -66,7 +66,7 @@ def check_numbers(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: Mapp
     """Raise `ChangedData` if an argument has text where the task's function declares a number or a container."""
     context = [None] if task.takes_context else []
     if problem := parameters_of(task.func).misplaced_text(task.module_path, [*context, *args], kwargs):
-        raise ChangedData(problem)
+        txn._refuse_changed_data(problem)
 
 
 @lru_cache(maxsize=1024)
