@@ -46,7 +46,7 @@ class SubmittingCalls(TaskCallsBase):
         if txn is not None:
             txn_outcome = txn_result(response, txn)
 
-        duplicates = tuple(tasks[position].id for position in response.duplicates)
+        duplicates = tuple(tasks[position].id for position in response.duplicates) if response.duplicates else ()
         return Submitted(ids, response.repeated, txn_outcome, duplicates)
 
     async def submit_group(

@@ -14,7 +14,6 @@ from typing import IO, Annotated, Any, Final
 
 import typer
 
-from kvstore.client.history.missing import MissingChanges, refuse
 from kvstore.client.types import Change
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import (
@@ -63,6 +62,8 @@ class _Tally:
 @contextmanager
 def _reporting_missing(*, partial: bool) -> Iterator[None]:
     """Unless a part is accepted, fail like `follow` where `history` warns of missing changes."""
+    from kvstore.client.history.missing import MissingChanges, refuse  # imports grpc, which slows `--help`
+
     try:
         with nullcontext() if partial else warnings.catch_warnings(action="error", category=MissingChanges):
             yield
