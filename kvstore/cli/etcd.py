@@ -19,7 +19,7 @@ from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
 from kvstore.version import ETCD_VERSION, VERSION
 
-DEFAULTS: Final = {"log-format": "json", "auto-compaction-at-quota": "false"}
+DEFAULTS: Final = {"log-format": "json", "auto-compaction-at-quota": "false", "insecure": "true"}
 GO_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 

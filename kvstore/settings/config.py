@@ -59,6 +59,7 @@ class ServerConfig:
     host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are accepted on ports without TLS
     relays: int = 0  # the number of child processes that handle client sockets and TLS
     rpc: str = ""  # the gRPC implementation, such as "native" or "grpcio"; "" selects the default
+    insecure: bool = False  # other machines need no TLS, certificate or login
     cluster_key: ClusterKeySettings | None = None  # if set, member/own_certificates.py fills in the next two
     client_tls: TlsFiles | None = None
     peer_tls: TlsFiles | None = None
@@ -209,6 +210,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         host_whitelist=frozenset(values.listed("host-whitelist")),
         relays=values.integer("relays", low=0, high=64),
         rpc=values.text("rpc"),
+        insecure=values.boolean("insecure"),
         cluster_key=cluster_key,
         client_tls=client_tls,
         peer_tls=peer_tls,

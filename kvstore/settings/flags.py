@@ -284,6 +284,14 @@ _SECURITY: Final = [
         "advertises its client URL's host to its peers.",
     ),
     Setting(
+        "insecure",
+        "bool",
+        "false",
+        "Allow traffic with other machines without TLS, peers without a certificate, and clients without a "
+        "certificate or a login. Whoever reaches a port can then read and change everything. On by default in "
+        "`kvstore-etcd`.",
+    ),
+    Setting(
         "moving-to-cluster-key",
         "bool",
         "false",
