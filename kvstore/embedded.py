@@ -24,6 +24,7 @@ import structlog
 from kvstore.common.event_loop import loop_factory
 from kvstore.member import app, exits, logs
 from kvstore.settings.config import ServerConfig, resolve
+from kvstore.settings.exposure import check_closed
 
 HOST: Final = "127.0.0.1"
 PEER_URL: Final = "http://127.0.0.1:2380"  # never dialed, but the member id is derived from this URL
@@ -130,6 +131,7 @@ class Member:
         }
         no_environment: dict[str, str] = {}
         config = resolve(self._settings, no_environment, defaults)
+        check_closed(config)
         is_alone = config.listen_peer_urls == (UNUSED_PEER_LISTENER,)  # with peers, no single machine may move the time
         return replace(config, counts_sleep=is_alone and "single-clock" not in self._settings)
 

@@ -177,6 +177,11 @@ LOGINS_OFF: Final = KvError(
     NOT_APPLIED + "authentication is off, but this member's --cluster-key requires it; "
     "run `kvctl auth enable` at the member that turned it off, or restart this one",
 )
+STRANGER: Final = KvError(
+    Code.PERMISSION_DENIED,
+    "kvstore: authentication is off, so this member serves only its own machine; run `kvctl user add root` and "
+    "`kvctl auth enable` there through a loopback address, or start the member with --insecure",
+)
 RESULT_PRUNED: Final = "kvstore: the task has completed"
 APPLIED: Final = "kvstore: the request was applied at revision "
 JOURNAL_FULL: Final = "kvstore: the run's journal is full: "

@@ -45,6 +45,8 @@ class AuthSettings:
     bcrypt_cost: int = 10
     by_certificate: bool = False  # whether the common name of a client's certificate is taken as its user name
     is_required: bool = False  # the member turns authentication on at its start, and serves nobody while it is off
+    # Whether clients on other machines can connect without a certificate, and are refused while authentication is off.
+    refuses_strangers: bool = False
 
     @property
     def issuers(self) -> list[OidcOptions]:

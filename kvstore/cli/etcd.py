@@ -15,11 +15,12 @@ from kvstore.cli.main import GRPC_ENVIRONMENT, as_ours
 from kvstore.cli.serve import USAGE_ERROR, serve_config
 from kvstore.common import hangups
 from kvstore.settings.config import ServerConfig, resolve
+from kvstore.settings.exposure import check_closed
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
 from kvstore.version import ETCD_VERSION, VERSION
 
-DEFAULTS: Final = {"log-format": "json", "auto-compaction-at-quota": "false", "insecure": "true"}
+DEFAULTS: Final = {"log-format": "json", "auto-compaction-at-quota": "false", "insecure": "true", "host-whitelist": "*"}
 GO_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -37,6 +38,7 @@ def main() -> None:
         app(prog_name="etcd", args=["serve", "--help"])  # exits the process
     try:
         config = settings(arguments, os.environ)
+        check_closed(config)
     except SettingsError as error:
         print(f"etcd: {error}", file=sys.stderr)
         sys.exit(USAGE_ERROR)

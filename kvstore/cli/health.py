@@ -97,8 +97,7 @@ def request_health(url: str, config: ServerConfig, environment: Mapping[str, str
             connection.sock = socket.create_connection((host, parts.port or 0), TIMEOUT_SECONDS)
         if is_secure(url):
             connection.sock = _tls_context(config.client_tls, environment).wrap_socket(connection.sock)
-        accepted_hosts = sorted(config.host_whitelist) or ["localhost"]  # the member may refuse other Host headers
-        connection.request("GET", "/health", headers={"Host": accepted_hosts[0]})
+        connection.request("GET", "/health")
         response = connection.getresponse()
         return response.status, response.read().decode(errors="replace").strip()
     finally:

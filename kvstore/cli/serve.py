@@ -5,6 +5,7 @@ from typing import Final
 
 from kvstore.cli.process import load_structlog
 from kvstore.settings.config import ServerConfig, resolve
+from kvstore.settings.exposure import check_closed
 from kvstore.settings.values import SettingsError
 
 USAGE_ERROR: Final = 2  # the exit code for an invalid command line
@@ -14,6 +15,7 @@ def serve(flags: dict[str, str]) -> int:
     """Run one member. Returns the exit code."""
     try:
         config = resolve(flags)
+        check_closed(config)
     except SettingsError as error:
         print(f"kvstore: {error}", file=sys.stderr)
         return USAGE_ERROR

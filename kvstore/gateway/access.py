@@ -1,23 +1,31 @@
-"""Checks the Host and Origin headers of HTTP requests on the client port, before any routing.
+"""Checks the sender of an HTTP request, and its Host and Origin headers, before any routing.
 
-    a Host that is not in --host-whitelist, without TLS  ->  421, which prevents DNS rebinding
-                                                             (CVE-2018-5702)
+    a foreign Host without TLS, if a page could send it  ->  421, which prevents DNS rebinding (CVE-2018-5702)
+    a stranger, while authentication is off              ->  403; under /v3/, the RPC server refuses it
     an Origin that is not in --cors                      ->  no CORS headers, so the browser hides the response from
                                                              the web page; 403 under /v3/ (CVE-2018-1098)
     the header of --oidc-header                          ->  Authorization, unless that holds a token already
     OPTIONS                                              ->  200
     /v3beta/...                                          ->  /v3/..., as in etcd since 3.4
 
-Same-origin requests are always allowed, as are requests without an Origin header, which only browsers send.
+A web site that points its own name at a member makes the browser's requests same-origin, so only their Host gives them
+away. A browser sends Origin with every WebSocket and every request but GET and HEAD. So a POST without Origin, as from
+etcd's clients, may have any Host. So may the health checks, which load balancers send under names of their own.
 """
 
+from collections.abc import Callable
 from typing import Any, Final, final
 
+from kvstore.errors import STRANGER
+from kvstore.gateway.json.origin import peer_of
 from kvstore.gateway.json.responses import refuse
+from kvstore.rpc.certificate_address import is_ip_address
 
 V3: Final = "/v3/"
 OLD_V3: Final = "/v3beta/"
 EVERY: Final = "*"
+HEALTH_CHECKS: Final = ("/health", "/livez", "/readyz")
+VERSION: Final = "/version"  # etcd's JSON clients get it before their first POST
 CORS_HEADERS: Final = (
     (b"access-control-allow-headers", b"accept, content-type, authorization, idempotency-key"),
     (b"access-control-allow-methods", b"POST, GET, OPTIONS, PUT, DELETE"),
@@ -33,21 +41,25 @@ class Access:
         endpoints: Any,
         gateway: Any,
         *,
-        hosts: frozenset[str] = frozenset((EVERY,)),
+        hosts: frozenset[str] = frozenset(),
         origins: frozenset[str] = frozenset(),
         token_header: str = "",
+        is_stranger: Callable[[str], bool] = lambda peer: False,
     ) -> None:
         """Wrap the two applications, and set which hosts and origins may reach them.
 
         gateway: None if /v3/ is not served.
-        hosts, origins: the allowed values; "*" allows all. An empty set allows all hosts, but no foreign origin.
+        hosts: the member's host names, in lower case; "*" allows all.
+        origins: the foreign origins that are allowed; "*" allows all.
         token_header: the header in which a proxy passes the user's token, or "" if there is none.
+        is_stranger: whether a client with this address is refused.
         """
         self._endpoints = endpoints
         self._gateway = gateway
         self._hosts = hosts
         self._origins = origins
         self._token_header = token_header.encode()
+        self._is_stranger = is_stranger
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["path"].startswith(OLD_V3):
@@ -58,13 +70,12 @@ class Access:
             scope = {**scope, "headers": [*scope["headers"], authorization]}
 
         host = headers.get(b"host", b"").decode("latin-1")
-        is_plaintext = scope["scheme"] in ("http", "ws")
-        if is_plaintext and not self._allows_host(hostname(host)):
+        origin = headers.get(b"origin", b"").decode("latin-1")
+        allowed_origin = self._allowed_origin(origin)
+        if not allowed_origin and _may_be_rebound(scope, origin) and not self._is_own(hostname(host)):
             await refuse(scope, send, 421, f"the host {hostname(host)[:100]!r} is not in --host-whitelist")
             return
 
-        origin = headers.get(b"origin", b"").decode("latin-1")
-        allowed_origin = self._allowed_origin(origin)
         if allowed_origin:
             allow_header = (b"access-control-allow-origin", allowed_origin.encode("latin-1"))
             send = _with_headers(send, (*CORS_HEADERS, allow_header))
@@ -79,13 +90,14 @@ class Access:
                 await refuse(scope, send, 403, f"the origin {origin[:100]!r} is not in --cors")
         elif scope["type"] == "websocket":
             await refuse(scope, send, 404, "404 page not found")
+        elif not scope["path"].startswith(HEALTH_CHECKS) and self._is_stranger(peer_of(scope)):
+            await refuse(scope, send, 403, STRANGER.message)
         else:
             await self._endpoints(scope, receive, send)
 
-    def _allows_host(self, host: str) -> bool:
-        if not self._hosts or EVERY in self._hosts:
-            return True
-        return host in self._hosts
+    def _is_own(self, host: str) -> bool:
+        """Return whether no web site can have this host. A name without a dot, such as localhost, is not public."""
+        return "." not in host or is_ip_address(host) or not self._hosts.isdisjoint((host.lower(), EVERY))
 
     def _allowed_origin(self, origin: str) -> str:
         """Return the value for Access-Control-Allow-Origin, or "" if --cors does not allow the origin."""
@@ -94,6 +106,16 @@ class Access:
         if origin in self._origins:
             return origin
         return ""
+
+
+def _may_be_rebound(scope: Any, origin: str) -> bool:
+    """Return whether a web page could have sent this request under its own site's name, and learn something by it."""
+    if scope["scheme"] not in ("http", "ws"):  # the certificate would not have that name
+        return False
+    if origin:
+        return True
+    is_harmless = scope["path"].startswith((*HEALTH_CHECKS, VERSION))
+    return scope.get("method") in ("GET", "HEAD") and not is_harmless
 
 
 def _has_token(headers: dict[bytes, bytes]) -> bool:

@@ -14,7 +14,9 @@ This module loads starlette, uvicorn and prometheus_client, which take 7 MB of m
 
 import asyncio
 import json
+from functools import partial
 from typing import TYPE_CHECKING, final
+from urllib.parse import urlsplit
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -55,17 +57,27 @@ class Handovers:
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
         gateway = Gateway(local, bytes_max)
         with_ui = config.enable_ui and config.enable_grpc_gateway  # the web UI needs /v3/
+        hosts = _own_hosts(config)
         access = Access(
             make_app(pages, with_ui=with_ui, with_metrics=config.enable_client_metrics),
             gateway if config.enable_grpc_gateway else None,
-            hosts=config.host_whitelist,
+            hosts=hosts,
             origins=config.cors,
             token_header=config.auth.oidc.header if config.auth.oidc else "",
+            is_stranger=server.auth.callers.is_stranger,
         )
         self.clients = Http1Handover(
             audited(access, STREAM.get()), uploads=local.counts.uploads, close_streams=gateway.close_streams
         )
-        self.metrics = Http1Handover(audited(make_app(pages, metrics_only=True), STREAM.get()))
+        metrics = Access(make_app(pages, metrics_only=True), gateway=None, hosts=hosts)
+        self.metrics = Http1Handover(audited(metrics, STREAM.get()))
+
+
+def _own_hosts(config: "ServerConfig") -> frozenset[str]:
+    """Return the host names that the settings give to this member."""
+    urls = (*config.advertise_client_urls, *config.initial_advertise_peer_urls)
+    listed = (*config.host_whitelist, *(config.cluster_key.hosts if config.cluster_key else ()))
+    return frozenset((*map(str.lower, listed), *(urlsplit(url).hostname or "" for url in urls)))
 
 
 class Pages:
@@ -87,12 +99,13 @@ class Pages:
     async def variables(self, request: Request) -> Response:
         return Response(variables(self._server), media_type="application/json; charset=utf-8")
 
-    async def expose(self, request: Request) -> Response:
-        """Serve /metrics."""
+    async def expose(self, request: Request, *, is_client_port: bool) -> Response:
+        """Serve /metrics. It needs no login, so on the client port it omits the names that a login protects."""
+        with_names = not (is_client_port and self._server.auth.table.enabled)
         async with self._scrape_lock:  # a concurrent scrape waits here, and then reuses the cached key count
             keys = await count_keys(self._server.store)
-            subscriptions = await self._lag.measure()
-            text = await self.metrics.exposition(keys, subscriptions)
+            subscriptions = await self._lag.measure() if with_names else ()
+            text = await self.metrics.exposition(keys, subscriptions, with_names=with_names)
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
 
@@ -103,7 +116,7 @@ def make_app(
     gzip = Middleware(GZipMiddleware, compresslevel=1)  # compresses 170 KB to 15 KB
     routes = [*pages.health.routes()]
     if with_metrics:
-        routes.append(Route("/metrics", pages.expose, middleware=[gzip]))
+        routes.append(Route("/metrics", partial(pages.expose, is_client_port=not metrics_only), middleware=[gzip]))
     else:
         routes.append(Route("/metrics", _metrics_disabled))
     if not metrics_only:

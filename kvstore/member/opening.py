@@ -5,12 +5,13 @@ A member without data first bootstraps or joins a cluster, so opening may wait l
 
 import asyncio
 from collections.abc import Coroutine
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import structlog
 
 from kvstore.common.memory_budget import ResponseBudget
+from kvstore.common.urls import is_local, is_secure
 from kvstore.member.diagnostics import open_raft_tracer
 from kvstore.member.exits import OnFatal
 from kvstore.member.read_failures import ReadFailureHandler
@@ -21,6 +22,7 @@ from kvstore.mvcc.store import StoreOptions
 from kvstore.rpc import make_peer_channel, make_peer_server
 from kvstore.server.audit.record import report_gap
 from kvstore.server.data.directory import OpenMember, open_member
+from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.recovery.bootstrap import check_backups
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
@@ -42,8 +44,9 @@ async def open_server(
     read_failures = ReadFailureHandler(config, on_fatal)
     store_options = _store_options(config, read_failures)
     plain = [address_of(url) for url in plain_peer_urls(config)]
+    dial = partial(make_peer_channel, front=rpc_implementation, tls=channel_tls(config.peer_tls))
     peer_factories: dict[str, Any] = {
-        "channel_factory": partial(make_peer_channel, front=rpc_implementation, tls=channel_tls(config.peer_tls)),
+        "channel_factory": dial if config.insecure else never_in_clear(dial),
         "server_factory": partial(
             make_peer_server, front=rpc_implementation, tls=server_tls(config.peer_tls), plain=plain
         ),
@@ -66,6 +69,22 @@ async def open_server(
 
     server.node.on_configuration.append(on_membership_change)
     return OpenedServer(server, data)
+
+
+def never_in_clear(dial: ChannelFactory) -> ChannelFactory:
+    """Return a factory that uses TLS for every peer on another machine, whatever the scheme of its URL.
+
+    The settings have no such URL without TLS, but the membership or an SRV record may.
+    """
+
+    @cache  # so that each URL is logged once
+    def secured(url: str) -> str:
+        if is_secure(url) or is_local(url):
+            return url
+        log.error("not dialing a peer without TLS; give it an https:// URL, or set --insecure", peer_url=url)
+        return f"https://{address_of(url)}"
+
+    return lambda url, options: dial(secured(url), options)
 
 
 def _store_options(config: ServerConfig, read_failures: ReadFailureHandler) -> StoreOptions:

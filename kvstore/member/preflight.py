@@ -4,15 +4,12 @@ The checks run before the data directory is created, so that a wrong setting doe
 """
 
 import os
-from ipaddress import ip_address
 
 import structlog
 
-from kvstore.common.urls import is_secure, unix_path
-from kvstore.member.tls import plain_peer_urls, tls_problem
+from kvstore.member.tls import tls_problem
 from kvstore.rpc import choose_front, default_front
-from kvstore.rpc.address import host_of, host_port
-from kvstore.rpc.certificate_address import is_ip_address
+from kvstore.rpc.address import host_port
 from kvstore.rpc.server.sockets import can_listen
 from kvstore.server.auth import jwt_tokens
 from kvstore.server.data.directory import BootstrapError
@@ -50,26 +47,6 @@ async def check_ports(config: ServerConfig, rpc_implementation: str) -> None:
     problem = tls_problem(config, rpc_implementation)
     if problem:
         raise BootstrapError(problem)
-
-
-def warn_if_exposed(config: ServerConfig, *, has_users: bool) -> None:
-    """Name the URLs that other machines can reach without TLS, or without a login."""
-    clients = [url for url in (*config.listen_client_urls, *config.listen_client_http_urls) if not _is_local(url)]
-    without_tls = [url for url in (*clients, *plain_peer_urls(config)) if not is_secure(url) and not _is_local(url)]
-    without_users = [] if has_users else clients
-    if without_tls or without_users:
-        log.warning(
-            "this member listens beyond loopback without TLS or without users; see docs/operations/security.md",
-            without_tls=without_tls,
-            without_users=without_users,
-        )
-
-
-def _is_local(url: str) -> bool:
-    if unix_path(url):
-        return True
-    host = host_of(host_port(url))
-    return ip_address(host).is_loopback if is_ip_address(host) else host == "localhost"
 
 
 def auth_problem(config: ServerConfig) -> str:

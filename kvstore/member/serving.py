@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 
 from kvstore.gateway.ports import HttpPorts
-from kvstore.member import preflight, umask
+from kvstore.member import umask
 from kvstore.member.diagnostics import open_tracing
 from kvstore.member.exits import OnFatal
 from kvstore.member.opening import OpenedServer
@@ -113,7 +113,6 @@ class ServingMember:
         )
 
         await self._server.published.wait()
-        preflight.warn_if_exposed(self._config, has_users=self._server.auth.is_on)
         on_ready()
         log.info("ready to serve client requests", client_urls=urls)
 

@@ -84,7 +84,7 @@ class LeaseService:
         is_near_quota = self._server.quota.tight
         if is_near_quota and not is_exempt_from_quota:
             grants = self._server.quota.admit(grants, lambda _: LEASE_BYTES)  # fails those that do not fit
-        if not self._server.auth.is_on:
+        if not self._server.auth.table.enabled:
             grants = self._admit_to_total_limit(grants)
         if grants:
             self._propose(grants, partial(self._grant_proposal, is_exempt_from_quota=is_exempt_from_quota))
@@ -102,7 +102,7 @@ class LeaseService:
         tag = idempotency_tag_of(call, bytes([Op.LEASE_GRANT]), call.request)
         who = self._server.auth.identify(call)
         done: OnResult = partial(self._writes.respond, call)
-        if self._server.auth.is_on and len(self._all_leases) >= self._sharing_threshold:
+        if self._server.auth.table.enabled and len(self._all_leases) >= self._sharing_threshold:
             done = self._reserve_share(who.user, respond=done)
         request_id = WORKER_LEASE if is_exempt_from_quota else ""  # this id tells apply of the exemption
         return Proposal(Op.LEASE_GRANT, raw, done, who.user, who.revision, request_id, tag=tag)

@@ -56,7 +56,7 @@ class ServerConfig:
     enable_client_metrics: bool = True  # serve /metrics on the client ports
     enable_grpc_reflection: bool = False
     cors: frozenset[str] = frozenset()  # origins whose web pages may use the HTTP API; "*" allows all
-    host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are accepted on ports without TLS
+    host_whitelist: frozenset[str] = frozenset()  # more names under which a browser may reach a port without TLS
     relays: int = 0  # the number of child processes that handle client sockets and TLS
     rpc: str = ""  # the gRPC implementation, such as "native" or "grpcio"; "" selects the default
     insecure: bool = False  # other machines need no TLS, certificate or login

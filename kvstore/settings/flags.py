@@ -375,8 +375,9 @@ _SECURITY: Final = [
     Setting(
         "host-whitelist",
         "text",
-        "*",
-        "Host headers to accept over HTTP without TLS, comma-separated; * accepts all.",
+        "",
+        "More host names for the web UI and /metrics without TLS, comma-separated. IP addresses, names without a dot "
+        "and advertised hosts always work. * accepts all, and is the default of `kvstore-etcd`.",
     ),
     Setting(
         "auth-token",

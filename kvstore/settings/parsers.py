@@ -7,6 +7,7 @@ from kvstore.auth.settings import AuthSettings, parse_auth_token
 from kvstore.common.durations import UNIT_SECONDS
 from kvstore.common.locations import parse_location
 from kvstore.common.redaction import redact_urls
+from kvstore.common.urls import is_local
 from kvstore.settings.oidc import oidc_options, second_oidc_options
 from kvstore.settings.values import SettingsError, Values
 
@@ -56,7 +57,14 @@ def auth_settings(values: Values) -> AuthSettings:
         bcrypt_cost=values.integer("bcrypt-cost", low=4, high=31),
         by_certificate=values.boolean("client-cert-auth") or bool(values.text("cluster-key")),
         is_required=bool(values.text("cluster-key")) and not values.boolean("moving-to-cluster-key"),
+        refuses_strangers=_refuses_strangers(values),
     )
+
+
+def _refuses_strangers(values: Values) -> bool:
+    if values.boolean("insecure") or values.text("trusted-ca-file"):  # with a CA, the handshake needs a certificate
+        return False
+    return not all(map(is_local, (*values.urls("listen-client-urls"), *values.urls("listen-client-http-urls"))))
 
 
 def backup_url(values: Values) -> str:

@@ -4,9 +4,7 @@ import ssl
 from pathlib import Path
 
 import pytest
-from structlog.testing import capture_logs
 
-from kvstore.member.preflight import warn_if_exposed
 from kvstore.member.tls import channel_tls, plain_peer_urls, server_tls
 from kvstore.settings.ciphers import openssl_names
 from kvstore.settings.config import resolve
@@ -170,23 +168,6 @@ def test_http_peer_url_beside_an_https_one_is_plain() -> None:
     config = resolve(PEER | {"listen-peer-urls": "http://0.0.0.0:2380,https://0.0.0.0:2390"}, {})
     assert plain_peer_urls(config) == ["http://0.0.0.0:2380"]
     assert any("http://0.0.0.0:2380 does not use TLS" in note for note in config.notes)
-
-
-@pytest.mark.parametrize(
-    ("client", "peer", "has_users", "expected"),
-    [
-        ("http://localhost:1,http://[::1]:2,unix://a", "http://127.0.0.2:3", False, []),
-        ("https://0.0.0.0:1", "https://0.0.0.0:2", True, []),
-        ("https://0.0.0.0:1", "http://0.0.0.0:2", False, [([], ["https://0.0.0.0:1"])]),
-        ("http://10.0.0.1:1", "http://[::]:2,https://[::]:3", True, [(["http://10.0.0.1:1", "http://[::]:2"], [])]),
-    ],
-)
-def test_member_names_the_urls_that_it_exposes(client: str, peer: str, has_users: bool, expected: list[object]) -> None:
-    urls = {"listen-client-urls": client, "advertise-client-urls": client, "listen-peer-urls": peer}
-    files = {f"{side}{kind}-file": "a" for side in ("", "peer-") for kind in ("cert", "key")}
-    with capture_logs() as logs:
-        warn_if_exposed(resolve(urls | files, {}), has_users=has_users)
-    assert [(line["without_tls"], line["without_users"]) for line in logs] == expected
 
 
 def test_auto_tls_accepts_another_spelling_of_false() -> None:

@@ -30,6 +30,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+from kvstore.common.urls import is_local
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.support.certificates import Certificates, KeyFiles
 from tests.support.nursery import Born, bear, can_bear
@@ -275,6 +276,8 @@ class Cluster:
 
     def _prepare(self, member: Member) -> None:
         member.environment = dict(self._environment)
+        if self._tls is None and not is_local(member.peer_url):
+            member.environment["KVSTORE_INSECURE"] = "true"  # not a flag, which etcd and older releases would refuse
         member.arguments = [*self.member_flags(member), *self._flags]
         if self._admin:
             member.arguments.append(f"--admin-socket={member.admin_path}")

@@ -26,10 +26,11 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
 
 
 def peer_of(scope: Scope) -> str:
-    """Return the client's address in the form "ipv4:127.0.0.1:5000", or "" if it has none."""
+    """Return the client's address in the form "ipv4:127.0.0.1:5000", or "" if it is unknown."""
     client = scope.get("client")
     if not client:
-        return ""
+        server = scope.get("server")  # a Unix socket has a path and no port
+        return "unix:" if server and server[1] is None else ""
     host, port = client
     family = "ipv6" if ":" in host else "ipv4"
     return f"{family}:{host}:{port}"

@@ -35,6 +35,7 @@ from kvstore.server.audit.record import STREAM
 from kvstore.server.server import KvServer
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
+_NAMING_LABELS: Final = ("queue", "subscription", "prefix", "user")
 
 
 @final
@@ -48,21 +49,25 @@ class Metrics(Collector):
         self._counts = counts or Counts()
         self._audit = STREAM.get()
         self._scrapes = 0
-        # The registry calls `collect` without arguments, so `exposition` passes it these two values as attributes.
+        # The registry calls `collect` without arguments, so `exposition` passes it these values as attributes.
         self._key_count = 0
         self._subscriptions: Sequence[Subscription] = ()
+        self._with_names = True
         self._registry = CollectorRegistry()
         self._registry.register(self)
         ProcessCollector(registry=self._registry)  # registers itself, and adds the process_* metrics
 
-    async def exposition(self, keys: int, subscriptions: Sequence[Subscription] = ()) -> bytes:
+    async def exposition(self, keys: int, subscriptions: Sequence[Subscription] = (), with_names: bool = True) -> bytes:
         """Return the body of /metrics.
 
         The caller supplies the number of keys and the subscriptions with their lags, because both are slow to compute.
+        Without `with_names`, the series that name a queue, a subscription, a prefix or a user are left out.
         """
         self._key_count = keys
         self._subscriptions = subscriptions
-        return await render(self._registry.collect(), self._server.store.budget())
+        self._with_names = with_names
+        metrics = self._registry.collect()
+        return await render(metrics if with_names else map(_without_names, metrics), self._server.store.budget())
 
     def describe(self) -> Iterable[Metric]:
         return []  # Prometheus calls this at registration, when the member may have no state to collect yet
@@ -78,7 +83,7 @@ class Metrics(Collector):
         yield from queue_metrics_in_parts(server.tasks.ledger, server.log_time(), self._subscriptions)
         yield from space_metrics(server)
         yield from user_quota_metrics(server.user_quotas)
-        yield from waiting_metrics(server.waiting_room)
+        yield from waiting_metrics(server.waiting_room, self._with_names)
         yield from audit_metrics(self._audit)
         yield from idempotency_metrics(server)
         yield from clock_metrics(server)
@@ -95,3 +100,8 @@ class Metrics(Collector):
         yield from certificate_metrics(server.config)
         self._scrapes += 1
         yield from process_metrics(self._scrapes)
+
+
+def _without_names(metric: Metric) -> Metric:
+    metric.samples = [sample for sample in metric.samples if not any(map(sample.labels.get, _NAMING_LABELS))]
+    return metric

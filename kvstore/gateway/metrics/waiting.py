@@ -8,13 +8,13 @@ from kvstore.gateway.metrics.families import counters, gauge, gauges
 from kvstore.rpc.server.waiting.room import WaitingRoom
 
 
-def waiting_metrics(room: WaitingRoom) -> Iterable[Metric]:
+def waiting_metrics(room: WaitingRoom, with_names: bool) -> Iterable[Metric]:
     source = room.overloaded_by
     yield gauges(
         "kvstore_overloaded",
         "1 if this member has been overloaded within the last 30 s. The label is the user with the most waiting calls.",
         ("user",),
-        {("",): 0} if source is None else {(source.user,): 1},
+        {("",): 0} if source is None else {(source.user if with_names else "",): 1},
     )
     yield gauge("kvstore_waiting_calls", "Calls that wait for their turn.", sum(len(line) for _, line in room.lines()))
     yield counters(

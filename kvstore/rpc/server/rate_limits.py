@@ -36,9 +36,6 @@ _GOLDEN_RATIO: Final = 0.6180339887  # spreads the delays, since its multiples m
 class Sender(Caller, Protocol):
     """A caller with its connection."""
 
-    @property
-    def peer(self) -> str: ...
-
     def slow_down(self) -> None: ...
 
     def hang_up(self) -> None: ...

@@ -13,7 +13,7 @@ A request reaches a hook in one of three forms, depending on how its method is s
     a bidirectional `Stream`                  Guard.open     Audit.open
     one call to a generated gRPC servicer     Guard.check    Audit.begin
 
-A `Caller` has a client's metadata and certificate name. A `Sender` is a Caller that also has the client's connection.
+A `Caller` has a client's metadata, certificate name and address. A `Sender` also has the client's connection.
 """
 
 from collections.abc import Callable

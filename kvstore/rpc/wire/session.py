@@ -185,7 +185,7 @@ class Session(asyncio.Protocol):
             return self._peer
         name = self._transport.get_extra_info("peername") if self._transport is not None else None
         if not isinstance(name, tuple):
-            return "unknown"
+            return "unknown" if name is None else "unix:"
         host = name[0]
         port = name[1]
         # gRPC percent-encodes the brackets around an IPv6 address.

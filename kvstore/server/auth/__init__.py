@@ -81,8 +81,8 @@ class Auth:
 
     @property
     def is_on(self) -> bool:
-        """Whether callers are checked. If only this member requires that, `identify` refuses them all."""
-        return self._store.auth.enabled or self._is_required
+        """Whether callers are checked. If only this member requires that, `identify` refuses some or all of them."""
+        return self.callers.are_checked
 
     @property
     def is_missing(self) -> bool:

@@ -18,9 +18,11 @@ from kvstore.auth import tokens
 from kvstore.auth.settings import AuthSettings
 from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.auth.tokens import SimpleTokens
+from kvstore.common.urls import is_local_peer
 from kvstore.errors import (
     INVALID_AUTH_TOKEN,
     LOGINS_OFF,
+    STRANGER,
     KvError,
     token_refused,
 )
@@ -57,7 +59,8 @@ class Callers:
         self._jwt_keys = jwt_keys  # None if this member issues simple tokens
         self._issuers = issuers  # None without OIDC
         self._by_certificate = settings.by_certificate
-        self.is_required = settings.is_required
+        self._is_required = settings.is_required
+        self._refuses_strangers = settings.refuses_strangers
         # Both dictionaries are weak: an item disappears when the call or stream that owns its Login drops it.
         self._delegated: WeakValueDictionary[str, Login] = WeakValueDictionary()  # the logins from `delegate`, by token
         self._oidc_logins: WeakKeyDictionary[Login, Verified] = WeakKeyDictionary()  # the logins with OIDC tokens
@@ -67,16 +70,28 @@ class Callers:
     def table(self) -> AuthTable:
         return self._store.auth
 
+    @property
+    def are_checked(self) -> bool:
+        """Whether `identify` may refuse a caller, which it can do even while authentication is off."""
+        return self._store.auth.enabled or self._is_required or self._refuses_strangers
+
+    def is_stranger(self, peer: str) -> bool:
+        """Whether a caller without a certificate is refused at this address, because authentication is off."""
+        return self._refuses_strangers and not self._store.auth.enabled and not is_local_peer(peer)
+
     def identify(self, caller: Caller) -> Identity:
         """Return the caller's identity, or NOBODY if authentication is off or the caller has no token or certificate.
 
-        Raises KvError if the token is invalid, or if authentication is off although this member requires it.
+        Raises KvError if the token is invalid, or if authentication is off although this member requires it, of
+        everybody or of a caller on another machine.
         """
         store = self._store
         table = store.auth
         if not table.enabled:
-            if self.is_required:
+            if self._is_required:
                 raise LOGINS_OFF.fresh()
+            if not caller.common_name and self.is_stranger(caller.peer):
+                raise STRANGER.fresh()
             return NOBODY
 
         token = _token_of(caller)

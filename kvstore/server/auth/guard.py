@@ -120,8 +120,7 @@ class PermissionGuard:
     async def check(self, method: str, caller: Caller, request: bytes) -> None:
         """Raise KvError if the caller may not make this request."""
         await self._callers.wait_for_token(caller)
-        is_on = self._store.auth.enabled or self._callers.is_required
-        refused = self._refusal(method, caller, request) if is_on else None
+        refused = self._refusal(method, caller, request) if self._callers.are_checked else None
         if refused is not None or self._needs_newest_permissions(method):
             await self.wait_for_permissions()
             refused = self._refusal(method, caller, request)

@@ -96,7 +96,7 @@ def check_key_suits_peers(config: ServerConfig, cluster: ClusterTable, own_id: i
     if not has_plain_port and all(url.startswith("http://") for url in recorded.peer_urls):
         raise BootstrapError(
             f"--cluster-key: the other members dial this one at {','.join(recorded.peer_urls)}, without TLS; restore "
-            "its settings, and follow docs/operations/security.md#move-a-running-cluster-to-tls"
+            "its settings, set --insecure, and follow docs/operations/security.md#move-a-running-cluster-to-tls"
         )
 
 

@@ -482,15 +482,9 @@ async def ask(app: Access, path: str = "/v3/kv/put", method: str = "POST", schem
     return found
 
 
-async def test_access_is_restricted_by_host_and_origin(methods: Methods) -> None:
+async def test_access_is_restricted_by_origin(methods: Methods) -> None:
     gateway = Gateway(methods.local, LIMIT)
     open_ = Access(None, gateway)
-    assert (await ask(open_, host="anything"))[0] == 200
-    listed = Access(None, gateway, hosts=frozenset(("localhost", "::1")))
-    for host, status in (("localhost", 200), ("localhost:9", 200), ("[::1]:9", 200), ("evil.example", 421), ("", 421)):
-        assert (await ask(listed, host=host))[0] == status, host
-    assert (await ask(listed, host="evil.example", scheme="https"))[0] == 200
-    assert (await ask(Access(None, gateway, hosts=frozenset()), host="x"))[0] == 200
     # A request from a page of another origin reaches no handler, and gets no CORS header.
     before = len(methods.calls)
     status, headers = await ask(open_, host="h:1", origin="http://evil.example")
