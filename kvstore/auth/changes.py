@@ -62,6 +62,10 @@ class AuthChanges:
         self.tokens.append(TokenChange(user=None))
         self._replace_table(enabled=False)
 
+    def skip_to(self, revision: int) -> None:
+        """Advance the auth revision to at least `revision`, which outdates every JWT."""
+        self._replace_table(revision_min=revision)
+
     def revoke_tokens(self, user: str) -> None:
         self.tokens.append(TokenChange(user))
 
@@ -81,12 +85,13 @@ class AuthChanges:
         enabled: bool | None = None,
         new_revision: bool = True,
         workers_need_write: bool | None = None,
+        revision_min: int = 0,
     ) -> None:
         """Replace the table with a copy in which the arguments that are not None have changed."""
         before = self.table
         self.table = AuthTable(
             enabled=before.enabled if enabled is None else enabled,
-            revision=before.revision + 1 if new_revision else before.revision,
+            revision=max(before.revision + 1, revision_min) if new_revision else before.revision,
             users=before.users if users is None else users,
             roles=before.roles if roles is None else roles,
             workers_need_write=before.workers_need_write if workers_need_write is None else workers_need_write,

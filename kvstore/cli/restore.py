@@ -60,7 +60,7 @@ def restore(
     ] = False,
     bump_revision: Annotated[
         int,
-        typer.Option(min=0, metavar="N", help="Start N revisions above the restored revision, typically 1000000000."),
+        typer.Option(min=0, metavar="N", help="Start at least N revisions above the restored revision."),
     ] = 0,
     mark_compacted: Annotated[
         bool,
@@ -95,15 +95,16 @@ def restore(
     member's own --name and --initial-advertise-peer-urls. Then start each member with the same options. The source is
     never changed.
 
-    Pass --bump-revision and --mark-compacted unless all clients are restarted. Clients that remember a revision then
-    read everything again, and fencing tokens keep growing.
+    The new cluster jumps to a revision that grows with the time, so fencing tokens keep growing, and clients that
+    remember a revision read everything again. A snapshot in etcd's format jumps only with --bump-revision 1000000000
+    --mark-compacted. Other sources need these options only if a clock is or was wrong.
 
     [bold]kvstore restore --from backup.db --data-dir data/a[/bold]
 
     [bold]kvstore restore --from s3://backups/prod --at "2026-12-24 18:00" --data-dir data/a[/bold]
 
     [bold]kvstore restore --from backup.db --name a --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
-    --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
+    --initial-advertise-peer-urls http://10.0.0.1:2380[/bold]
     """
     from kvstore.cli.restore_report import print_caveats, print_summary
     from kvstore.cli.restorer import Restorer

@@ -41,7 +41,9 @@ def print_caveats(restored: Restored, kind: SourceKind, *, skip_hash_check: bool
 
     if restored.repeats_tokens:
         _print_caveat(f"warning: {TOKENS_REPEAT}")
-    if not bump_revision:
+    if kind != "snapshot":
+        _print_caveat("the revision jumps ahead before the cluster serves, so that no fencing token repeats")
+    elif not bump_revision:
         advice = "restart all clients, or restore with --bump-revision 1000000000 --mark-compacted"
         _print_caveat(f"warning: {REVISIONS_REPEAT.format(revision=restored.loaded.revision)}; {advice}")
 

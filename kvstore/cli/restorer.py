@@ -20,7 +20,7 @@ from kvstore.cli.restore_source import SourceKind, check_unpacked
 from kvstore.server.data import restore as snapshots
 from kvstore.server.data.restore import Restored
 from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
-from kvstore.server.recovery.point_in_time import WARNING, Target, log_source
+from kvstore.server.recovery.point_in_time import Target, log_source
 from kvstore.server.recovery.rescue import directory_source
 from kvstore.settings.config import ServerConfig
 
@@ -38,7 +38,7 @@ class Restorer:
     timeline: str = ""  # chosen automatically if empty
     key_file: Path | None = None
     skip_hash_check: bool = False
-    bump_revision: int = 0  # how far above the restored revision the new cluster starts
+    bump_revision: int = 0  # how far above the restored revision the new cluster starts, at least
 
     def restore(self, kind: SourceKind) -> Outcome:
         """Create the data directory. Raises BackupError, RestoreError, OSError."""
@@ -86,13 +86,7 @@ class Restorer:
             catalog = read_catalog(self.path)
             timeline = catalog.choose(self.timeline, self.target.time)
             source = log_source(catalog, timeline, self.target, encryption_keys, meter)
-            # The new cluster records where each timeline ended: all entries up to there were restored or given up.
-            restored, notes = restore_from(self.config, source, self.bump_revision, catalog.ends())
-
-        other_timelines = [other for other in catalog.timelines if other is not timeline]
-        other_revision = max((base.revision for other in other_timelines for base in other.bases), default=0)
-        if warning := _small_bump_warning(self.bump_revision, restored.loaded.revision, other_revision):
-            notes.insert(0, warning)
+            restored, notes = restore_from(self.config, source, self.bump_revision, catalog)
         return Outcome(restored, notes)
 
 
@@ -113,17 +107,3 @@ def _progress_meter() -> Iterator[Meter]:
     """Show a progress bar, and yield the callbacks with which a source sets its total and advances it."""
     with Progress("restore", total=None, in_bytes=True) as progress:
         yield Meter(progress.begin, progress.advance)
-
-
-def _small_bump_warning(bump: int, bumped_revision: int, other_revision: int) -> str | None:
-    """Return a warning if the new cluster may reuse revisions that clients have seen on another timeline.
-
-    For example, an earlier restore with the same --bump-revision has started a cluster at about the same revision.
-    `other_revision` is the highest revision in the base backups of the other timelines. Their clusters kept writing
-    after those backups, so the new cluster must be ahead by a margin.
-    """
-    margin = bump // 2
-    if bump == 0 or bumped_revision >= other_revision + margin:
-        return None
-    advice = f"give --bump-revision {other_revision + bump}"
-    return f"{WARNING}another timeline has passed revision {other_revision}; {advice}"

@@ -56,6 +56,8 @@ EXPLICIT_RESUME: Final = 12
 HELD_KEYS: Final = 12
 # Also level 12: a new retention policy can require that the old one is still the one that its author has read.
 EXPECTED_POLICY: Final = 12
+# Also level 12: a cluster has an epoch, and the revision of a restored or forced one jumps through the log.
+EPOCHS: Final = 12
 
 # A member replays the log of any level, but serves only from this one on (server/members/levels/floor.py).
 FLOOR: Final = 11

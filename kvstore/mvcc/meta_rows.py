@@ -15,6 +15,7 @@ from kvstore.pb.history_pb2 import HistoryBudget
 REVISION_EMPTY: Final = 1  # the revision of an empty store, as in etcd
 REVISION_FIRST_CHANGE: Final = 2
 _STATE: Final = Struct(">QQQQq")
+_EPOCH: Final = Struct(">QQQQ")
 
 
 class StateRow(NamedTuple):
@@ -28,6 +29,29 @@ class StateRow(NamedTuple):
 
     def encode(self) -> bytes:
         return _STATE.pack(*self)
+
+
+class Epoch(NamedTuple):
+    """The row that tells a cluster from its copies and from strangers (state/cluster/epochs.py)."""
+
+    origin: int = 0  # shared by all clusters that descend from one bootstrap; 0 if the cluster's id stands for it
+    id: int = 0  # random, and new after each restore; 0 until the epoch has begun
+    # The following are set only until a restored or forced cluster has jumped. Members that were restored at different
+    # times may differ in them, so apply reads only `awaits_jump`.
+    highest_known: int = 0  # the highest revision or fencing token that is known to have been issued
+    jump_minimum: int = 0  # the revision that --bump-revision asks for
+
+    @property
+    def awaits_jump(self) -> bool:
+        return self.highest_known > 0
+
+    def encode(self) -> bytes:
+        return _EPOCH.pack(*self)
+
+
+def load_epoch(engine: Engine) -> Epoch:
+    row = engine.get(schema.EPOCH)
+    return Epoch() if row is None else Epoch(*_EPOCH.unpack(row))
 
 
 def load_state(engine: Engine) -> StateRow:

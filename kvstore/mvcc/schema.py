@@ -60,6 +60,7 @@ TASK: Final = b"q"  # + a row of kvstore/state/tasks/
 QUOTA: Final = b"u"  # + a row of quotas.py
 HISTORY: Final = CLUSTER + b"history"  # a HistoryState: what is pruned, and the retention policy
 FEATURE_LEVEL: Final = CLUSTER + b"features"
+EPOCH: Final = CLUSTER + b"epoch"  # an Epoch (meta_rows.py)
 LIMITS: Final = CLUSTER + b"limits"  # the ClusterLimits (kvstore/state/cluster/limits.py)
 ERASURE: Final = CLUSTER + b"erasure/"  # + its number, from 1: an Erasure (history/erasing.py)
 ERASURES: Final = CLUSTER + b"erasures"  # the number of erasures

@@ -33,10 +33,12 @@ from kvstore.mvcc.history.kept import KeptPrefixes
 from kvstore.mvcc.latest import ANYWHERE, NOWHERE, load_stale_leases
 from kvstore.mvcc.live import LiveBytes, load_live
 from kvstore.mvcc.meta_rows import (
+    Epoch,
     StateRow,
     any_ttl_record_exists,
     history_state,
     load_auth,
+    load_epoch,
     load_last_requests,
     load_number,
     load_or_create_format,
@@ -90,6 +92,7 @@ class MvccStore(ViewedStore):
     # The base classes declare the others: the revisions, `ended`, `stale_range`, `auth`, and those of `load_history`.
     format: int
     feature_level: int
+    epoch: Epoch
     state: StateRow
     applied_index: int
     applied_term: int
@@ -144,6 +147,7 @@ class MvccStore(ViewedStore):
         self.feature_level = load_number(engine, schema.FEATURE_LEVEL)
         try:
             self._make_visible(load_state(engine))
+            self.epoch = load_epoch(engine)
             self.seen = load_last_requests(engine)
             self.ended = load_stale_leases(engine)
             has_stale_rows = any(stale_until > 0 for stale_until in self.ended.values())
@@ -302,6 +306,7 @@ class MvccStore(ViewedStore):
 
         self.format = other.format
         self.feature_level = other.feature_level
+        self.epoch = other.epoch
         self.seen = other.seen
         self.ended = other.ended
         self.stale_range = other.stale_range

@@ -558,15 +558,26 @@ class FeatureLevel(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LEVEL_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     level: _builtins.int
+    epoch: _builtins.int
+    """From feature level 12 on, a cluster without an epoch begins one (kvstore/state/cluster/epochs.py)."""
+    origin: _builtins.int
+    revision: _builtins.int
+    """Where the revision of a restored or forced cluster jumps to."""
     def __init__(
         self,
         *,
         level: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        origin: _builtins.int = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "level", b"level", "origin", b"origin", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -745,7 +756,7 @@ class EntryRecord(_message.Message):
     term: _builtins.int
     time: _builtins.int
     file_revision: _builtins.int
-    """In the record of a snapshot file: its last revision, before any bump. Set from feature level 10 on."""
+    """In the record of a restore: the source's last revision, before any jump. Set from feature level 10 on."""
     @_builtins.property
     def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___Origin]: ...
     def __init__(

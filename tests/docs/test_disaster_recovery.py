@@ -85,7 +85,7 @@ def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty
             seconds = lost_at - min(lost, default=lost_at)
             print(f"{len(lost)} of {len(load.acknowledged)} acknowledged writes are lost: the last {seconds:.1f} s")
             assert seconds <= LOST_SECONDS_MAX
-            check_state(client, history, bump=10**9)
+            check_state(client, history)
 
 
 async def lose_disks_under_load(site: Machines) -> tuple[Load, float]:

@@ -82,6 +82,11 @@ class KeyWriter(UncommittedReader):
         self._next_revision_varint = varint(self.current_revision + 1)
         return True
 
+    def skip_to(self, revision: int) -> None:
+        """Advance the revision without a change."""
+        self.current_revision = revision
+        self._next_revision_varint = varint(revision + 1)
+
     # Puts
 
     def put(self, key: bytes, value: bytes, lease: int, prev: bytes | None) -> None:

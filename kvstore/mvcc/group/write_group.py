@@ -20,12 +20,13 @@ from typing import Final, final
 from rocksdict import WriteBatch
 
 from kvstore.auth.changes import AuthChanges
+from kvstore.common import levels
 from kvstore.common.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.group.key_writer import KeyWriter
 from kvstore.mvcc.live import LEASE_BYTES, LiveBytes, SizeMark, mark_at, rows_bytes
-from kvstore.mvcc.meta_rows import StateRow, history_state
+from kvstore.mvcc.meta_rows import Epoch, StateRow, history_state
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.reader import NOTHING_EXPIRED
 from kvstore.mvcc.reads.meter import Allowance, Meter, unmetered
@@ -45,6 +46,7 @@ class WriteGroup(KeyWriter):
         """`emit_events` says whether to collect `events` for watchers."""
         super().__init__(store, emit_events)
         self.auth = AuthChanges(store.auth)
+        self.epoch = store.epoch
         # The changed task rows, by their row keys without the prefix `schema.TASK`. A value of None deletes the row.
         self.tasks: dict[bytes, bytes | None] = {}
         self.has_subscriptions = False  # whether the tasks include a subscription
@@ -133,6 +135,10 @@ class WriteGroup(KeyWriter):
 
     def delete_cluster_row(self, row: bytes) -> None:
         self._cluster_changes[row] = None
+
+    def set_epoch(self, epoch: Epoch) -> None:
+        self.epoch = epoch
+        self.put_cluster_row(schema.EPOCH, epoch.encode())
 
     # Quotas
 
@@ -252,7 +258,9 @@ class WriteGroup(KeyWriter):
         """Upgrade the store's format if needed, so that older releases refuse to open rows that they cannot read."""
         retention = self._cluster_changes.get(schema.HISTORY)
         # Each format includes the older ones, so the cases go from the newest format to the oldest.
-        if schema.FEATURE_LEVEL in self._cluster_changes:
+        if self.epoch.awaits_jump:  # an older release would serve without the jump
+            needed = schema.LEVEL_FORMATS[levels.EPOCHS]
+        elif schema.FEATURE_LEVEL in self._cluster_changes:
             needed = schema.LEVEL_FORMATS[self.feature_level]
         elif retention is not None and history_state(retention).budget.prefixes:
             needed = schema.FORMAT_PREFIX_RETENTION
@@ -282,6 +290,7 @@ class WriteGroup(KeyWriter):
             self.store.load_history()
         self.store.live = sizes
         self.store.feature_level = self.feature_level
+        self.store.epoch = self.epoch
         self.store.auth = self.auth.table
         self.store.seen.update(self._last_requests)
 

@@ -128,7 +128,7 @@ class CatchUp:
             return False
         if not is_complete_after(self._store, watcher.next_revision - 1, watcher.bounds):
             return False
-        # A restore with --bump-revision leaves a gap in the history at the compact revision. No watcher may cross it.
+        # The jump of a restore leaves a gap in the history at the compact revision. No watcher may cross it.
         return is_complete_after(self._store, self._store.compact_revision, watcher.bounds)
 
     def _wait_for_memory_or_cancel(self, watcher: Watcher, error: KvError, reserved: int) -> None:

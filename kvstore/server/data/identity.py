@@ -110,3 +110,11 @@ def adopt_restored(path: Path) -> Identity | None:
         sync_directory(path)
     restored.rmdir()
     return read_identity(path)
+
+
+def unused_boot(boot: int) -> int:
+    """Return a later boot number for a restored or forced member, which its lost self is unlikely to have had.
+
+    The ids of leases derive from it, so a client could otherwise renew or revoke a stranger's lease.
+    """
+    return boot + secrets.randbelow(1 << 27)

@@ -27,7 +27,14 @@ from kvstore.common.room import free_disk_bytes
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.mvcc.ttls import deadline_keys, deadline_row
 from kvstore.server.data.folders import StateFolders
-from kvstore.server.data.identity import adopt_restored, first_members, new_identity, random_instance, write_identity
+from kvstore.server.data.identity import (
+    adopt_restored,
+    first_members,
+    new_identity,
+    random_instance,
+    unused_boot,
+    write_identity,
+)
 from kvstore.server.data.layout import (
     FEATURES_FILE,
     LOCK_FILE,
@@ -230,5 +237,5 @@ def complete_directory(config: ServerConfig, staging_dir: Path, cluster: int, in
 
     (staging_dir / FEATURES_FILE).touch()
     identity = new_identity(config, cluster, own_id, random_instance())
-    write_identity(staging_dir, replace(identity, bootstrapped=True))
+    write_identity(staging_dir, replace(identity, bootstrapped=True, boot=unused_boot(identity.boot)))
     return own_id

@@ -1,8 +1,8 @@
 """Rewrites a restored store so that it is the first state of a new cluster.
 
-Everything that clients have stored is kept, and only the members are replaced. No clock or random number affects
-that, so all members that restore the same source get the same state. The cluster's id depends on that state.
-Members that were restored from different states by mistake therefore refuse each other instead of diverging.
+Everything that clients have stored is kept. The members are replaced, and the epoch ends (epoch_end.py). All members
+that restore the same source get the same state, on which the cluster's id depends. Members that were restored from
+different states by mistake therefore refuse each other instead of diverging.
 
 The store also gets a *lineage*, which says how far each earlier cluster's shipped log (its *timeline*) reached at the
 restore. If a timeline ends at entry 900 and is restored to entry 700, a later restore can then tell that the 200
@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.backup.complete.lineage import Lineage, Position
+from kvstore.common import levels
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.command_pb2 import EntryRecord, Origin
 from kvstore.pb.rpc_pb2 import AlarmType
-from kvstore.server.data.restore import RestoreError
+from kvstore.server.recovery.epoch_end import SeenRevisions, end_epoch
 from kvstore.state.cluster import alarms
 from kvstore.state.cluster.members import ClusterTable, Member, cluster_id, replace_members
 
@@ -34,18 +34,19 @@ class FirstState:
     term: int
 
 
-def write_first_state(store: MvccStore, members: list[Member], bump: int, timeline_ends: Lineage) -> FirstState:
-    """Give the store a new cluster id and these members, and raise its revision by `bump`. Raises RestoreError."""
+async def write_first_state(
+    store: MvccStore, members: list[Member], timeline_ends: Lineage, seen: SeenRevisions
+) -> FirstState:
+    """Give the store a new cluster id and these members, and end its epoch. Raises RestoreError."""
     # The index must be at least 1, so that a member added later gets this state as a snapshot. At index 0 it would
     # just replay the log, which lacks the restored data.
     index = max(store.applied_index, 1)
     term = max(store.applied_term, 1)
-    new_id = _new_cluster_id(store, members, bump, index, term)
+    new_id = _new_cluster_id(store, members, seen.bump, index, term)
 
     group = WriteGroup(store, emit_events=False)
     replace_members(group, new_id, members, next_lineage(store, timeline_ends), is_same_cluster=False)
-    if bump:
-        _bump_revision(group, bump, index, term)
+    await end_epoch(group, seen, index, term, is_alone=len(members) == 1)
     group.commit(index, term)
     return FirstState(new_id, index, term)
 
@@ -67,7 +68,9 @@ def operator_notes(store: MvccStore) -> list[str]:
 def _new_cluster_id(store: MvccStore, members: list[Member], bump: int, index: int, term: int) -> int:
     member_ids = [member.id for member in members]
     old_id = ClusterTable(store).cluster_id
-    return cluster_id([*member_ids, old_id, index, term, store.current_revision, store.last_entry_time, bump])
+    state = [old_id, index, term, store.current_revision, store.last_entry_time, bump]
+    # A member that an earlier release has restored awaits no jump, so it must get another id.
+    return cluster_id([*member_ids, *state, levels.EPOCHS])
 
 
 def next_lineage(store: MvccStore, timeline_ends: Lineage | None = None) -> str:
@@ -77,18 +80,6 @@ def next_lineage(store: MvccStore, timeline_ends: Lineage | None = None) -> str:
     old_lineage = Lineage.decode(table.lineage())
     new_lineage = old_lineage.branch(table.timeline(), branch_point, timeline_ends or Lineage())
     return new_lineage.encode()
-
-
-def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
-    """Advance the revision by `bump` and compact. Like any compaction, this keeps the history and unread messages."""
-    revision = group.current_revision + bump
-    if revision > schema.RESTORED_REVISION_MAX:
-        raise RestoreError(f"revision {revision} is too large; give a smaller --bump-revision")
-    group.current_revision = revision
-    # Write a history record for the new revision. Without one, all earlier history would count as unknown.
-    record = EntryRecord(index=index, term=term, time=group.entry_time, origins=[Origin(revision=revision)])
-    group.put_record(record.SerializeToString(deterministic=True))
-    group.compact(revision)
 
 
 def drop_unfinished(store: MvccStore) -> None:

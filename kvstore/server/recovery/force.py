@@ -22,11 +22,11 @@ from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.audit.record import operator, recording
 from kvstore.server.data.folders import FolderError, StateFolders
-from kvstore.server.data.identity import Identity, read_identity, write_identity
+from kvstore.server.data.identity import Identity, read_identity, unused_boot, write_identity
 from kvstore.server.data.layout import FORCED_FILE, LOG_DIRECTORY, LOST_ENTRIES_FILE, BootstrapError, take_lock
 from kvstore.server.data.repair import is_marked_corrupt
-from kvstore.server.data.restore import REPEATS as REVISIONS_REPEAT_TEXT
 from kvstore.server.data.restore import RestoreError
+from kvstore.server.recovery.epoch_end import SeenRevisions, end_epoch
 from kvstore.server.recovery.first_state import drop_unfinished, next_lineage, operator_notes
 from kvstore.server.recovery.log_tail import read_tail
 from kvstore.server.recovery.replay import open_store, replay
@@ -54,7 +54,6 @@ class _StoreCopy:
 class _Outcome(NamedTuple):
     own: Member
     former_members: list[Member]
-    revision: int
     notes: list[str]
 
 
@@ -96,7 +95,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
 
     sync_directory(path)
     # Mark the member as `joined`, so that later starts do not check its id against --initial-cluster.
-    write_identity(path, replace(identity, joined=True))
+    write_identity(path, replace(identity, joined=True, boot=unused_boot(identity.boot)))
     folders.switch_to(copy.index)
     _report(path, outcome)
 
@@ -134,12 +133,13 @@ def _recover_log(path: Path) -> tuple[int, int]:
 
 
 async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCopy) -> _Outcome | None:
-    """Replay the rest of the log on the copy, and remove the other members. Returns None if nothing would change."""
+    """Replay the rest of the log on the copy, and remove the other members. Returns None if that was done before."""
     async with open_store(copy.folder) as store:
         await replay(store, [copy.unapplied_entries])
         former_members = ClusterTable(store).members()
         own = _own_member(config, identity, store)
-        if former_members == [own] and not copy.unapplied_entries:
+        is_leftover_flag = (config.data_dir / FORCED_FILE).exists()
+        if is_leftover_flag and former_members == [own] and not copy.unapplied_entries:
             return None
         if len(former_members) > 1:
             _refuse_repeated_force(config.data_dir)
@@ -148,8 +148,9 @@ async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCo
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
         replace_members(group, identity.cluster_id, [own], next_lineage(store), is_same_cluster=True)
+        await end_epoch(group, SeenRevisions(), copy.index, copy.term, is_alone=True)
         group.commit(copy.index, copy.term)
-        return _Outcome(own, former_members, store.current_revision, notes)
+        return _Outcome(own, former_members, notes)
 
 
 def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> Member:
@@ -174,7 +175,7 @@ def _refuse_repeated_force(path: Path) -> None:
 
 def _report(path: Path, outcome: _Outcome) -> None:
     """Tell the operator what has been done, and what may have been lost."""
-    own, former_members, revision, notes = outcome
+    own, former_members, notes = outcome
     log.info(
         "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
         removed=[member.name or f"{member.id:x}" for member in former_members if member.id != own.id],
@@ -184,9 +185,4 @@ def _report(path: Path, outcome: _Outcome) -> None:
         log.warning(note)
     if len(former_members) > 1:
         log.warning("keep the removed members stopped: a majority of them would continue as a second cluster")
-        revisions_repeat = REVISIONS_REPEAT_TEXT.format(revision=revision)
-        log.warning(
-            f"writes that only the removed members had are lost, and {revisions_repeat}",
-            what_to_do=f"restart all clients, or stop this member and run `kvstore restore --from {path} "
-            "--bump-revision 1000000000 --mark-compacted` (docs/operations/disaster-recovery.md)",
-        )
+        log.warning("writes that only the removed members had are lost")

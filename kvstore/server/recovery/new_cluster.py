@@ -14,23 +14,29 @@ from typing import Final, TypeAlias
 
 from kvstore.backup.complete.archive import Archive
 from kvstore.backup.complete.bucket import open_file
+from kvstore.backup.complete.catalog import Catalog
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.lineage import Lineage
 from kvstore.backup.etcd.load import Loaded
+from kvstore.common import levels
 from kvstore.common.times import shown_ns
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.identity import first_members
 from kvstore.server.data.restore import Restored, RestoreError, complete_directory, expiry_notes, new_directory
+from kvstore.server.recovery.epoch_end import SeenRevisions
 from kvstore.server.recovery.first_state import drop_unfinished, operator_notes, write_first_state
 from kvstore.server.recovery.replay import open_store
 from kvstore.settings.config import ServerConfig
-from kvstore.state.tasks.totals import bump_tokens
 
 _CHUNK: Final = 4096  # rows that are read at once
 # The summary counts at most this many keys, since counting a large store takes longer than unpacking it.
 COUNTED_MAX: Final = 100_000
+NO_HOLD: Final = (
+    f"these members will serve only at feature level {levels.EPOCHS}; "
+    "to keep --hold-feature-level, restore one member alone and add the others"
+)
 
 # A Source is a function that creates a store in the given folder. It returns notes for the operator on what the store
 # has and what may be missing.
@@ -65,25 +71,28 @@ def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:
 
 
 def restore_from(
-    config: ServerConfig, source: Source, bump: int = 0, timeline_ends: Lineage | None = None
+    config: ServerConfig, source: Source, bump: int = 0, catalog: Catalog | None = None
 ) -> tuple[Restored, list[str]]:
     """Create config.data_dir from a source, and return the result with notes for the operator. Blocks.
 
-    bump: raises the revision by this number and compacts all older ones.
-    timeline_ends: where each earlier cluster's shipped log ends now. The store records that, so that a later restore
-        knows that the entries up to there were either restored or discarded on purpose.
+    bump: the revision jumps by at least this number.
+    catalog: the destination of a shipped log. The store records where each of its timelines ends now, so that a later
+        restore knows that the entries up to there were either restored or discarded on purpose.
 
     Raises RestoreError.
     """
+    timeline_ends = Lineage() if catalog is None else catalog.ends()
+    timelines = [] if catalog is None else catalog.timelines
+    seen = SeenRevisions(max((base.revision for timeline in timelines for base in timeline.bases), default=0), bump)
     try:
         with new_directory(config.data_dir) as staging_dir:
-            return asyncio.run(_fill_directory(config, staging_dir, source, bump, timeline_ends or Lineage()))
+            return asyncio.run(_fill_directory(config, staging_dir, source, seen, timeline_ends))
     except BackupError as error:
         raise RestoreError(str(error)) from error
 
 
 async def _fill_directory(
-    config: ServerConfig, staging_dir: Path, source: Source, bump: int, timeline_ends: Lineage
+    config: ServerConfig, staging_dir: Path, source: Source, seen: SeenRevisions, timeline_ends: Lineage
 ) -> tuple[Restored, list[str]]:
     folder = staging_dir / "store"
     notes = await source(folder)
@@ -91,14 +100,15 @@ async def _fill_directory(
     async with open_store(folder) as store:
         drop_unfinished(store)
         notes += operator_notes(store)
-        state = write_first_state(store, members, bump, timeline_ends)
-        has_bumped_tokens = bump_tokens(store, bump)  # like revisions, the fencing tokens of tasks must not repeat
         summary = _summary(store)
+        state = await write_first_state(store, members, timeline_ends, seen)
+        if store.epoch.awaits_jump and store.feature_level < levels.EPOCHS:
+            notes.append(NO_HOLD)
         notes += expiry_notes(store)
 
     folder.rename(StateFolders(staging_dir).state(state.index))
     own_id = complete_directory(config, staging_dir, state.cluster_id, state.index, state.term)
-    return Restored(state.cluster_id, own_id, summary, repeats_tokens=not has_bumped_tokens), notes
+    return Restored(state.cluster_id, own_id, summary), notes
 
 
 def _summary(store: MvccStore) -> Loaded:

@@ -7,9 +7,9 @@ chose different states would get different cluster ids.
 Members that were added to the old cluster later may still have data. Only the restored state names them, so they are
 queried after the restore and before its result is used.
 
-The member restores as with `--bump-revision 1000000000 --mark-compacted`. It exits instead if a later member still has
-data, if such members are unreachable and could be a majority, if the timeline is still growing, if the restore would
-need a choice of timeline, or if the destination has only backup files.
+The member exits instead of restoring if a later member still has data, if such members are unreachable and could be a
+majority, if the timeline is still growing, if the restore would need a choice of timeline, or if the destination has
+only backup files.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from kvstore.backup.complete.codec import BackupError, read_keys
 from kvstore.backup.complete.timeline import cluster_of
 from kvstore.common.times import shown_ns
 from kvstore.server.data.layout import RESTORED_DIRECTORY, BootstrapError
-from kvstore.server.data.restore import TOKENS_REPEAT, Restored, RestoreError
+from kvstore.server.data.restore import Restored, RestoreError
 from kvstore.server.members.auto_join import POLL_SECONDS
 from kvstore.server.members.auto_join import look as query_views
 from kvstore.server.members.leader_calls import ChannelFactory
@@ -41,7 +41,6 @@ from kvstore.state.cluster.members import ClusterTable, Member
 log = structlog.get_logger(__name__)
 
 SURVIVOR_POLLS: Final = 30  # how many times to poll the old cluster's members, which may be starting
-BUMP_REVISION: Final = 1_000_000_000  # added to the restored revision, since clients may remember lost revisions
 NO_CLUSTER: Final = 0  # the cluster id that a process without data reports
 RECOVERY_GUIDE: Final = "docs/operations/disaster-recovery.md"
 
@@ -97,9 +96,7 @@ def _restore_latest(config: ServerConfig, root: Bucket, peer_cluster: int) -> _R
     log.warning("this member has no data, so it restores the latest state", timeline=origin.name)
 
     state = _LatestState(config, catalog, origin)
-    restored, notes = restore_from(config, state.rebuild, BUMP_REVISION, catalog.ends())
-    if restored.repeats_tokens:
-        log.warning(TOKENS_REPEAT)
+    restored, notes = restore_from(config, state.rebuild, catalog=catalog)
     return _Result(restored, origin, state.former_members, notes)
 
 

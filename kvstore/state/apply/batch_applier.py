@@ -44,7 +44,7 @@ class BatchApplier:
         self._requests.receipts.begin_entry(group.entry_time)
         self._requests.tasks.begin_entry(group)
 
-        entry = EntryContext(group, term)
+        entry = EntryContext(group, index, term)
         await self._apply_requests(entry, batch.requests[:])
 
         # If the entry has created revisions, the history records which request is the origin of each.

@@ -23,7 +23,7 @@ from kvstore.pb.command_pb2 import Request
 from kvstore.state import auth
 from kvstore.state.apply import shortcuts
 from kvstore.state.apply.response_size import are_small, reads_of
-from kvstore.state.cluster import alarms
+from kvstore.state.cluster import alarms, epochs
 from kvstore.state.draining import is_exempt_from_nospace
 from kvstore.state.leases import leases_to_revoke
 from kvstore.state.operations import Result, apply_operation, txn_in
@@ -42,8 +42,9 @@ _COMMANDS_BY_NAME: Final = ("cancel", "retry", "set_schedule", "delete_schedule"
 class EntryContext:
     """The log entry that is being applied, and how far that has come."""
 
-    def __init__(self, group: WriteGroup, term: int) -> None:
+    def __init__(self, group: WriteGroup, index: int, term: int) -> None:
         self.group = group  # collects the changes
+        self.index = index
         self.term = term
         self.position = 0  # of the current request within the entry
         self.member = 0  # the member that has received the current request
@@ -94,6 +95,7 @@ class RequestApplier:
         elif request.HasField("feature_level"):
             # Older versions left unused queues behind on some members. All members drop them at this same entry.
             self.tasks.ledger.remove_unused()
+            await epochs.begin_epoch(group, self.tasks.ledger, request.feature_level, entry.index, entry.term)
         elif request.history.HasField("erase") and isinstance(result, AppliedResult):
             # The stored responses may contain erased values.
             self.receipts.rows.drop_responses()

@@ -127,6 +127,14 @@ class ClusterTable:
         value = self._store.get(_CLUSTER_ID)
         return 0 if value is None else schema.unpack_u64(value)
 
+    @property
+    def origin(self) -> int:
+        """The number that this cluster shares with all its ancestors, and with all that are restored from them.
+
+        A cluster that began below levels.EPOCHS uses its id, since that is what its older backups have.
+        """
+        return self._store.epoch.origin or self.cluster_id
+
     def members(self) -> list[Member]:
         """All members, by id."""
         rows = self._store.scan(_MEMBERS, _MEMBERS_END).rest()

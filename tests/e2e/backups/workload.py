@@ -83,13 +83,13 @@ def marked(history: list[Change], prefix: str) -> set[str]:
     return {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}
 
 
-def check_state(client: SyncClient, history: list[Change], bump: int = 0) -> None:
+def check_state(client: SyncClient, history: list[Change]) -> None:
     """Assert that the keys, tasks and offsets are those that the history implies."""
     keys = {}
     for change in history:
         keys[change.event.kv.key] = change.event.kv
     live = [kv for _, kv in sorted(keys.items()) if kv.version]
-    assert list(client.get("", prefix=True, revision=history[-1].revision + bump).kvs) == live
+    assert list(client.state_at("", prefix=True, revision=history[-1].revision)) == live
     tasks = [task for queue in ("q0", "q1") for task in all_tasks(client, queue)]
     assert {task.id for task in tasks} == marked(history, "submitted/")
     assert {task.id for task in tasks if task.state == "done"} == marked(history, "completed/")

@@ -9,7 +9,8 @@ from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.server.recovery.first_state import _bump_revision
+from kvstore.state.cluster.epochs import jump
+from kvstore.state.tasks.tasks import Tasks
 from tests.kvstore.mvcc.watching import Watched
 
 
@@ -45,7 +46,7 @@ async def test_resumed_watch_is_canceled_if_its_revisions_were_pruned(watched: W
 
 async def test_resumed_watch_is_canceled_if_a_restore_skipped_its_revisions(watched: Watched) -> None:
     group = WriteGroup(watched.store)
-    _bump_revision(group, 100, 9, 1)
+    await jump(group, Tasks(watched.store).ledger, 110, 9, 1)
     group.commit(9, 1)
     watched.new_hub()
     assert await outcome(watched, 20, resumed=True) == "compacted"

@@ -143,7 +143,8 @@ async def test_idempotency_key_survives_leader_changes_restarts_snapshots_and_re
             await caller(member)("KV/Put", PUT, "put"),
             await caller(member)("Keys/Increment", INCREMENT, "add"),
         ] == first
-        assert member.server.store.current_revision == 4
+        store = member.server.store
+        assert store.current_revision == max(4, store.compact_revision)  # a restored cluster has jumped
 
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()

@@ -245,7 +245,8 @@ class World(Environment):
         while not cluster.serving():
             await asyncio.sleep(0.01)
         member = cluster.serving()[0]
-        cluster.origin, cluster.started = member.origin, cluster.now
+        cluster.origin = replace(member.origin, revision=member.server.store.current_revision)  # after the jump
+        cluster.started = cluster.now
         if member.config.backup_on_bootstrap != "warn":
             cluster.is_restored = bool(member.origin.timeline)
             self.marks["restored_unattended"] += cluster.is_restored

@@ -1,8 +1,9 @@
 """A turn: the time during which one subscriber holds the lock of an ordered subscription and may move its offset.
 
 Every commit compares the lock key and the offset, so nothing is committed after the turn. A turn ends when the lease
-expires, when the cluster deletes the lock key because the subscription was changed, or when a restore has moved the
-offset back. The subscriber then takes another turn, unless its lease has expired and another subscriber has taken over.
+expires, when the cluster deletes the lock key because the subscription was changed or restored, or when a snapshot
+in etcd's format has moved the offset back. The subscriber then takes another turn, unless its lease has expired and
+another subscriber has taken over.
 
 There are two ways to move the offset:
 
@@ -106,7 +107,7 @@ class Turn:
                 return
             if await self._has_offset_moved_back():
                 return
-            # This also returns after a restore with --mark-compacted, so even an idle subscriber notices one.
+            # This also returns after the jump of a restore, so even an idle subscriber notices one.
             await self._wait_for_lock_deletion(revision)
 
     async def _wait_for_lock_deletion(self, revision: int) -> None:

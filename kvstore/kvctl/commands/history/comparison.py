@@ -2,7 +2,7 @@
 
 The members hash one window of revisions at a time. If their digests differ, a bisection finds the revision.
 
-A restore with --bump-revision may have skipped a billion revisions, which would take 50,000 windows. So the window
+A restore may have skipped trillions of revisions, which would take as good as for ever. So the window
 doubles each time that it was empty, and returns to its normal size once it has changes.
 """
 

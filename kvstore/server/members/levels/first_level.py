@@ -9,11 +9,10 @@ The decision follows from the log alone, so if that entry is lost with its leade
 import asyncio
 from typing import Final, final
 
-from kvstore.mvcc.meta_rows import REVISION_EMPTY
-from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.background import Background
 from kvstore.server.members.leader_calls import LeaderCalls
+from kvstore.server.members.levels.level_request import is_blank, level_request
 from kvstore.server.members.member_views import query_members, supported_level
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -53,7 +52,7 @@ class FirstLevel:
 
         if self._level is None:
             return _WAIT
-        return FeatureLevel(level=self._level).SerializeToString() if self._level else _NO_REQUEST
+        return level_request(self._replica, self._level) if self._level else _NO_REQUEST
 
     def _start_deciding(self, term: int) -> None:
         self._term = term
@@ -90,8 +89,7 @@ class FirstLevel:
 
     def _highest_level(self, views: list[MemberView]) -> int:
         """A hold lets a restored cluster be rolled back. A new cluster has no level to keep, and ignores it."""
-        store = self._replica.store
-        is_restored = store.feature_level > 0 or store.current_revision > REVISION_EMPTY
+        is_restored = not is_blank(self._replica.store)
         return min(view.feature_level if is_restored else supported_level(view) for view in views)
 
     async def stop(self) -> None:

@@ -6,6 +6,9 @@ that it has applied all that was committed before its start. The raise is an ent
 It waits while a reachable member of an older release lacks the level or holds it back. An unreachable member does not
 count, or two directories of three would never open. It raises no further than the floor, so that an upgrade from the
 previous release can be undone.
+
+A restored or forced cluster that awaits its jump (state/cluster/epochs.py) serves nothing either. Its floor is the
+level that has the jump, and the request for that level makes it.
 """
 
 import asyncio
@@ -15,11 +18,11 @@ import structlog
 
 from kvstore.common import levels
 from kvstore.errors import DIVERTED, Code, KvError
-from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import LeaderCalls
+from kvstore.server.members.levels.level_request import level_request
 from kvstore.server.members.member_views import objection, query_members, supported_level
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -31,8 +34,10 @@ log = structlog.get_logger(__name__)
 RETRY_SECONDS: Final = 0.5
 GOSSIP_SECONDS: Final = 3.0  # how long a starting member may take to learn which members the others reach
 REMINDER_SECONDS: Final = 60.0
-# Operators must be able to log in, and leases must expire even if no voter of an older release can lead.
-_OF_EVERY_LEVEL: Final = (Op.MEMBER_PUBLISH, Op.FEATURE_LEVEL, Op.AUTHENTICATE, Op.LEASE_REVOKE, Op.LEASE_CHECKPOINT)
+# Operators must be able to log in. None of these requests makes a revision.
+_BEFORE_JUMP: Final = (Op.MEMBER_PUBLISH, Op.FEATURE_LEVEL, Op.AUTHENTICATE)
+# Leases must expire even if no voter of an older release can lead.
+_OF_EVERY_LEVEL: Final = (*_BEFORE_JUMP, Op.LEASE_REVOKE, Op.LEASE_CHECKPOINT)
 
 
 @final
@@ -47,14 +52,19 @@ class Floor:
 
     @property
     def is_reached(self) -> bool:
-        return self._replica.store.feature_level >= levels.FLOOR
+        store = self._replica.store
+        return store.feature_level >= levels.FLOOR and not store.epoch.awaits_jump
+
+    @property
+    def _level(self) -> int:
+        return levels.EPOCHS if self._replica.store.epoch.awaits_jump else levels.FLOOR
 
     @property
     def problem(self) -> str:
         """Which members this member waits for, to follow "NAME is", or "" if it waits for none."""
         if self.is_reached or not self._obstacle:
             return ""
-        return f"waiting for feature level {levels.FLOOR}: {self._obstacle}"
+        return f"waiting for feature level {self._level}: {self._obstacle}"
 
     def refusal(self) -> KvError:
         """Return the error for a request below the floor. It sends the client to another member."""
@@ -63,9 +73,10 @@ class Floor:
 
     def admit(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that may enter the log below the floor, and fail the others."""
+        allowed = _BEFORE_JUMP if self._replica.store.epoch.awaits_jump else _OF_EVERY_LEVEL
         admitted = []
         for proposal in proposals:
-            if proposal.op in _OF_EVERY_LEVEL:
+            if proposal.op in allowed:
                 admitted.append(proposal)
             else:
                 proposal.done(self.refusal())
@@ -75,11 +86,12 @@ class Floor:
         """Return once the store has the level, whichever member has raised it."""
         knows_reachable_at = self._replica.now() + GOSSIP_SECONDS
         while not self.is_reached:
-            views = await self._query_reachable(knows_reachable_at)
+            has_level = self._replica.store.feature_level >= self._level  # then only the jump is missing
+            views = {} if has_level else await self._query_reachable(knows_reachable_at)
             objections = [
                 f"member {self._peers.name_of(member)} {reason}"
                 for member, view in views.items()
-                if (reason := objection(view, levels.FLOOR))
+                if (reason := objection(view, self._level))
             ]
             self._note_obstacle(", and ".join(objections))
             if objections:
@@ -90,9 +102,10 @@ class Floor:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _query_reachable(self, knows_reachable_at: float) -> dict[int, MemberView | None]:
-        """Return the view of each other member that may be running, or None for one that has not responded."""
+        """Return the view of each member that may be running, or None for one that has not responded."""
         others = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         views = await query_members(self._calls, self._peers, others)
+        views[self._replica.member_id] = self._peers.view()
         if self._replica.now() < knows_reachable_at:
             return views
         is_reached = self._failure_detector.is_reached
@@ -121,10 +134,11 @@ class Floor:
     async def _propose_floor(self) -> None:
         if self.is_reached:  # another member has raised the level during the query
             return
+        level = self._level
         try:
-            with recording("RaiseFeatureLevel", request={"level": levels.FLOOR}):
-                await self._replica.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=levels.FLOOR).SerializeToString())
+            with recording("RaiseFeatureLevel", request={"level": level}):
+                await self._replica.propose_one(Op.FEATURE_LEVEL, level_request(self._replica, level))
         except KvError as error:
             log.info("could not raise the feature level yet", reason=error.message)
         else:
-            log.info("raised the feature level", feature_level=levels.FLOOR)
+            log.info("raised the feature level", feature_level=level)

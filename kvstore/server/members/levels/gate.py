@@ -14,11 +14,11 @@ import structlog
 
 from kvstore.common import levels
 from kvstore.errors import CANNOT_USE, NO_LEADER, Code, KvError
-from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.server.audit.record import recording
 from kvstore.server.background import is_set_within
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.levels.floor import Floor
+from kvstore.server.members.levels.level_request import level_request
 from kvstore.server.members.member_views import objection, query_members
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -59,7 +59,7 @@ class FeatureGate:
         if not self._has_newest_level:  # another request may have raised it meanwhile
             caller = {"user": user} if user else {}
             with recording("RaiseFeatureLevel", request={"level": levels.NEWEST}, **caller):
-                await self._replica.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=levels.NEWEST).SerializeToString())
+                await self._replica.propose_one(Op.FEATURE_LEVEL, level_request(self._replica, levels.NEWEST))
             log.info("raised the feature level", feature_level=levels.NEWEST, user=user)
 
     async def check_raising(self) -> None:

@@ -25,9 +25,9 @@ def flushed_revision(member: Member) -> int:
             return store.current_revision
 
 
-def check_serves(member: Member, loads: list[dict]) -> None:
+def check_serves(member: Member, loads: list[dict], *, has_jumped: bool = False) -> None:
     """Check that the member has exactly the keys and tasks of these runs of the load."""
-    asyncio.run(_check_serves(member, loads))
+    asyncio.run(_check_serves(member, loads, has_jumped))
 
 
 def finish_work(member: Member, loads: list[dict]) -> None:
@@ -37,11 +37,12 @@ def finish_work(member: Member, loads: list[dict]) -> None:
             asyncio.run(_finish_work(member, load["name"], load["unread"]))
 
 
-async def _check_serves(member: Member, loads: list[dict]) -> None:
+async def _check_serves(member: Member, loads: list[dict], has_jumped: bool) -> None:
     async with Client(member.client_url, timeout=WAIT_SECONDS) as client:
         assert await client.feature_level() >= levels.FLOOR
         everything = await client.get("", prefix=True)
-        assert everything.header.revision == loads[-1]["revision"]
+        revision = everything.header.revision
+        assert revision > 10**14 if has_jumped else revision == loads[-1]["revision"]
         keys = {
             kv.key.decode(): {"value": kv.value.decode(), "revision": kv.mod_revision, "lease": kv.lease}
             for kv in everything.kvs

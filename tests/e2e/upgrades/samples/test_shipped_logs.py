@@ -36,7 +36,7 @@ def test_restored_member_serves_the_writes_up_to_that_moment(sample, moment, tmp
     assert len(list((tmp_path / BACKUPS).glob("log/*/base/*"))) == 1  # a later base backup would spare the replay
 
     with restored_cluster(tmp_path / BACKUPS, at, tmp_path / "restored") as cluster:
-        check_serves(*cluster.members, loads)
+        check_serves(*cluster.members, loads, has_jumped=True)
         finish_work(*cluster.members, loads)
 
 
@@ -55,4 +55,4 @@ def test_upgraded_member_continues_the_shipped_log_across_its_own_raise(tmp_path
     written = {"upgraded": {"value": "value", "revision": revision, "lease": 0}}
     upgraded = {"name": "upgraded", "revision": revision, "keys": written, "tasks": {}, "ttls": []}
     with restored_cluster(backups, "latest", tmp_path / "restored") as cluster:
-        check_serves(*cluster.members, [*loads, upgraded])
+        check_serves(*cluster.members, [*loads, upgraded], has_jumped=True)

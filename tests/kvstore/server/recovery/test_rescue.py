@@ -215,7 +215,7 @@ def test_rows_of_an_unfinished_write_do_not_appear_in_the_restored_history(sourc
         client.put("a", "v")
         client.put("b", "v")
         assert [change.event.kv.key for change in client.history()] == [b"flushed", b"a", b"b"]
-        assert client.get("flushed", revision=revision).kvs
+        assert list(client.state_at("flushed", revision=revision))
 
 
 def test_restored_members_form_one_cluster_only_if_restored_to_the_same_index(source: Path, tmp_path: Path) -> None:
@@ -316,10 +316,7 @@ def test_restore_warns_if_the_source_had_lost_acknowledged_writes(source: Path, 
     assert "this member had lost acknowledged writes" in restore(tmp_path, source).said
 
 
-def test_a_recovery_that_reuses_revisions_warns(source: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    warning = "revisions after 22 will be used again"
-    assert warning in restore(tmp_path, source).said
-    assert "warning" not in restore(tmp_path, source, "--bump-revision=1000", "--mark-compacted").said
+def test_a_forced_cluster_says_what_it_has_lost(source: Path, caplog: pytest.LogCaptureFixture) -> None:
     with running(source) as client:
         client.member_add(["http://127.0.0.1:1"], learner=True)
         client.set_voters(1)
@@ -327,7 +324,7 @@ def test_a_recovery_that_reuses_revisions_warns(source: Path, tmp_path: Path, ca
     with running(source, force_new_cluster="true"):
         assert not (source / "removed").exists()
         assert "set it again with `kvctl member voters 1`" in caplog.text
-        assert warning in caplog.text
+        assert "writes that only the removed members had are lost" in caplog.text
         assert "would continue as a second cluster" in caplog.text
 
 
@@ -350,11 +347,11 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
         client.tasks.submit([Task(id="waits", queue="q", name="n")])
         client.set_voters(1)
         (tmp_path / "snapshot").write_bytes(b"".join(part.blob for part in client.snapshot()))
-    for name in ("snapshot", "old"):
-        done = restore(tmp_path, tmp_path / name, "--bump-revision=1000", "--mark-compacted")
-        with closing(open_state(done.data_dir)) as store:
-            assert Ledger(TaskRows(store)).next_number() > 1000
-        assert "fencing tokens" not in done.said
+    done = restore(tmp_path, tmp_path / "snapshot", "--bump-revision=1000", "--mark-compacted")
+    with closing(open_state(done.data_dir)) as store:
+        assert Ledger(TaskRows(store)).next_number() > 1000
+    assert "fencing tokens" not in done.said
+    done = restore(tmp_path, tmp_path / "old")
     assert "set it again with `kvctl member voters 1`" in done.said
     said = restore(tmp_path, tmp_path / "snapshot", "--skip-hash-check").said
     assert "run `kvctl member voters` again" in said
@@ -366,7 +363,8 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
 def test_bump_revision_warns_if_the_feature_level_keeps_the_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(first_level, "FeatureLevel", lambda level: FeatureLevel(level=min(level, levels.RUN_STATUS)))
+    old_level = FeatureLevel(level=levels.RUN_STATUS).SerializeToString()
+    monkeypatch.setattr(first_level, "level_request", lambda *_: old_level)
     monkeypatch.setattr("kvstore.common.levels.FLOOR", 0)
     with running(tmp_path / "old") as client:
         for name in ("empty", "snapshot"):
@@ -374,4 +372,4 @@ def test_bump_revision_warns_if_the_feature_level_keeps_the_tokens(
             client.tasks.submit([Task(id=name, queue="q", name="n")])
     for name in ("empty", "snapshot", "old"):
         done = restore(tmp_path, tmp_path / name, "--bump-revision=1000", "--mark-compacted")
-        assert (done.code, "fencing tokens of tasks" in done.said) == (0, name != "empty")
+        assert (done.code, "fencing tokens of tasks" in done.said) == (0, name == "snapshot")

@@ -41,13 +41,13 @@ async def test_readers_are_warned_after_a_restore(tmp_path, kind):
         async with Client(new.address) as client:
             await check_reads(client, undated, from_time=began)
             await check_reads(client, "", from_time=time.time_ns() + 10**9)
-            await client.put("new", "")
-            for revision in (0, 2, 3, 4, 104, 105):
+            first_new = (await client.put("new", "")).header.revision
+            for revision in (0, 2, 3, 4, first_new, first_new + 1):
                 await check_reads(client, "", from_revision=revision)
-            for revision in (5, 103):
+            for revision in (5, first_new - 1):
                 await check_reads(client, "restore has skipped", from_revision=revision)
             await check_reads(client, undated, user="ann")
-            await check_reads(client, "", user="ann", from_time=began, from_revision=104)
+            await check_reads(client, "", user="ann", from_time=began, from_revision=first_new)
             await check_reads(client, "", user="ann", from_time=time.time_ns())
             with pytest.raises(RevisionError, match=undated) if undated else nullcontext():
                 await client.set_subscription("mail", topic="orders", from_time=began)

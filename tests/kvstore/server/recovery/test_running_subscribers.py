@@ -1,4 +1,4 @@
-"""A subscriber's lease and lock survive a restore, but its offset goes back to that of the backup."""
+"""A subscriber's lease survives a restore, but its offset goes back to that of the backup."""
 
 import asyncio
 
@@ -15,9 +15,10 @@ BUMP = ("--bump-revision=1000000", "--mark-compacted")
 @pytest.mark.parametrize(
     ("kind", "options", "is_idle", "saved"),
     [
-        ("backup", BUMP, True, 1),
+        ("backup", (), True, 1),
         pytest.param("snapshot", BUMP, True, 0, marks=pytest.mark.long),
         ("backup", BUMP, False, 0),
+        ("backup", (), False, 3),  # the restored offset is the subscriber's own
         ("snapshot", (), False, 1),
     ],
 )

@@ -159,7 +159,8 @@ def test_member_restores_automatically_after_each_loss_of_its_data(folder: Path,
         ship(tmp_path / key, folder, key, backup_on_bootstrap="restore")
     with running(tmp_path / "e") as client:
         found = client.get("", prefix=True)
-    assert (found.count, found.header.revision // 10**9) == (5, 2)
+    assert found.count == 5
+    assert len({kv.mod_revision // 1000 for kv in found.kvs}) == 3, "each restore has jumped"
     ship(tmp_path / "empty", folder, "stray")
     with pytest.raises(BootstrapError, match=ASKS):
         ship(tmp_path / "f", folder, "f", backup_on_bootstrap="restore")
