@@ -1,13 +1,16 @@
-"""Removes secrets from command lines and from text, before a member shows or logs them."""
+"""Removes secrets from command lines and from text, before they are shown or logged."""
 
+import os
 import re
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Final
 
 HIDDEN: Final = "REDACTED"
 
 # Match secret flags by pattern rather than by list, because a program that embeds a member has its own flags.
 _SECRET_FLAG: Final = re.compile(r"--?[\w-]*(token|password|passwd|secret|credentials?|key)", re.IGNORECASE)
+_SUFFIX: Final = re.compile(r"\.[a-z]{2,5}")
 _URL_LOGIN: Final = re.compile(r"(?<=://)[^\s/\"']+(?=@)")
 _URL_SECRET: Final = re.compile(
     r"([?&][\w-]{0,40}(?:token|password|secret|credential|key|signature|sig)=)[^\s&\"'\\]+", re.IGNORECASE
@@ -19,6 +22,16 @@ def redact_urls(text: str) -> str:
     if "://" not in text:
         return text
     return _URL_SECRET.sub(rf"\1{HIDDEN}", _URL_LOGIN.sub(HIDDEN, text))
+
+
+def shown_path(path: Path) -> str:
+    """Return a path for a message, unless its setting may hold a key or a token in place of that secret's file.
+
+    A text is known to be a path if its first file or folder exists, or if it has a suffix, as no key or token does.
+    """
+    top = Path(*path.parts[: 2 if path.anchor else 1])
+    is_path = os.path.lexists(top) or _SUFFIX.fullmatch(path.suffix)
+    return str(path) if is_path else "(a hidden name, which may be a secret instead of a path)"
 
 
 def redact_arguments(arguments: Iterable[str]) -> list[str]:

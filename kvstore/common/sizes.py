@@ -1,7 +1,9 @@
-"""Parses and formats byte sizes such as 10GB."""
+"""Byte sizes such as 10GB: their parsing and formatting, and the largest of a request."""
 
 import re
 from typing import Final
+
+REQUEST_BYTES_CEILING: Final = 64 << 20  # the highest --max-request-bytes
 
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt]?)(i?)b?", re.IGNORECASE)
 _EXPONENTS: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 import typer
 
 from kvstore.client.types import key_range
-from kvstore.kvctl.failures import as_usage, usage
+from kvstore.common.sizes import REQUEST_BYTES_CEILING
+from kvstore.kvctl.failures import Failure, usage
 
 if TYPE_CHECKING:
     from kvstore.client.txn import Order, SortBy
@@ -62,12 +63,23 @@ def key_and_range(
 
 def value_bytes(value: str | None) -> bytes:
     """Return the argument as bytes. If it is omitted or "-", read the value from stdin."""
-    return sys.stdin.buffer.read() if value in (None, "-") else os.fsencode(value)
+    if value not in (None, "-"):
+        return os.fsencode(value)
+    data = sys.stdin.buffer.read(REQUEST_BYTES_CEILING + 1)
+    if len(data) > REQUEST_BYTES_CEILING:
+        raise too_large("the value on stdin")
+    return data
+
+
+def too_large(what: str) -> Failure:
+    return Failure(f"{what} is larger than {REQUEST_BYTES_CEILING >> 20} MiB, which no member accepts")
 
 
 def json_value(subcommand: str, text: str) -> object:
-    with as_usage(f"{subcommand}: {text!r} is not JSON: "):
+    try:
         return json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise usage(f"{subcommand}: {text!r:.200} is not JSON: {error}") from None
 
 
 def parse_headers(subcommand: str, headers: list[str] | None) -> dict[str, str]:

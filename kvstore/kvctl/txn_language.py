@@ -20,18 +20,20 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import islice, takewhile
-from typing import Final, NoReturn
+from itertools import count, islice, takewhile
+from typing import IO, Final, NoReturn
 
 from kvstore.client import txn
-from kvstore.kvctl.arguments import ORDERS, SORT_BY, json_value, key_and_range
+from kvstore.common.sizes import REQUEST_BYTES_CEILING
+from kvstore.kvctl.arguments import ORDERS, SORT_BY, json_value, key_and_range, too_large
 from kvstore.kvctl.commands.ttl import new_ttl, parse_ttl
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.pb import rpc_pb2
 
 _PROMPTS: Final = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
+LINES_MAX: Final = 100_000  # of a transaction, and the words of one line
 _PENDING_LINES_MAX: Final = 100  # how far to look for stray input after the transaction
-_QUOTED: Final = r'"(?:[^"\\]|\\.)*"'  # "text with \" escapes"
+_QUOTED: Final = r'"(?:[^"\\]++|\\.)*+"'  # "text with \" escapes"; possessive, so it takes no memory
 # Matches a comparison, such as `mod("job") > "0"`.
 _COMPARE: Final = re.compile(rf"(?P<target>\w+)\((?P<key>{_QUOTED})\)\s*(?P<op>!=|=|<|>)\s*(?P<value>{_QUOTED})")
 # Matches one word, such as "in work", 'in work' or job, followed by whitespace or the end of the line.
@@ -70,26 +72,43 @@ def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.AnyRequ
     otherwise = [operation(line) for line in _next_part(source)]
     for line in source:
         if rest := line.strip():
-            raise Failure(f"the transaction ends at its third blank line, but more follows: {rest}; nothing was sent")
+            raise Failure(
+                f"the transaction ends at its third blank line, but more follows: {rest:.200}; nothing was sent"
+            )
     return compares, then, otherwise
+
+
+def bounded_lines(file: IO[str]) -> Iterator[str]:
+    """Yield the lines of a transaction, and raise Failure as soon as it is larger than a request can be."""
+    left = REQUEST_BYTES_CEILING
+    for number in count(1):
+        if not (line := file.readline(left + 1)):
+            return
+        left -= len(line)
+        if left < 0:
+            raise too_large("the transaction")
+        if number > LINES_MAX:
+            raise Failure(f"the transaction has more than {LINES_MAX:,} lines")
+        yield line
 
 
 def stdin_lines(*, prompt: bool) -> Iterator[str]:
     """Yield the lines of stdin. With `prompt`, print the name of each part before reading it."""
     sys.stdin.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]
+    lines = bounded_lines(sys.stdin)
     for name in _PROMPTS:
         if prompt:
             print(name, flush=True)
-        for line in sys.stdin:
+        for line in lines:
             yield line
             if not line.strip():
                 break
         else:  # the input has ended
             return
-    yield from _pending_lines()  # so that `parse` can refuse input after the third part
+    yield from _pending_lines(lines)  # so that `parse` can refuse input after the third part
 
 
-def _pending_lines() -> list[str]:
+def _pending_lines(lines: Iterator[str]) -> list[str]:
     """Return the lines that are already waiting on stdin.
 
     The read must not block, because the calling program may keep the pipe open until it has received the result.
@@ -99,7 +118,7 @@ def _pending_lines() -> list[str]:
     with suppress(OSError, AttributeError):
         if not sys.stdin.isatty():
             with _non_blocking_stdin():
-                rest.extend(islice(sys.stdin, _PENDING_LINES_MAX))
+                rest.extend(islice(lines, _PENDING_LINES_MAX))
     return rest
 
 
@@ -123,7 +142,7 @@ def compare(line: str) -> rpc_pb2.Compare:
     """Parse a line such as `mod("job") > "0"`."""
     match = _COMPARE.fullmatch(line)
     if match is None:
-        raise Failure(f'malformed comparison: {line}; write for example value("key") = "text" or mod("key") > "0"')
+        raise Failure(f'malformed comparison: {line:.200}; write for example value("key") = "text" or mod("key") > "0"')
     target = match["target"]
     key = unquote(match["key"])
     value = unquote(match["value"])
@@ -131,11 +150,13 @@ def compare(line: str) -> rpc_pb2.Compare:
     if target in ("val", "value"):
         return _build_compare(txn.value(key), method, value)
     if target not in _NUMERIC_TARGETS:
-        raise Failure(f"malformed comparison: {line}; {target} is not one of value, version, create, mod and lease")
+        raise Failure(
+            f"malformed comparison: {line:.200}; {target:.200} is not one of value, version, create, mod and lease"
+        )
     try:
         number = int(value, 16 if target == "lease" else 10)
     except ValueError:
-        raise Failure(f"malformed comparison: {line}; {target} must be compared with a quoted number") from None
+        raise Failure(f"malformed comparison: {line:.200}; {target} must be compared with a quoted number") from None
     return _build_compare(_NUMERIC_TARGETS[target](key), method, number)
 
 
@@ -161,7 +182,7 @@ def operation(line: str) -> txn.AnyRequest:
     }
     if subcommand not in parsers:
         raise Failure(
-            f"invalid txn request: {line}; it must begin with put, get or del, "
+            f"invalid txn request: {line:.200}; it must begin with put, get or del, "
             "or with increment, ttl, expire, signal or append"
         )
     return parsers[subcommand](arguments)
@@ -178,7 +199,7 @@ class _Parser(argparse.ArgumentParser):
             self.add_argument(flag, action="store_true")
 
     def error(self, message: str) -> NoReturn:
-        raise Failure(f"invalid txn request: {self.prog}: {message}; see `kvctl {self.prog} --help`")
+        raise Failure(f"invalid txn request: {self.prog}: {message:.200}; see `kvctl {self.prog} --help`")
 
 
 def _parse_put(arguments: list[str]) -> txn.AnyRequest:
@@ -216,7 +237,7 @@ def _parse_get(arguments: list[str], line: str) -> txn.AnyRequest:
 
     first, end = _key_range("get", options)
     if options.sort_by.lower() not in SORT_BY or options.order.lower() not in ORDERS:
-        raise usage(f"invalid txn request: {line}; see --sort-by and --order in `kvctl get --help`")
+        raise usage(f"invalid txn request: {line:.200}; see --sort-by and --order in `kvctl get --help`")
     return txn.get(
         first,
         end,
@@ -310,7 +331,7 @@ def words(line: str) -> list[str]:
     while position < len(line):
         match = _WORD.match(line, position)
         if match is None:
-            raise Failure(f"invalid txn request: {line}; a quote is not closed, or a space is missing after one")
+            raise Failure(f"invalid txn request: {line:.200}; a quote is not closed, or a space is missing after one")
         if match["double"] is not None:
             tokens.append(unquote(match["double"]).decode(errors="surrogateescape"))
         elif match["single"] is not None:
@@ -318,18 +339,20 @@ def words(line: str) -> list[str]:
         else:
             tokens.append(match["plain"])
         position = match.end()
+        if len(tokens) > LINES_MAX:
+            raise Failure(f"invalid txn request: {line:.200}; it has more than {LINES_MAX:,} words")
     return tokens
 
 
 def unquote(text: str) -> bytes:
     """Decode a double-quoted string with Go's escape sequences."""
-    result = b""
+    result = bytearray()
     position = 1  # after the opening quote
     for match in _ESCAPE.finditer(text, 1, len(text) - 1):
         result += os.fsencode(text[position : match.start()])
         result += _unescape(match)
         position = match.end()
-    return result + os.fsencode(text[position:-1])
+    return bytes(result) + os.fsencode(text[position:-1])
 
 
 def _unescape(escape: re.Match[str]) -> bytes:

@@ -15,6 +15,7 @@ from typing import Final
 
 from kvstore.auth.settings import AuthSettings
 from kvstore.common.memory_budget import LIMIT_MIN
+from kvstore.common.sizes import REQUEST_BYTES_CEILING
 from kvstore.settings import parsers
 from kvstore.settings.audit import AuditSettings, audit_settings
 from kvstore.settings.cluster_key import ClusterKeySettings, cluster_key_settings
@@ -259,7 +260,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         max_response_memory_bytes=parsers.zero_or_at_least(values, "max-response-memory-bytes", LIMIT_MIN),
         store_cache_bytes=parsers.zero_or_at_least(values, "store-cache-bytes", STORE_CACHE_BYTES_MIN),
         store_open_files=parsers.zero_or_at_least(values, "store-open-files", STORE_OPEN_FILES_MIN),
-        max_request_bytes=values.integer("max-request-bytes", low=1, high=64 * 1024 * 1024),
+        max_request_bytes=values.integer("max-request-bytes", low=1, high=REQUEST_BYTES_CEILING),
         max_concurrent_streams=values.integer("max-concurrent-streams", low=1, high=2**32 - 1),
         quota_backend_bytes=values.integer("quota-backend-bytes", low=-(2**62)),
         # --- Corruption checks

@@ -13,11 +13,13 @@ etcd reads a duration without a unit as nanoseconds, while the command line read
 
 from collections.abc import Iterator
 from contextlib import suppress
+from io import BytesIO
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import yaml
 
+from kvstore.common.redaction import shown_path
 from kvstore.settings.compatible import FILE_KEYS, FILE_SECTIONS
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import RawValue, RawValues, Setting, SettingsError, check_known
@@ -25,6 +27,11 @@ from kvstore.settings.values import RawValue, RawValues, Setting, SettingsError,
 # The thresholds for a duration without a unit.
 AMBIGUOUS_MIN: Final = 10**6  # could mean 1 ms or twelve days
 NANOSECONDS_MIN: Final = 10**8  # means 0.1 seconds, because no setting needs three years
+
+FILE_BYTES_MAX: Final = 1 << 20  # also with its aliases expanded
+DEPTH_MAX: Final = 20
+_NODE_BYTES: Final = 32  # what a value counts besides its text, since it takes time to parse
+_TYPED_CHARACTERS_MAX: Final = 64  # a longer text is no number
 
 _TYPED_KINDS: Final = ("bool", "int", "duration")  # every other kind of setting is text
 _TYPED_FLAGS: Final = (
@@ -39,8 +46,47 @@ class _Unquoted(str):
     """A value as it was written, which YAML would convert to another type, such as 012345, 1.10 or no."""
 
 
+class _TooLarge(Exception):
+    """The message continues a sentence that begins with the file's name."""
+
+
 class _Loader(yaml.SafeLoader):
-    """Converts no value, since only its setting tells whether it is text."""
+    """Converts no value, since only its setting tells whether it is text. Raises _TooLarge."""
+
+    def __init__(self, content: bytes) -> None:
+        # With a file object as input, PyYAML's errors do not quote the line, which may hold a secret.
+        super().__init__(BytesIO(content))
+        self.name = "the file"
+        self._depth = 0
+        self._bytes = 0  # of all values so far, each alias counting as the value that it repeats
+        self._extents: dict[int, tuple[int, int]] = {}  # the bytes and the height of each complete node, by its id
+        self._deepest = 0  # the greatest depth within the current node
+
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        is_alias = self.check_event(yaml.AliasEvent)
+        bytes_before, deepest_before = self._bytes, self._deepest
+        self._depth += 1
+        self._deepest = self._depth
+        self._check()
+        node = super().compose_node(parent, index)
+        assert node is not None
+        if is_alias:  # one within the value that it repeats nests without end
+            size, height = self._extents.get(id(node), (0, DEPTH_MAX))
+            self._bytes += size
+            self._deepest += height
+        else:
+            self._bytes += _NODE_BYTES + len(node.value)
+            self._extents[id(node)] = (self._bytes - bytes_before, self._deepest - self._depth)
+        self._check()
+        self._depth -= 1
+        self._deepest = max(self._deepest, deepest_before)
+        return node
+
+    def _check(self) -> None:
+        if self._deepest > DEPTH_MAX:
+            raise _TooLarge(f"nests its values more than {DEPTH_MAX} deep")
+        if self._bytes > FILE_BYTES_MAX:
+            raise _TooLarge(f"has more than {FILE_BYTES_MAX >> 20} MiB of values, with those that aliases repeat")
 
 
 for _type in ("bool", "int", "float", "timestamp", "value"):
@@ -83,12 +129,16 @@ def read_file(path: Path, notes: list[str]) -> RawValues:
 def read_mapping(path: Path, option: str) -> dict[str, object]:
     """Return the top-level mapping of a YAML file. `option` names the file in errors. Raises SettingsError."""
     try:
-        # With a file object as input, PyYAML's errors do not quote the line, which may hold a secret.
         with path.open("rb") as file:
-            document = yaml.load(file, _Loader)
+            content = file.read(FILE_BYTES_MAX + 1)
+        if len(content) > FILE_BYTES_MAX:
+            raise _TooLarge(f"is larger than {FILE_BYTES_MAX >> 20} MiB")
+        document = _Loader(content).get_single_data()
+    except _TooLarge as error:
+        raise SettingsError(f"{option}: {path} {error}") from None
     except OSError as error:
-        raise SettingsError(f"{option}: {path} cannot be read: {error.strerror}") from None
-    except (yaml.YAMLError, ValueError) as error:  # PyYAML raises ValueError for an impossible escape
+        raise SettingsError(f"{option}: {shown_path(path)} cannot be read: {error.strerror}") from None
+    except (yaml.YAMLError, ValueError, OverflowError) as error:  # the last two are for impossible escapes
         raise SettingsError(f"{option}: {path} is not YAML: {' '.join(str(error).split())}") from None
     if not isinstance(document, dict | None):
         raise SettingsError(f"{option}: {path} must contain `name: value` lines")
@@ -117,7 +167,7 @@ def _flatten(keys: tuple[str, ...], value: object) -> Iterator[_Entry]:
 
 def typed(value: object) -> object:
     """Return what YAML makes of a value that must be a number or a boolean."""
-    if isinstance(value, _Unquoted):
+    if isinstance(value, _Unquoted) and len(value) <= _TYPED_CHARACTERS_MAX:
         with suppress(yaml.YAMLError, ValueError):  # the caller's own check names the setting
             return yaml.safe_load(value)
     return value

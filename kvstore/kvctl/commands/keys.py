@@ -6,7 +6,7 @@ an argument. The annotation `NoTable` is a `Session` that refuses `-w table`.
 
 import os
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
@@ -270,12 +270,16 @@ async def txn(
     An operation is put, get, del, increment, ttl or expire with its options, signal ID NAME [JSON], or
     append STREAM EVENT... [--expected VERSION].
     """
-    from kvstore.kvctl.txn_language import parse, stdin_lines
+    from kvstore.kvctl.txn_language import bounded_lines, parse, stdin_lines
 
+    lines: Iterable[str]
     if file is not None and str(file) != "-":
-        lines: Iterator[str] = iter(file.read_text(errors="surrogateescape").splitlines())
+        with file.open(errors="surrogateescape") as opened:
+            lines = list(bounded_lines(opened))
+    elif interactive or sys.stdin.isatty():
+        lines = stdin_lines(prompt=True)
     else:
-        lines = stdin_lines(prompt=interactive or sys.stdin.isatty())
+        lines = list(stdin_lines(prompt=False))  # too many are refused before the time is spent on parsing them
 
     comparisons, then, otherwise = parse(lines)
     result = await session.client.txn(comparisons, then, otherwise, idempotency_key=idempotency_key)
