@@ -114,6 +114,11 @@ ROOT_USER_NOT_EXIST: Final = _error(Code.FAILED_PRECONDITION, "root user does no
 ROOT_ROLE_NOT_EXIST: Final = _error(Code.FAILED_PRECONDITION, "root user does not have root role")
 USER_EXISTS: Final = _error(Code.FAILED_PRECONDITION, "user name already exists")
 USER_NOT_FOUND: Final = _error(Code.FAILED_PRECONDITION, "user name not found")
+USER_WAS_DELETED: Final = KvError(
+    Code.FAILED_PRECONDITION,
+    "kvstore: a user of this name was deleted, and its certificates would work again; "
+    "choose another name, or replace the cluster key first",
+)
 ROLE_EXISTS: Final = _error(Code.FAILED_PRECONDITION, "role name already exists")
 ROLE_NOT_FOUND: Final = _error(Code.FAILED_PRECONDITION, "role name not found")
 ROLE_NOT_GRANTED: Final = _error(Code.FAILED_PRECONDITION, "role is not granted to the user")

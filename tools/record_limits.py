@@ -12,6 +12,8 @@ from kvstore.backup.complete import codec
 from kvstore.backup.etcd import save
 from kvstore.client import topics as client_topics
 from kvstore.common import descriptors, durations, idempotency, memory_budget, task_rules, topics, transactions
+from kvstore.common.sizes import REQUEST_BYTES_CEILING
+from kvstore.kvctl import txn_language
 from kvstore.mvcc import entry_cost, store, ttls
 from kvstore.mvcc.history import kept
 from kvstore.mvcc.watch.limits import WatchLimits
@@ -34,6 +36,7 @@ from kvstore.services.tasks import new_tasks, write_requests
 from kvstore.services.tasks import service as task_service
 from kvstore.services.topics import definitions, dispatch
 from kvstore.services.topics import messages as topic_messages
+from kvstore.settings import file
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, quota_commands, receipts
 from kvstore.state.tasks import options, reads, tasks
@@ -66,6 +69,8 @@ SHARE: Final = (entry_cost.SHARE_KEYS, size(entry_cost.SHARE_BYTES))
 ENTRY: Final = (entry_cost.ENTRY_KEYS, size(entry_cost.ENTRY_BYTES))
 
 _LIMITS: Final[dict[str, list[float | str]]] = {
+    "{} MiB, also with its aliases expanded, and {} levels": [file.FILE_BYTES_MAX >> 20, file.DEPTH_MAX],
+    "{} MiB, and {} lines of a transaction": [REQUEST_BYTES_CEILING >> 20, txn_language.LINES_MAX],
     # Cluster
     "`--quota-backend-bytes` ({})": [size(space_quota.DEFAULT_BYTES)],
     "`--voters-max` ({})": [DEFAULTS.voters_max],
@@ -208,7 +213,7 @@ _FIELDS: Final[dict[str, list[float | str]]] = {
     "{} | `TaskWorkRequest.queues`": [task_checks.QUEUES_MAX],
     "{} | `HistoryBudget.prefixes`": [history_pruning.PREFIXES_MAX],
     "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
-    "{} | `AuthUserAddRequest.name`": [size(manage.NAME_BYTES_MAX)],
+    "{} | `UserAdd.name`": [size(manage.NAME_BYTES_MAX)],
     "{} for all users and roles, and {} permissions": [
         size(auth_changes.TABLE_BYTES_MAX),
         auth_changes.PERMISSIONS_MAX,

@@ -3,8 +3,9 @@
 from collections.abc import Mapping
 from typing import NamedTuple, final
 
-from kvstore.auth.table import STATE_ROW, WORKERS_NEED_WRITE_ROW, AuthTable, role_row, user_row
+from kvstore.auth.table import STATE_ROW, WORKERS_NEED_WRITE_ROW, AuthTable, deleted_row, role_row, user_row
 from kvstore.pb.auth_pb2 import Role, User
+from kvstore.pb.command_pb2 import UserDelete
 
 
 class TokenChange(NamedTuple):
@@ -32,7 +33,7 @@ class AuthChanges:
         self.rows: dict[bytes, bytes | None] = {}
         self.tokens: list[TokenChange] = []
 
-    # These methods increment the auth revision, except `enable` and `revoke_tokens`, which change no permissions.
+    # These methods increment the auth revision, except those that change no permissions.
 
     def put_user(self, user: User) -> None:
         self._replace_table(users=self._write_users([user]))
@@ -40,6 +41,15 @@ class AuthChanges:
     def delete_user(self, name: str) -> None:
         self.rows[user_row(name)] = None
         self._replace_table(users={other: user for other, user in self.table.users.items() if other != name})
+
+    def remember_deletion(self, deletion: UserDelete) -> None:
+        self.rows[deleted_row(deletion.name)] = deletion.SerializeToString(deterministic=True)
+        self._replace_table(deleted={**self.table.deleted, deletion.name: deletion}, new_revision=False)
+
+    def forget_deletion(self, name: str) -> None:
+        self.rows[deleted_row(name)] = None
+        others = {other: deletion for other, deletion in self.table.deleted.items() if other != name}
+        self._replace_table(deleted=others, new_revision=False)
 
     def put_role(self, role: Role) -> None:
         self.rows[role_row(role.name.decode())] = role.SerializeToString(deterministic=True)
@@ -86,6 +96,7 @@ class AuthChanges:
         new_revision: bool = True,
         workers_need_write: bool | None = None,
         revision_min: int = 0,
+        deleted: Mapping[str, UserDelete] | None = None,
     ) -> None:
         """Replace the table with a copy in which the arguments that are not None have changed."""
         before = self.table
@@ -94,6 +105,7 @@ class AuthChanges:
             revision=max(before.revision + 1, revision_min) if new_revision else before.revision,
             users=before.users if users is None else users,
             roles=before.roles if roles is None else roles,
+            deleted=before.deleted if deleted is None else deleted,
             workers_need_write=before.workers_need_write if workers_need_write is None else workers_need_write,
         )
         self.rows[STATE_ROW] = self.table.state_row()

@@ -15,6 +15,7 @@ from kvstore.auth.table import ROOT
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission, Role, User, UserAddOptions
+from kvstore.pb.command_pb2 import UserAdd, UserDelete
 
 OPEN_END: Final = b"\0"  # as a range_end: all keys from the start key on
 NAME_BYTES_MAX: Final = 32768  # a longer name cannot be a key in a snapshot file, and crashes etcd
@@ -41,29 +42,36 @@ def disable(changes: AuthChanges) -> KvError | None:
 # Users
 
 
-def user_add(changes: AuthChanges, request: pb.AuthUserAddRequest) -> KvError | None:
+def user_add(changes: AuthChanges, request: UserAdd) -> KvError | None:
     if not request.name:
         return errors.USER_EMPTY
     if len(request.name.encode()) > NAME_BYTES_MAX:
         return errors.REQUEST_TOO_LARGE
     if request.name in changes.table.users:
         return errors.USER_EXISTS
+    deletion = changes.table.deleted.get(request.name)
+    if deletion is not None and not set(deletion.cluster_keys).isdisjoint(request.cluster_keys):
+        return errors.USER_WAS_DELETED
 
     no_password = request.options.no_password
     password = b"" if no_password else _decode_password_hash(request.hashedPassword)
     if password is None:
         return errors.NO_PASSWORD_USER
+    if deletion is not None:
+        changes.forget_deletion(request.name)
     options = UserAddOptions(no_password=no_password)
     changes.put_user(User(name=request.name.encode(), password=password, options=options))
     return None
 
 
-def user_delete(changes: AuthChanges, request: pb.AuthUserDeleteRequest) -> KvError | None:
+def user_delete(changes: AuthChanges, request: UserDelete) -> KvError | None:
     if changes.table.enabled and request.name == ROOT:
         return errors.INVALID_AUTH_MANAGEMENT
     if request.name not in changes.table.users:
         return errors.USER_NOT_FOUND
     changes.delete_user(request.name)
+    if request.cluster_keys and request.name != ROOT:  # a cluster with a key cannot be without root
+        changes.remember_deletion(UserDelete(name=request.name, cluster_keys=request.cluster_keys))
     changes.revoke_tokens(request.name)
     return None
 

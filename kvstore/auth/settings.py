@@ -47,6 +47,7 @@ class AuthSettings:
     is_required: bool = False  # the member turns authentication on at its start, and serves nobody while it is off
     # Whether clients on other machines can connect without a certificate, and are refused while authentication is off.
     refuses_strangers: bool = False
+    cluster_keys: tuple[bytes, ...] = ()  # the names of the keys that the member trusts, once it has read their file
 
     @property
     def issuers(self) -> list[OidcOptions]:
@@ -60,7 +61,7 @@ def parse_auth_token(text: str) -> JwtOptions | None:
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or name not in _JWT_OPTION_NAMES or name in options:
-            raise ValueError(f"{pair!r}: expected each of {', '.join(_JWT_OPTION_NAMES)} at most once, as name=value")
+            raise ValueError(f"expected each of {', '.join(_JWT_OPTION_NAMES)} at most once, as name=value")
         options[name] = value
 
     if kind in ("simple", ""):
@@ -69,7 +70,7 @@ def parse_auth_token(text: str) -> JwtOptions | None:
         return None
 
     if kind != "jwt":
-        raise ValueError(f"{kind!r} is neither simple nor jwt")
+        raise ValueError("must begin with simple or jwt; it names the kind of tokens, and is not a token")
     method = options.get("sign-method", "")
     if method not in SIGN_METHODS:
         raise ValueError(f"sign-method={method}: one of {', '.join(SIGN_METHODS)} is needed")

@@ -6,6 +6,7 @@ as the data. The rows are:
 
     state        -> enabled, revision
     strict       -> (empty) present while workers need write permission
+    gone/ NAME   -> UserDelete, for a deleted user that may still have a certificate of a cluster key
     role/ NAME   -> authpb.Role
     user/ NAME   -> authpb.User, the password as its bcrypt string
 
@@ -28,12 +29,14 @@ from kvstore.auth.ranges import Interval, Ranges
 from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import AUTH_OLD_REVISION, PERMISSION_DENIED, USER_EMPTY, KvError
 from kvstore.pb.auth_pb2 import Permission, Role, User
+from kvstore.pb.command_pb2 import UserDelete
 
 ROOT: Final = "root"  # name of the superuser role, and of the user that must exist before auth is enabled
 BACKUP_ROLE: Final = "kvstore/backup"  # the role that may download snapshots and backups
 
 STATE_ROW: Final = b"state"
 WORKERS_NEED_WRITE_ROW: Final = b"strict"
+_DELETED: Final = b"gone/"
 _ROLE: Final = b"role/"
 _USER: Final = b"user/"
 _STATE: Final = Struct(">?Q")  # enabled, revision
@@ -45,6 +48,10 @@ WRITES: Final = frozenset((Permission.WRITE, Permission.READWRITE))
 
 def user_row(name: str) -> bytes:
     return _USER + name.encode()
+
+
+def deleted_row(name: str) -> bytes:
+    return _DELETED + name.encode()
 
 
 def role_row(name: str) -> bytes:
@@ -75,7 +82,7 @@ class _Allowed(NamedTuple):
 
 @final
 class AuthTable:
-    __slots__ = ("_allowed_by_user", "enabled", "revision", "roles", "users", "workers_need_write")
+    __slots__ = ("_allowed_by_user", "deleted", "enabled", "revision", "roles", "users", "workers_need_write")
 
     def __init__(
         self,
@@ -84,12 +91,14 @@ class AuthTable:
         users: Mapping[str, User] | None = None,
         roles: Mapping[str, Role] | None = None,
         workers_need_write: bool = False,
+        deleted: Mapping[str, UserDelete] | None = None,
     ) -> None:
         self.workers_need_write = workers_need_write
         self.enabled = enabled
         self.revision = revision
         self.users = users or {}
         self.roles = roles or {}
+        self.deleted = deleted or {}
         self._allowed_by_user: dict[str, _Allowed] = {}  # cached at each user's first request
 
     def __repr__(self) -> str:
@@ -103,6 +112,7 @@ class AuthTable:
         workers_need_write = False
         users: dict[str, User] = {}
         roles: dict[str, Role] = {}
+        deleted: dict[str, UserDelete] = {}
         for row, value in rows:
             if row == STATE_ROW:
                 enabled, revision = _STATE.unpack(value)
@@ -112,7 +122,9 @@ class AuthTable:
                 users[row[len(_USER) :].decode()] = User.FromString(value)
             elif row.startswith(_ROLE):
                 roles[row[len(_ROLE) :].decode()] = Role.FromString(value)
-        return cls(enabled, revision, users, roles, workers_need_write)
+            elif row.startswith(_DELETED):
+                deleted[row[len(_DELETED) :].decode()] = UserDelete.FromString(value)
+        return cls(enabled, revision, users, roles, workers_need_write, deleted)
 
     def state_row(self) -> bytes:
         return _STATE.pack(self.enabled, self.revision)

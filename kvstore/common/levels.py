@@ -58,6 +58,8 @@ HELD_KEYS: Final = 12
 EXPECTED_POLICY: Final = 12
 # Also level 12: a cluster has an epoch, and the revision of a restored or forced one jumps through the log.
 EPOCHS: Final = 12
+# Also level 12: the name of a deleted user is refused for as long as its certificates would be accepted.
+DELETED_USERS: Final = 12
 
 # A member replays the log of any level, but serves only from this one on (server/members/levels/floor.py).
 FLOOR: Final = 11

@@ -85,7 +85,8 @@ class OwnCertificates:
             allowed_hosts=(PEER_NAME,),
             server_name=PEER_NAME,
         )
-        self.config = replace(config, client_tls=client_tls, peer_tls=peer_tls)
+        auth = replace(config.auth, cluster_keys=tuple(name.encode() for name in self._key.names))
+        self.config = replace(config, client_tls=client_tls, peer_tls=peer_tls, auth=auth)
 
     async def renew(self, clock: Callable[[], int]) -> NoReturn:
         """Keep the client port's certificate valid by `clock`, in nanoseconds. The port reloads the file by itself."""

@@ -3,6 +3,7 @@
 isort:skip_file
 Internal: the contents of log entries, and the records that the store keeps about them."""
 
+from kvstore.pb import auth_pb2 as _auth_pb2
 from collections import abc as _abc
 from kvstore.pb import rpc_pb2 as _rpc_pb2
 from google.protobuf import descriptor as _descriptor
@@ -188,11 +189,9 @@ class Request(_message.Message):
     @_builtins.property
     def auth_disable(self) -> _rpc_pb2.AuthDisableRequest: ...
     @_builtins.property
-    def auth_user_add(self) -> _rpc_pb2.AuthUserAddRequest:
-        """Has only the password's bcrypt hash."""
-
+    def auth_user_add(self) -> Global___UserAdd: ...
     @_builtins.property
-    def auth_user_delete(self) -> _rpc_pb2.AuthUserDeleteRequest: ...
+    def auth_user_delete(self) -> Global___UserDelete: ...
     @_builtins.property
     def auth_user_change_password(self) -> _rpc_pb2.AuthUserChangePasswordRequest:
         """Has only the bcrypt hash."""
@@ -259,8 +258,8 @@ class Request(_message.Message):
         cluster_version: Global___ClusterVersion | None = ...,
         auth_enable: _rpc_pb2.AuthEnableRequest | None = ...,
         auth_disable: _rpc_pb2.AuthDisableRequest | None = ...,
-        auth_user_add: _rpc_pb2.AuthUserAddRequest | None = ...,
-        auth_user_delete: _rpc_pb2.AuthUserDeleteRequest | None = ...,
+        auth_user_add: Global___UserAdd | None = ...,
+        auth_user_delete: Global___UserDelete | None = ...,
         auth_user_change_password: _rpc_pb2.AuthUserChangePasswordRequest | None = ...,
         auth_user_grant_role: _rpc_pb2.AuthUserGrantRoleRequest | None = ...,
         auth_user_revoke_role: _rpc_pb2.AuthUserRevokeRoleRequest | None = ...,
@@ -372,6 +371,67 @@ class MemberChange(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MemberChange: _TypeAlias = MemberChange  # noqa: Y015
+
+@_typing.final
+class UserAdd(_message.Message):
+    """Adds a user. An etcdserverpb.AuthUserAddRequest decodes as this message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    HASHEDPASSWORD_FIELD_NUMBER: _builtins.int
+    CLUSTER_KEYS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    hashedPassword: _builtins.str
+    @_builtins.property
+    def options(self) -> _auth_pb2.UserAddOptions: ...
+    @_builtins.property
+    def cluster_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The names of the cluster keys that the proposing member trusts."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        options: _auth_pb2.UserAddOptions | None = ...,
+        hashedPassword: _builtins.str = ...,
+        cluster_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_keys", b"cluster_keys", "hashedPassword", b"hashedPassword", "name", b"name", "options", b"options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserAdd: _TypeAlias = UserAdd  # noqa: Y015
+
+@_typing.final
+class UserDelete(_message.Message):
+    """Deletes a user. An etcdserverpb.AuthUserDeleteRequest decodes as this message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CLUSTER_KEYS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def cluster_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """As in UserAdd. From feature level 12 on, a deletion that has any is stored, and keeps the name from being added."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        cluster_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_keys", b"cluster_keys", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserDelete: _TypeAlias = UserDelete  # noqa: Y015
 
 @_typing.final
 class AccessSettings(_message.Message):

@@ -14,6 +14,7 @@ from kvstore import errors
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.idempotency import KEY_REUSED
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.command_pb2 import UserAdd, UserDelete
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.replica import try_linearizable
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
@@ -69,8 +70,14 @@ class AuthChanges:
         return self._server.header_message(result.revision)
 
     async def _commit(self, op: Op, request: Message, who: Identity, tag: bytes) -> AppliedResult:
+        keys = self._server.config.auth.cluster_keys
         if op in _GROWING_OPS:
-            _check_room(self._server.auth.table, request)
+            _check_room(self._server.auth.table, request, keys)
+        if isinstance(request, pb.AuthUserAddRequest):
+            options, hashed = request.options, request.hashedPassword
+            request = UserAdd(name=request.name, options=options, hashedPassword=hashed, cluster_keys=keys)
+        elif isinstance(request, pb.AuthUserDeleteRequest):
+            request = UserDelete(name=request.name, cluster_keys=keys)
         return await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision, tag=tag)
 
     async def _wait_for_leader(self) -> None:
@@ -88,16 +95,18 @@ def _idempotency_tag(op: Op, request: Message, context: Any, *, has_password: bo
     return idempotency_tag_of(ContextCaller(context), kind_of_request, request.SerializeToString())
 
 
-def _check_room(table: AuthTable, request: Message) -> None:
+def _check_room(table: AuthTable, request: Message, cluster_keys: tuple[bytes, ...]) -> None:
     """Raises KvError if the request would make the users and roles too large."""
     if isinstance(request, pb.AuthRoleGrantPermissionRequest):
         role = table.roles.get(request.name)
         if role is not None and len(role.keyPermission) >= PERMISSIONS_MAX:
             raise _no_room(f"a role can have at most {PERMISSIONS_MAX} permissions; use prefixes, or another role")
 
-    messages = (request, *table.users.values(), *table.roles.values())
+    refused_names = [old for old in table.deleted.values() if not set(old.cluster_keys).isdisjoint(cluster_keys)]
+    messages = (request, *table.users.values(), *table.roles.values(), *refused_names)
     if sum([message.ByteSize() for message in messages]) > TABLE_BYTES_MAX:
-        raise _no_room(f"users and roles may take {TABLE_BYTES_MAX >> 20} MiB together; delete some first")
+        hint = ", or replace the cluster key, until which deleted users count" if refused_names else ""
+        raise _no_room(f"users and roles may take {TABLE_BYTES_MAX >> 20} MiB together; delete some first{hint}")
 
 
 def _no_room(reason: str) -> errors.KvError:

@@ -1,10 +1,10 @@
 """etcdserverpb.Cluster: lists and changes the members. As in etcd, the headers of this service have no revision."""
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any
 
 from kvstore.common.urls import unix_path
-from kvstore.errors import MEMBER_NOT_FOUND, KvError
+from kvstore.errors import MEMBER_NOT_FOUND, Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import ChangeMembersResponse
@@ -57,11 +57,13 @@ class ClusterService(ClusterServicer):
         result = await self._change(MemberChange.PROMOTE, pb.Member(ID=request.ID))
         return pb.MemberPromoteResponse(header=self._server.header_message(revision=0), members=result.members)
 
-    def _peer_urls(self, urls: Iterable[str]) -> list[str]:
+    def _peer_urls(self, urls: Sequence[str]) -> list[str]:
         """Validate peer URLs. Unix sockets are accepted only if the cluster already uses them.
 
         Any other cluster may span several machines.
         """
+        if self._server.config.auth.is_required and any(url.lower().startswith("http://") for url in urls):
+            raise KvError(Code.INVALID_ARGUMENT, "kvstore: a cluster with a cluster key needs https:// for its peers")
         existing_urls = [url for member in self._server.cluster.members() for url in member.peer_urls]
         return good_peer_urls(urls, allow_unix=any(map(unix_path, existing_urls)))
 

@@ -6,6 +6,7 @@ from typing import Any, Final
 from kvstore import errors
 from kvstore.auth import manage
 from kvstore.auth.changes import AuthChanges, TokenChange
+from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.command_pb2 import Request
@@ -31,6 +32,8 @@ AUTH_OPS: Final = frozenset((*MANAGEMENT_HANDLERS, "authenticate"))
 
 def apply_auth(group: WriteGroup, request: Request) -> AppliedResult | KvError:
     op = request.WhichOneof("op") or ""
+    if op == "auth_user_delete" and group.feature_level < levels.DELETED_USERS:
+        request.auth_user_delete.ClearField("cluster_keys")
     if op == "authenticate":
         refused = _authenticate(group, request)
     else:

@@ -93,6 +93,7 @@ class PinnedState:
             },
             etcd_schema.AUTH_USERS: _by_name(auth.users),
             etcd_schema.AUTH_ROLES: _by_name(auth.roles),
+            **({etcd_schema.DELETED_USERS: _by_name(auth.deleted)} if auth.deleted else {}),
             etcd_schema.ALARM: {alarm.SerializeToString(): b"" for alarm in self._alarms},
             etcd_schema.CLUSTER: {},  # empty, so that an etcd that starts from the file decides its version by itself
         }
@@ -131,7 +132,7 @@ class PinnedState:
 
     def _needs_feature_level(self) -> bool:
         """Whether the file has rows whose meaning depends on the feature level."""
-        if self._quotas or self._auth.workers_need_write or self.view.kept.outermost:
+        if self._quotas or self._auth.workers_need_write or self._auth.deleted or self.view.kept.outermost:
             return True
         if not self._feature_level:
             return False

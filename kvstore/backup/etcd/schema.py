@@ -15,6 +15,7 @@
     kvstoreTasks     our own rows of tasks, as they are in the store
     kvstoreMessages  as in `key`: compacted events that are messages
     kvstoreTtls      the TTLs of keys (ttls.py)
+    kvstoreDeleted   the name of a deleted user    -> UserDelete
     auth             authEnabled, authRevision     authUsers, authRoles    NAME -> authpb.User, authpb.Role
 
 The bucket `cluster` would have clusterVersion. It is left empty, so that every etcd from 3.4 on can start with such a
@@ -41,6 +42,7 @@ META: Final = b"meta"
 TASKS: Final = b"kvstoreTasks"  # present only if tasks have been used; etcd and its tools ignore it
 MESSAGES: Final = b"kvstoreMessages"  # present only if there are compacted messages
 TTLS: Final = b"kvstoreTtls"  # present only if keys have TTLs
+DELETED_USERS: Final = b"kvstoreDeleted"  # present only if users of a cluster key have been deleted
 
 # The rows of the bucket `meta`.
 CONSISTENT_INDEX: Final = b"consistent_index"

@@ -383,3 +383,35 @@ def test_member_with_a_wrong_clock_stays_in_the_cluster_and_serves(tmp_path: Pat
         # A password, because the member checks the dates of a user's certificate by its own clock.
         with without_certificate(member, files, user="root", password="secret") as client:
             client.put("a", "b")
+
+
+def test_deleted_name_stays_refused_until_the_key_is_replaced(tmp_path: Path) -> None:
+    files = KeyFiles(tmp_path)
+    snapshot = tmp_path / "snapshot.db"
+    with Cluster(1, tmp_path / "old", tls=files) as old, connect(old.members, files.root) as root:
+        root.auth.user_add("shop", None)
+        root.auth.user_delete("shop")
+        with pytest.raises(errors.ClientError, match="its certificates would work again"):
+            root.auth.user_add("shop", None)
+        with pytest.raises(errors.ClientError, match="needs https:// for its peers"):
+            root.member_add(["http://127.0.0.1:1"], learner=True)
+        with pytest.raises(errors.ClientError, match="needs https:// for its peers"):
+            root.member_update(root.member_list().members[0].id, ["http://127.0.0.1:1"])
+        url = url_of(old.members, files.root)
+        subprocess.run([shared_kvctl(), "--endpoints", url, "snapshot", "save", snapshot], check=True)
+
+    new = Cluster(1, tmp_path / "new", tls=files)
+    [member] = new.members
+    flags = [flag for flag in member.arguments if flag.startswith(("--name", "--data-dir", "--initial-"))]
+    subprocess.run([sys.executable, "-m", "kvstore", "restore", f"--from={snapshot}", *flags], check=True)
+    with new:
+        with connect(new.members, files.root) as root, pytest.raises(errors.ClientError, match="would work again"):
+            root.auth.user_add("shop", None)
+        assert member.stop() == 0
+        files.key.write_bytes(KeyFiles(tmp_path, "other").key.read_bytes())
+        files.credentials("root")
+        member.close()
+        member.start()
+        member.wait_ready()
+        with connect(new.members, files.root) as root:
+            root.auth.user_add("shop", None)

@@ -12,12 +12,13 @@ from kvstore.auth.table import AuthTable
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
+from kvstore.pb.command_pb2 import UserAdd, UserDelete
 
 HASHED = b64encode(b"$2b$04$hash").decode()
 
 
-def user(name: str, **more: Any) -> pb.AuthUserAddRequest:
-    return pb.AuthUserAddRequest(name=name, hashedPassword=HASHED, **more)
+def user(name: str, **more: Any) -> UserAdd:
+    return UserAdd(name=name, hashedPassword=HASHED, **more)
 
 
 @pytest.fixture
@@ -44,7 +45,7 @@ def grant(key: bytes, range_end: bytes = b"", kind: Any = Permission.READ) -> pb
 REFUSED: list[tuple[Any, Any, KvError]] = [
     (manage.user_add, user(""), errors.USER_EMPTY),
     (manage.user_add, user("ann"), errors.USER_EXISTS),
-    (manage.user_delete, pb.AuthUserDeleteRequest(name="x"), errors.USER_NOT_FOUND),
+    (manage.user_delete, UserDelete(name="x"), errors.USER_NOT_FOUND),
     (manage.user_change_password, pb.AuthUserChangePasswordRequest(name="x"), errors.USER_NOT_FOUND),
     (manage.user_grant_role, pb.AuthUserGrantRoleRequest(user="x", role="web"), errors.USER_NOT_FOUND),
     (manage.user_grant_role, pb.AuthUserGrantRoleRequest(user="ann", role="x"), errors.ROLE_NOT_FOUND),
@@ -99,7 +100,7 @@ def test_auth_enable_needs_a_root_user_with_the_root_role_and_keeps_the_revision
 
 def test_root_user_and_role_cannot_be_removed_while_auth_is_enabled(changes: AuthChanges) -> None:
     requests: list[tuple[Any, Any]] = [
-        (manage.user_delete, pb.AuthUserDeleteRequest(name="root")),
+        (manage.user_delete, UserDelete(name="root")),
         (manage.user_revoke_role, pb.AuthUserRevokeRoleRequest(name="root", role="root")),
         (manage.role_delete, pb.AuthRoleDeleteRequest(role="root")),
     ]
@@ -146,7 +147,7 @@ def test_granting_a_role_twice_creates_no_revision(changes: AuthChanges) -> None
 def test_password_change_user_deletion_and_auth_disable_invalidate_tokens(changes: AuthChanges) -> None:
     password = pb.AuthUserChangePasswordRequest(name="ann", hashedPassword=HASHED)
     assert manage.user_change_password(changes, password) is None
-    assert manage.user_delete(changes, pb.AuthUserDeleteRequest(name="ann")) is None
+    assert manage.user_delete(changes, UserDelete(name="ann")) is None
     manage.enable(changes)
     manage.disable(changes)
     assert changes.tokens == [TokenChange("ann"), TokenChange("ann"), TokenChange(None)]
@@ -167,3 +168,19 @@ def test_user_or_role_name_too_long_for_a_snapshot_file_is_refused(changes: Auth
     assert manage.user_add(changes, user(name)) is errors.REQUEST_TOO_LARGE
     assert manage.role_add(changes, pb.AuthRoleAddRequest(name=name)) is errors.REQUEST_TOO_LARGE
     assert manage.role_add(changes, pb.AuthRoleAddRequest(name=name[: 32768 // len("\u00e9".encode())])) is None
+
+
+def test_name_is_refused_while_any_key_of_its_deletion_is_trusted(changes: AuthChanges) -> None:
+    assert manage.user_delete(changes, UserDelete(name="ann", cluster_keys=[b"old", b"new"])) is None
+    stored = AuthChanges(AuthTable.from_rows((row, value) for row, value in changes.rows.items() if value is not None))
+    for state in (changes, stored):
+        for keys in ([b"old"], [b"new"], [b"newest", b"new"]):
+            assert manage.user_add(state, user("ann", cluster_keys=keys)) is errors.USER_WAS_DELETED
+        assert manage.user_add(state, user("ann", cluster_keys=[b"newest"])) is None
+        assert (state.table.deleted, state.rows[b"gone/ann"]) == ({}, None)
+
+
+@pytest.mark.parametrize(("name", "keys"), [("ann", []), ("root", [b"key"])])
+def test_root_and_users_without_a_cluster_key_can_be_added_again(changes: AuthChanges, name: str, keys: list) -> None:
+    assert manage.user_delete(changes, UserDelete(name=name, cluster_keys=keys)) is None
+    assert manage.user_add(changes, user(name, cluster_keys=[b"key"])) is None

@@ -13,10 +13,16 @@ from kvstore.state.command import Op
 HASHED = b64encode(b"$2b$04$hash").decode()
 READWRITE = Permission.READWRITE
 _OPS = {descriptor.message_type.name: Op(descriptor.number) for descriptor in Request.DESCRIPTOR.oneofs[0].fields}
+# These requests of etcd decode as the log's own messages.
+_OPS |= {
+    "LeaseRevokeRequest": Op.LEASE_REVOKE,
+    "AuthUserAddRequest": Op.AUTH_USER_ADD,
+    "AuthUserDeleteRequest": Op.AUTH_USER_DELETE,
+}
 
 
 def op_of(message: Message) -> Op:
-    return Op.LEASE_REVOKE if isinstance(message, pb.LeaseRevokeRequest) else _OPS[message.DESCRIPTOR.name]
+    return _OPS[message.DESCRIPTOR.name]
 
 
 def permission(role: str, key: bytes, range_end: bytes = b"", kind: Any = READWRITE) -> Message:

@@ -18,7 +18,7 @@ from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.leases import LeaseOverlay
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
-from kvstore.pb.command_pb2 import Authenticate, FeatureLevel, LeaseRevoke, Request
+from kvstore.pb.command_pb2 import Authenticate, FeatureLevel, LeaseRevoke, Request, UserAdd, UserDelete
 from kvstore.state import applier as applier_module
 from kvstore.state import auth
 from kvstore.state.applier import Applier, Result
@@ -302,3 +302,13 @@ async def test_members_agree_at_every_index(tmp_path: Path, seed: int, monkeypat
         assert {at: hashes[at] for at in other_hashes} == other_hashes
     kinds = {str(one) if isinstance(one, KvError) else "done" for one in answers.values()}
     assert {"done", "etcdserver: permission denied", "etcdserver: revision of auth store is old"} <= kinds, kinds
+
+
+@pytest.mark.parametrize("level", [levels.DELETED_USERS - 1, levels.DELETED_USERS])
+async def test_deleted_name_is_stored_only_from_its_level_on(tmp_path: Path, level: int) -> None:
+    members = Members(tmp_path)
+    add = UserAdd(name="ann", hashedPassword=HASHED, cluster_keys=[b"key"])
+    await members.must(FeatureLevel(level=level), add, UserDelete(name="ann", cluster_keys=[b"key"]))
+    [result] = await members.ask(add)
+    assert (result is errors.USER_WAS_DELETED) == (level == levels.DELETED_USERS)
+    members.state.close()

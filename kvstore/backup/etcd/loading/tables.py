@@ -9,7 +9,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.auth.table import ROOT, STATE_ROW, WORKERS_NEED_WRITE_ROW, AuthTable, role_row, user_row
+from kvstore.auth.table import ROOT, STATE_ROW, WORKERS_NEED_WRITE_ROW, AuthTable, deleted_row, role_row, user_row
 from kvstore.backup.etcd import schema as etcd_schema
 from kvstore.backup.etcd.bbolt.reader import BboltError
 from kvstore.backup.etcd.loading.rows import SnapshotSource, StoreWriter, parse_row
@@ -19,7 +19,7 @@ from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.history.kept import KEPT_MAX
 from kvstore.mvcc.leases import LeaseRow
 from kvstore.pb.auth_pb2 import Role, User
-from kvstore.pb.command_pb2 import HistoryState
+from kvstore.pb.command_pb2 import HistoryState, UserDelete
 from kvstore.pb.lease_pb2 import Lease
 from kvstore.pb.quota_pb2 import ClusterLimits, ListQuotasResponse
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
@@ -41,6 +41,9 @@ def load_auth(source: SnapshotSource, writer: StoreWriter) -> None:
         writer.put(store_schema.AUTH + user_row(name), user.SerializeToString(deterministic=True))
     for name, role in table.roles.items():
         writer.put(store_schema.AUTH + role_row(name), role.SerializeToString(deterministic=True))
+    for row, value in source.rows(etcd_schema.DELETED_USERS):
+        parse_row(UserDelete, row, value)
+        writer.put(store_schema.AUTH + deleted_row(_name(row)), value)
     writer.put(store_schema.AUTH + STATE_ROW, table.state_row())
 
 
