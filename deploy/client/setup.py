@@ -35,7 +35,10 @@ CLIENT_MODULES = {
     "kvstore.pb": "auth_pb2 command_pb2 history_pb2 history_pb2_grpc keys_pb2 keys_pb2_grpc "
     "kv_pb2 peer_pb2 peer_pb2_grpc rpc_pb2 "
     "quota_pb2 quota_pb2_grpc rpc_pb2_grpc tasks_pb2 tasks_pb2_grpc",
-    "kvstore.rpc": "address certificate_address certificate_policy lazy_log live_tls names options own_certificate tls",
+    "kvstore.rpc": (
+        "address certificate_address certificate_files certificate_policy lazy_log live_tls names options "
+        "own_certificate tls"
+    ),
 }
 
 

@@ -1,6 +1,7 @@
 """`kvstore key`: creates a cluster key, and writes the credentials of users. Neither needs a running cluster."""
 
 import os
+import stat
 import tempfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -59,10 +60,16 @@ def credentials(
 
 
 def _replace(path: Path, content: bytes) -> None:
-    """Write a private file atomically, because running clients reload it."""
-    with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
-        file.write(content)
-    os.replace(file.name, path)
+    """Write a file atomically, because running clients reload it. It keeps its owner and mode; a new one is private."""
+    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+        new = Path(folder, path.name)
+        new.write_bytes(content)
+        new.chmod(0o600)
+        if path.exists():
+            old = path.stat()
+            os.chown(new, old.st_uid, old.st_gid)
+            new.chmod(stat.S_IMODE(old.st_mode))
+        new.replace(path)
 
 
 def _fail(message: str) -> NoReturn:

@@ -21,5 +21,4 @@ def check_tls(tls: object) -> None:
     try:
         tls.context()
     except OSError as error:
-        files = ", ".join(str(file) for file in (tls.ca_file, tls.cert_file, tls.key_file) if file is not None)
-        raise ValueError(f"cannot load the TLS files {files}: {error}") from None
+        raise ValueError(tls.load_problem(error)) from None

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, URL_VARIABLE, ClientUrl, parse_endpoints
+from kvstore.common.redaction import shown_path
 from kvstore.settings.values import RawValue, RawValues, Setting, SettingsError, Values, check_known, variables
 
 
@@ -143,11 +144,12 @@ def _timeout(values: Values, flag: str) -> float:
 
 def _readable_file(values: Values, flag: str) -> Path | None:
     path = values.path(flag)
+    if path is None:
+        return None
     try:
-        if path is not None:
-            path.read_bytes()  # fail now, while the error can name the option
+        path.read_bytes()  # fail now, while the error can name the option
     except OSError as error:
-        raise values.error(flag, f"{path} cannot be read: {error.strerror}") from None
+        raise values.error(flag, f"{shown_path(path)} cannot be read: {error.strerror}") from None
     return path
 
 

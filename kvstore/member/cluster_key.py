@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvstore.common.redaction import shown_path
 from kvstore.member.self_signed import alternative_name, private_pem
 
 BEGINNING: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -93,7 +94,7 @@ def _read_private_file(path: Path) -> bytes:
                 raise KeyFileError(f"{path} is open to every user of this machine; run `chmod o-rw {path}`")
             return file.read()
     except OSError as error:
-        raise KeyFileError(f"{path} cannot be read: {error.strerror}") from None
+        raise KeyFileError(f"{shown_path(path)} cannot be read: {error.strerror}") from None
 
 
 def _name(common_name: str) -> x509.Name:

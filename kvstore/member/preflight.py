@@ -4,9 +4,11 @@ The checks run before the data directory is created, so that a wrong setting doe
 """
 
 import os
+from pathlib import Path
 
 import structlog
 
+from kvstore.common.redaction import shown_path
 from kvstore.member.tls import tls_problem
 from kvstore.rpc import choose_front, default_front
 from kvstore.rpc.address import host_port
@@ -54,12 +56,12 @@ def auth_problem(config: ServerConfig) -> str:
     for oidc in config.auth.issuers:
         for flag, path in (("ca-file", oidc.ca_file), ("discovery-token-file", oidc.token_file)):
             if path is not None and not os.access(path, os.R_OK):
-                return f"--{oidc.flag_prefix}-{flag}: {path} cannot be read"
+                return f"--{oidc.flag_prefix}-{flag}: {shown_path(path)} cannot be read"
 
     try:
         jwt_tokens(config.auth.jwt)
     except OSError as error:
-        return f"--auth-token: {error.filename} cannot be read: {error.strerror}"
+        return f"--auth-token: {shown_path(Path(error.filename))} cannot be read: {error.strerror}"
     except ValueError as error:
         return f"--auth-token: {error}"
     return ""

@@ -8,8 +8,10 @@ import ssl
 
 import structlog
 
+from kvstore.common.redaction import shown_path
 from kvstore.common.urls import is_secure, unix_path
 from kvstore.rpc.address import host_port
+from kvstore.rpc.certificate_files import check_authorities
 from kvstore.rpc.certificate_policy import Allowed
 from kvstore.rpc.tls import ChannelTls, ServerTls, TlsVersions, reload_all
 from kvstore.settings.config import ServerConfig
@@ -93,16 +95,27 @@ def _port_problem(files: TlsFiles | None, rpc_implementation: str, flag_prefix: 
 
     if _is_self_signed(files):  # the files may not exist yet
         return ""
-    return _file_problem(tls, flag_prefix)
+    return _file_problem(files, tls, flag_prefix)
 
 
-def _file_problem(tls: ServerTls, flag_prefix: str) -> str:
+def _file_problem(files: TlsFiles, tls: ServerTls, flag_prefix: str) -> str:
     """Load each of a port's files, only to find out whether that fails."""
-    for path in tls.files():
+    crl_flag = f"{flag_prefix or 'client-'}crl-file"
+    paths = {
+        f"{flag_prefix}cert-file": files.cert_file,
+        f"{flag_prefix}key-file": files.key_file,
+        f"{flag_prefix}trusted-ca-file": files.ca_file,
+        "peer-client-cert-file": files.dialing_cert_file,
+        "peer-client-key-file": files.dialing_key_file,
+        crl_flag: files.crl_file,
+    }
+    for flag, path in paths.items():
+        if path is None:
+            continue
         try:
             path.read_bytes()
         except OSError as error:
-            return f"TLS file {path} cannot be read: {error.strerror}"
+            return f"--{flag}: {shown_path(path)} cannot be read: {error.strerror}"
     try:
         tls.context()  # parses the certificates and the key
     except ssl.SSLError as error:
@@ -115,8 +128,13 @@ def _file_problem(tls: ServerTls, flag_prefix: str) -> str:
     try:
         tls.revoked()  # parses the revocation list
     except ValueError as error:
-        flag = f"--{flag_prefix}crl-file" if flag_prefix else "--client-crl-file"
-        return f"{flag}: {tls.crl_file} is not a certificate revocation list: {error}"
+        return f"--{crl_flag}: {tls.crl_file} is not a certificate revocation list: {error}"
+    try:
+        if files.ca_file is not None:
+            check_authorities(files.ca_file, files.cert_file)
+            check_authorities(files.ca_file, files.dialing_cert_file)
+    except ValueError as error:
+        return f"--{flag_prefix}trusted-ca-file: {error}"
     return ""
 
 

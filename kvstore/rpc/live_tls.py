@@ -15,9 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, final
 
+from kvstore.rpc.certificate_files import Expiry, check_authorities
 from kvstore.rpc.certificate_policy import Admission, read_revoked
 from kvstore.rpc.lazy_log import LazyLogger
-from kvstore.rpc.own_certificate import Expiry
 from kvstore.rpc.tls import ALPN, RELOADABLE, ChannelTls, FileStamp, ServerTls, stamp_of
 
 log = LazyLogger(__name__)
@@ -72,6 +72,8 @@ class LiveTls:
         context = self._make_context()
         revoked = read_revoked(self.tls.crl_file) if self.tls.crl_file is not None else frozenset()
         if self._expiry is not None:
+            if self._ca_file is not None:
+                check_authorities(self._ca_file, self.tls.cert_file)
             self._expiry.update()
 
         self._loaded_stamp = stamp

@@ -11,10 +11,12 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
+from kvstore.common.redaction import shown_path
 from kvstore.common.urls import is_secure
+from kvstore.rpc.certificate_files import Expiry
 from kvstore.rpc.certificate_policy import Allowed, read_revoked
 from kvstore.rpc.lazy_log import LazyLogger
-from kvstore.rpc.own_certificate import Expiry, load_key_pair
+from kvstore.rpc.own_certificate import load_key_pair
 
 log = LazyLogger(__name__)
 
@@ -201,6 +203,12 @@ class ChannelTls:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
         return context
+
+    def load_problem(self, error: Exception) -> str:
+        """Return the message for an error of `context`, or of reading a file."""
+        paths = (self.ca_file, self.cert_file, self.key_file, self.crl_file)
+        reason = isinstance(error, OSError) and error.strerror  # without the path
+        return f"cannot load the TLS files {', '.join(shown_path(path) for path in paths if path)}: {reason or error}"
 
     def grpc_credentials(self) -> Any:
         """Return grpcio credentials. Raises ValueError if `verify` is off."""

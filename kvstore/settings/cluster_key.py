@@ -1,7 +1,9 @@
 """Validates --cluster-key, and lists the defaults that it changes."""
 
 import os
+import re
 from dataclasses import dataclass, replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +21,7 @@ _DEFAULTS: Final = {
 }
 SETTINGS_WITH_KEY: Final = SETTINGS | {flag: replace(SETTINGS[flag], default=text) for flag, text in _DEFAULTS.items()}
 
+_HOST_NAME: Final = re.compile(r"(\*\.)?([\w-]{1,63}\.)*(?!\d+$)[\w-]{1,63}")  # its last label is not a number
 _CLIENT_FLAGS: Final = ("listen-client-urls", "listen-client-http-urls", "advertise-client-urls")
 _PEER_FLAGS: Final = ("listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster", "join")
 _REPLACED_FLAGS: Final = (
@@ -55,9 +58,20 @@ def cluster_key_settings(values: Values, has_data: bool) -> ClusterKeySettings |
         if values.text(flag) != SETTINGS[flag].default:
             raise values.error(flag, "conflicts with --cluster-key, which provides all certificates; omit it")
     _check_urls(values, is_moving)
+    for host in hosts:
+        if not _is_host(host):
+            raise values.error("tls-san", f"{host!r} is no host name or IP address; omit any scheme, port or brackets")
     if is_moving and not has_data:  # a new cluster would serve without logins
         raise values.error("moving-to-cluster-key", "only a member with data can move; omit it for a new one")
     return ClusterKeySettings(file, hosts, tls_protocol(values))
+
+
+def _is_host(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return _HOST_NAME.fullmatch(text) is not None
+    return True
 
 
 def _check_urls(values: Values, is_moving: bool) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from kvstore.common.redaction import redact_urls
 from kvstore.common.urls import peer_url_problem, unix_path, url_problem
 from kvstore.settings.listeners import listen_urls
 from kvstore.settings.values import Values
@@ -72,7 +73,7 @@ def _join_urls(values: Values) -> tuple[str, ...]:
         if unix_path(url):
             raise values.error("join", _NO_UNIX_PEERS)
         if url_problem(url):
-            _, _, address = url.partition("://")
+            _, _, address = redact_urls(url).partition("://")
             raise values.error("join", f"{address!r} is not HOST:PORT, such as 10.0.0.1:2380")
     has_initial_cluster = values.given("initial-cluster")
     if urls and (has_initial_cluster or values.text("initial-cluster-state") == "existing"):

@@ -6,7 +6,6 @@ from typing import Final
 from kvstore.auth.settings import AuthSettings, parse_auth_token
 from kvstore.common.durations import UNIT_SECONDS
 from kvstore.common.locations import parse_location
-from kvstore.common.redaction import redact_urls
 from kvstore.common.urls import is_local
 from kvstore.settings.oidc import oidc_options, second_oidc_options
 from kvstore.settings.values import SettingsError, Values
@@ -74,7 +73,7 @@ def backup_url(values: Values) -> str:
     try:
         parse_location(url)  # only to validate it
     except ValueError as error:
-        raise SettingsError(f"--backup-url={redact_urls(url)}: {error}") from None
+        raise SettingsError(f"--backup-url={url}: {error}") from None
     return url
 
 

@@ -158,7 +158,8 @@ class _Merger:
         hint = f"; omit it or set it to {choices}" if choices else "; omit it"
         if setting.instead:
             hint += f". {setting.instead}"
-        raise SettingsError(f"{value.origin}={value.text}: not supported by this version{hint}")
+        shown = f"={value.text}" if choices else ""  # any other value may be a secret, such as a discovery token
+        raise SettingsError(f"{value.origin}{shown}: not supported by this version{hint}")
 
 
 def _from_flags(flags: Mapping[str, str]) -> RawValues:

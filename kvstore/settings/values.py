@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.common.durations import parse_duration
+from kvstore.common.redaction import redact_urls
 from kvstore.common.urls import peer_url_problem, unix_path, url_problem
 
 SECONDS_MAX: Final = 10**8  # three years: a larger number without a unit cannot mean seconds
@@ -26,6 +27,9 @@ RawValues: TypeAlias = dict[str, RawValue]  # by flag
 
 class SettingsError(Exception):
     """A setting is invalid. The message says which setting, where it was set, and what to do."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(redact_urls(message))
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,9 +99,12 @@ def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines,
 
     quiet.begin_faults()  # the members restart
     site.paste("m1", "security#replace-the-key")
+    as_started = "kvctl --cacert ~/started/ca.crt --cert ~/started/tls.crt --key ~/started/tls.key"
     for keys in ("cluster.key new.key", "new.key cluster.key", "new.key"):
+        site.run("m1", "rm -rf ~/started; cp -r ~/root ~/started")  # a client that reads its files only at its start
         for name in ALL.split():
             site.paste(name, "security#replace-the-key:2", THREE_HEALTHY, edits={"cluster.key new.key": keys})
+            site.run("m1", f"{as_started} endpoint health --cluster", THREE_HEALTHY)
     site.run("m1", "kvctl get shop/status", "open")
     site.run("m1", f"{shop} get shop/status || echo refused", "refused\n")
 

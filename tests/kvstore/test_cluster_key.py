@@ -1,6 +1,7 @@
 """The cluster key's file, its settings and its certificates, without a running member."""
 
 import asyncio
+import os
 import ssl
 import time
 from pathlib import Path
@@ -227,3 +228,26 @@ def test_credentials_command_says_what_it_wrote(tmp_path: Path) -> None:
 def test_kvctl_blames_no_member_for_a_certificate() -> None:
     error = NotConnected("cannot connect to a: certificate verify failed")
     assert str(explain(error)).endswith("verify failed; nothing was sent")
+
+
+def test_credentials_keep_the_owner_and_mode_of_their_files(tmp_path: Path) -> None:
+    files = KeyFiles(tmp_path)
+    owner = (1234, 5678) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    os.chown(files.client.key, *owner)
+    files.client.key.chmod(0o640)
+    before = files.client.key.read_bytes()
+    files.credentials("root")
+    after = files.client.key.stat()
+    assert files.client.key.read_bytes() != before
+    assert (after.st_uid, after.st_gid, after.st_mode & 0o777) == (*owner, 0o640)
+    assert len(list(files.root.iterdir())) == 3
+
+
+@pytest.mark.parametrize(
+    "text", ["https://db.example", "db.example:2379", "a b", "[::1]", "10.0.0.0/8", "10.0.0.256", "db..example", "*"]
+)
+def test_further_name_that_is_no_host_is_refused(text: str) -> None:
+    hosts = "db,*.example.com,10.0.0.1,::1,my_service.1a"
+    assert resolve({"cluster-key": "key", "tls-san": hosts}, {}).cluster_key.hosts == tuple(hosts.split(","))
+    with pytest.raises(SettingsError, match=r"--tls-san: .* is no host name or IP address"):
+        resolve({"cluster-key": "key", "tls-san": f"{hosts},{text}"}, {})

@@ -107,7 +107,7 @@ def test_initial_cluster_is_sorted_and_a_member_may_have_two_urls() -> None:
         ({"initial-cluster": "default=http://b:1,b=http://b:1"}, "the same URL twice"),
         ({"join": "10.0.0.1"}, "--join: '10.0.0.1' is not HOST:PORT"),
         ({"join": "a:1", "initial-cluster": "default=http://localhost:2380"}, "replaces --initial-cluster"),
-        ({"wal-dir": "x"}, "--wal-dir=x: not supported by this version"),
+        ({"wal-dir": "x"}, "--wal-dir: not supported by this version"),
         ({"auto-compaction-retention": "-1"}, "'-1' is not a duration"),
         ({"auto-compaction-retention": "1h", "auto-compaction-mode": "revision"}, "'1h' is not a whole number"),
         ({"auto-compaction-mode": "never"}, "must be one of periodic, revision"),

@@ -17,6 +17,7 @@ from typing import Any, Final, final
 from kvstore.client.calls.statuses import error_of, rpc_error
 from kvstore.client.errors import Unauthenticated
 from kvstore.common import timeouts
+from kvstore.common.redaction import shown_path
 from kvstore.errors import AUTH_NOT_ENABLED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, USER_EMPTY, Code, KvError
 from kvstore.pb.rpc_pb2 import AuthenticateRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub
@@ -93,6 +94,7 @@ class TokenFile(Credentials):
     def __init__(self, path: Path) -> None:
         super().__init__(user="", password="")
         self._path = path.absolute()
+        self._given_path = path
         self._read_at = 0.0
 
     @property
@@ -107,7 +109,7 @@ class TokenFile(Credentials):
             return
         problem = self.read()
         if problem and not self._token:
-            raise Unauthenticated(f"the token file {self._path} {problem}")
+            raise Unauthenticated(f"the token file {shown_path(self._given_path)} {problem}")
         self.is_done = True
 
     def read(self) -> str:

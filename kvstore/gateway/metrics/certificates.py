@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from prometheus_client.metrics_core import Metric
 
 from kvstore.gateway.metrics.families import counter, gauges
+from kvstore.rpc.certificate_files import read_certificates
 from kvstore.rpc.certificate_policy import TLS_REFUSALS
 from kvstore.settings.cluster_key import ClusterKeySettings
 from kvstore.settings.config import ServerConfig
@@ -55,13 +56,9 @@ def _expiry(certificate: "Certificate") -> float:
 
 
 def _read_certificates(path: Path | None) -> list["Certificate"]:
-    if path is None:
-        return []
-    from cryptography import x509  # imported late: it takes 8 MB, and only a member with certificates needs it
-
     try:
-        return x509.load_pem_x509_certificates(path.read_bytes())
-    except (OSError, ValueError):
+        return read_certificates(path) if path else []
+    except OSError:
         return []
 
 

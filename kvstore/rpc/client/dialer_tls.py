@@ -10,7 +10,6 @@ from weakref import WeakValueDictionary
 from kvstore.rpc.address import host_of
 from kvstore.rpc.client.session import ClientSession
 from kvstore.rpc.live_tls import RELOAD_SECONDS, LiveTls
-from kvstore.rpc.own_certificate import read_validity
 from kvstore.rpc.tls import ChannelTls
 
 # How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
@@ -63,10 +62,7 @@ class DialerTls:
         file = self._settings.cert_file
         if file is None:
             return "; no client certificate was given, and the port may require one"
-        with suppress(OSError, ValueError):
-            if (validity := read_validity(file)) and (problem := validity.problem(file)):
-                return f"; {problem}"
-        return "; if the member refused this client's certificate, its log says why"
+        return f"; the member may have refused the certificate {file}, such as for its expiry; its log says why"
 
     def close(self) -> None:
         if self._reload_timer is not None:
@@ -80,9 +76,7 @@ class DialerTls:
             try:
                 self._live_tls = _loaded[key] = LiveTls(tls)
             except (OSError, ValueError) as error:
-                paths = (tls.ca_file, tls.cert_file, tls.key_file, tls.crl_file)
-                files = ", ".join(str(path) for path in paths if path)
-                raise ConnectionError(f"cannot load the TLS files {files}: {error}") from None
+                raise ConnectionError(tls.load_problem(error)) from None
         else:
             with suppress(OSError, ValueError):
                 self._live_tls.load()  # reload even if no file has changed, since the system's CAs may have changed

@@ -260,7 +260,7 @@ async def test_certificate_does_not_authenticate_without_client_cert_auth(
 @pytest.mark.parametrize(
     ("flag", "text"),
     [
-        ("--auth-token=jwt,priv-key=/missing,sign-method=HS256", "/missing cannot be read"),
+        ("--auth-token=jwt,priv-key=/missing.key,sign-method=HS256", "/missing.key cannot be read"),
         ("--auth-token=jwt,sign-method=RS256", "needs priv-key"),
         ("--auth-token=jwt,priv-key={file},sign-method=ES256", "not a key in PEM"),
         ("--auth-token=jwt,sign-method=none", "one of RS256"),

@@ -9,15 +9,18 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from cryptography.hazmat.primitives import serialization
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePrivateKey, generate_private_key
 from structlog.testing import capture_logs
 
-from kvstore.member.cluster_key import BEGINNING, CLIENT, ClusterKey
-from kvstore.member.tls import tls_problem
+from kvstore.member.cluster_key import BEGINNING, CLIENT, FOREVER, ClusterKey
+from kvstore.member.self_signed import alternative_name, private_pem
+from kvstore.member.tls import server_tls, tls_problem
 from kvstore.rpc import ChannelOptions, ChannelTls, ServerTls, make_channel
+from kvstore.rpc.certificate_files import Expiry
 from kvstore.rpc.certificate_policy import LOG_LINES_MAX, TLS_REFUSALS, Allowed, TlsRefusals
 from kvstore.rpc.live_tls import LiveTls
-from kvstore.rpc.own_certificate import read_validity
 from kvstore.rpc.tls import TlsVersions
 from kvstore.settings.config import resolve
 from tests.kvstore.rpc import tls_listeners
@@ -118,7 +121,7 @@ def test_future_certificate_is_loaded_once_it_is_valid(tmp_path: Path, monkeypat
         live.load_if_changed()
 
     clock = Mock(wraps=datetime.datetime, now=lambda _: tomorrow)
-    monkeypatch.setattr("kvstore.rpc.own_certificate.datetime", clock)
+    monkeypatch.setattr("kvstore.rpc.certificate_files.datetime", clock)
     assert live.load_if_changed()
 
 
@@ -153,7 +156,7 @@ async def test_client_names_its_missing_or_expired_certificate(
     old = expired(own, "old")
     for text, files in (
         ("no client certificate was given", {}),
-        (f"the certificate {old.cert} expired at 20", {"cert_file": old.cert, "key_file": old.key}),
+        (f"the certificate {old.cert}, such as for its expiry", {"cert_file": old.cert, "key_file": old.key}),
     ):
         options = ChannelOptions(tls=ChannelTls(ca_file=own.ca, **files))
         async with make_channel(f"https://127.0.0.1:{port}", options, "native") as channel:
@@ -167,6 +170,50 @@ def test_expiry_is_read_from_the_first_certificate_of_a_file(tmp_path: Path, yea
     issued = ClusterKey(files.key).issue("ann", until, [CLIENT])
     path = tmp_path / "all.pem"
     path.write_bytes(issued.key + issued.certificate + files.ca.read_bytes())
-    assert read_validity(path) == (BEGINNING, until)
-    path.write_bytes(issued.key)
-    assert read_validity(path) is None
+    with capture_logs() as logs:
+        Expiry(path).update()
+    assert [line["expired"] for line in logs] == ([str(until)] if year == 2020 else [])
+
+
+def signed(name: str, key: EllipticCurvePrivateKey, signer: EllipticCurvePrivateKey, has_id: bool) -> bytes:
+    """Return a certificate of an issuer that is called "twin"."""
+    subject, issuer = (x509.Name.from_rfc4514_string(f"CN={one}") for one in (name, "twin"))
+    builder = x509.CertificateBuilder(
+        issuer, subject, key.public_key(), x509.random_serial_number(), BEGINNING, FOREVER
+    )
+    if key is signer:
+        builder = builder.add_extension(x509.BasicConstraints(True, None), critical=True)
+        key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+    else:
+        builder = builder.add_extension(x509.SubjectAlternativeName([alternative_name("127.0.0.1")]), critical=False)
+        key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key())
+    builder = builder.add_extension(key_id, critical=False) if has_id else builder
+    return builder.sign(signer, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+@pytest.mark.parametrize(("cas_have_ids", "others_have_ids"), [(True, True), (True, False), (False, True)])
+async def test_two_cas_with_one_name_both_work_or_are_refused(
+    listener: Opened, own: Certificates, tmp_path: Path, cas_have_ids: bool, others_have_ids: bool
+) -> None:
+    trusted = tmp_path / "trusted.crt"
+    authorities, pairs = [], []
+    for name in ("old", "new"):
+        ca, key = (generate_private_key(SECP256R1()) for _ in range(2))
+        authorities.append(signed("twin", ca, ca, cas_have_ids))
+        pairs.append(tmp_path / f"{name}.pem")
+        pairs[-1].write_bytes(signed(name, key, ca, others_have_ids) + private_pem(key))
+    trusted.write_bytes(2 * authorities[0])
+    flags = {"cert-file": pairs[0], "key-file": pairs[0], "trusted-ca-file": trusted}
+    config = resolve({"listen-peer-urls": "https://127.0.0.1:1"} | {f"peer-{f}": str(flags[f]) for f in flags}, {})
+    assert tls_problem(config, "native") == ""
+    live = LiveTls(server_tls(config.peer_tls))
+
+    trusted.write_bytes(b"".join(authorities))
+    if cas_have_ids and others_have_ids:
+        assert tls_problem(config, "native") == ""
+        port, ask = await listener(replace(tls_of(own), client_ca_file=trusted))
+        assert [await ask(port, own, Pair(pair, pair)) for pair in pairs] == [True, True]
+    else:
+        assert tls_problem(config, "native").startswith(f"--peer-trusted-ca-file: {trusted} has two CAs with the same")
+        with pytest.raises(ValueError, match="two CAs with the same name, CN=twin"):
+            live.load()

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.backup.complete.codec.format import BackupError
+from kvstore.common.redaction import shown_path
 
 KEYS_MAX: Final = 100  # maximum number of keys in a key file
 # The warning of a member without a key that cannot find out whether its destination is encrypted.
@@ -29,7 +30,7 @@ def read_keys(path: Path | None) -> list[bytes]:
             # Bound the read, in case this is the wrong file. Allow 64 digits and as much white space for each key.
             words = file.read(128 * KEYS_MAX).removeprefix(BOM_UTF8).split()
     except OSError as error:
-        raise BackupError(f"cannot read the key file {path}: {error.strerror}") from error
+        raise BackupError(f"cannot read the key file {shown_path(path)}: {error.strerror}") from None
 
     if len(words) > KEYS_MAX:
         raise BackupError(f"the key file {path} may hold at most {KEYS_MAX} keys")
