@@ -29,6 +29,9 @@ BLOCK_SECONDS = 120.0
 NETWORK = f"127.{1 + os.getpid() // 250 % 250}.{os.getpid() % 250}."  # lets two test runs share a machine
 NAMES = ("m1", "m2", "m3", "m4", "m5", "admin")
 HEALTHY = "until kvctl endpoint health --cluster; do sleep 1; done"
+SETTINGS = "deploy#2-configure:3"
+KEY_SETTING = "KVSTORE_CLUSTER_KEY=/etc/kvstore/cluster.key\n"
+WITHOUT_TLS = {KEY_SETTING: "KVSTORE_INSECURE=true\n", "https://": "http://"}  # the edits of deploy.md for SETTINGS
 THREE_HEALTHY = r"(.* is healthy.*\n){3}\Z"
 
 # The member inherits the lock on the file `running`, so the lock is free exactly when the member has exited.
@@ -105,6 +108,7 @@ class Machine:
         text = text.replace("/opt/kvstore/bin/", "").replace(" -g kvstore", "").replace("sleep 1;", "sleep 0.2;")
         text = text.replace("/opt/kvstore/src", f"{self.root}/src")
         if self._network is None:
+            text = text.replace("\ncacert: $HOME", "\nendpoints: 127.0.0.1:2379\ncacert: $HOME")
             text = text.replace("127.0.0.1", f"10.0.0.{100 + self._number}").replace("10.0.0.", NETWORK)
             assert all(address.startswith(NETWORK) for address in re.findall(r"\b\d+\.\d+\.\d+\.\d+", text)), text
         else:
@@ -186,6 +190,13 @@ class Machines:
             text = text.replace(old, new)
         self.run(on, f"until {{\n{text}}}; do sleep 1; done" if retry else text, shows, typed)
         self.pasted.add(block)
+
+    def configure(self, on: str, edits: Mapping[str, str] | None = None) -> None:
+        """Configure members as deploy.md says. The first call creates the cluster key."""
+        if "deploy#2-configure" not in self.pasted:
+            self.paste("m1", "deploy#2-configure")
+        self.paste(on, "deploy#2-configure:2")
+        self.paste(on, SETTINGS, edits=edits)
 
 
 @contextmanager

@@ -25,7 +25,7 @@ SHIPPED = "ls /var/lib/kvstore/backups/log/*/base/*.db"
 def test_each_recovery_procedure_works_as_documented(tmp_path: Path, quiet: Quiet) -> None:
     with machines(tmp_path, quiet) as site:
         quiet.begin_faults()
-        site.paste(ALL, "deploy#2-configure")
+        site.configure(ALL)
         site.paste(ALL, "deploy#3-start")
         site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
         site.run("m3", f"until {SHIPPED}; do sleep 1; done; kvctl put color green; kvctl put color red")
@@ -55,7 +55,7 @@ def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty
     (tmp_path / "s3/backups").mkdir(parents=True)
     with s3_server(tmp_path / "s3") as variables, machines(tmp_path, quiet) as site:
         quiet.begin_faults()
-        site.paste(ALL, "deploy#2-configure")
+        site.configure(ALL)
         for name in ALL.split():
             with (site.all[name].root / "etc/kvstore/kvstore.env").open("a") as file:
                 file.writelines(f"{one}={value}\n" for one, value in {**variables, "KVSTORE_BACKUP_URL": URL}.items())
@@ -78,7 +78,7 @@ def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty
         said = machine.run(block.replace("timeline=''", f"timeline='{with_most_keys[0]}'"))
         print(said)
         site.paste("m2 m3", "membership#a-member-lost-its-disk:2", "is healthy")
-        with SyncClient(f"{NETWORK}3:2379", timeout=60) as client:
+        with SyncClient(url_of_root(site, 3), timeout=60) as client:
             history = [change for change in client.history() if change.revision < 10**9]
             written = {change.revision: (change.event.kv.key, change.event.kv.value) for change in history}
             lost = [when for revision, (*kv, when) in load.acknowledged.items() if written.get(revision) != tuple(kv)]
@@ -88,8 +88,13 @@ def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty
             check_state(client, history)
 
 
+def url_of_root(site: Machines, *numbers: int) -> str:
+    hosts = ",".join(f"{NETWORK}{number}" for number in numbers)
+    return f"kvstores://{hosts}?credentials={site.all['m1'].home}/root"
+
+
 async def lose_disks_under_load(site: Machines) -> tuple[Load, float]:
-    async with Client([f"{NETWORK}{number}:2379" for number in (1, 2, 3)], timeout=5) as client:
+    async with Client(url_of_root(site, 1, 2, 3), timeout=5) as client:
         load = Load(client)
         await until(lambda: len(load.acknowledged) >= 1000, "the writes", 200)
         await asyncio.to_thread(site.run, ALL, "systemctl kill kvstore; rm -r /var/lib/kvstore/*")

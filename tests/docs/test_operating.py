@@ -22,6 +22,7 @@ NOT_RUN = {
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
     # These need authentication. tests/kvstore/kvctl/test_team.py and the job `extra-sign-on` run their commands.
     *(block for block in page_blocks() if block.startswith(("teams#", "single-sign-on#"))),
+    *("deploy#containers", "deploy#containers:2"),  # these need Docker; tests/test_closed.py runs what they start
     "deploy#use-another-folder",  # needs systemd
 }
 
@@ -36,7 +37,7 @@ def test_code_blocks_are_not_indented() -> None:
 def test_skipped_blocks_have_valid_syntax_and_set_their_variables(block: str) -> None:
     text = page_blocks()[block]
     subprocess.run(["bash", "-n"], input=text, text=True, check=True)
-    assert set(re.findall(r"\$(\w+)", text)) <= set(re.findall(r"\b(\w+)=", text))
+    assert set(re.findall(r"\$(\w+)", text)) <= {"HOME", *re.findall(r"\b(\w+)=", text)}
 
 
 @pytest.mark.slow
@@ -59,7 +60,7 @@ def test_documented_steps_deploy_and_repair_a_cluster(tmp_path: Path, quiet: Qui
 
 
 def deploy(site: Machines) -> None:
-    site.paste(ALL, "deploy#2-configure")
+    site.configure(ALL)
     site.paste(ALL, "deploy#3-start")
     site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
     site.run("m1", "kvctl put config/color green")
@@ -108,19 +109,24 @@ def back_up_and_restore(site: Machines) -> None:
     restore(site, "m1", "restored-1", "1000000002")
 
 
+def prepare_to_join(site: Machines, name: str) -> None:
+    site.paste(name, "membership#add-a-member")
+    site.configure(name, {"KVSTORE_BOOTSTRAP_EXPECT=3\n": ""})
+
+
 def change_members(site: Machines) -> None:
-    site.paste("m4", "membership#add-a-member")
+    prepare_to_join(site, "m4")
     site.paste("m4", "membership#add-a-member:2", "is healthy")
     site.paste("m1", "membership#remove-a-member", "removed from cluster")
     site.run("m4", f"{EXITED}; journalctl", "removed from the cluster")
     site.paste("m4", "membership#remove-a-member:2")
 
     site.paste("m1", "membership#add-a-member-as-in-etcd", "added", retry=True)
-    site.paste("m4", "membership#add-a-member")
+    prepare_to_join(site, "m4")
     site.paste("m4", "membership#add-a-member-as-in-etcd:2")
     site.paste("m1", "membership#add-a-member-as-in-etcd:3", "promoted in cluster")
 
-    site.paste("m5", "membership#add-a-member")
+    prepare_to_join(site, "m5")
     site.paste("m5", "membership#add-a-read-replica", "config/color\ngreen")
     site.paste("m1", "membership#move-the-leadership", "Leadership transferred")
 
@@ -139,7 +145,7 @@ def lose_the_majority(site: Machines) -> None:
     # test_disaster_recovery.py covers the other recovery procedures.
     site.run("m3", f"kvctl snapshot save --stale /{BACKUP}", "Snapshot saved")
     site.run("m1 m2", "rm -r /etc/kvstore /var/lib/kvstore")
-    site.paste("m1 m2", "deploy#2-configure")
+    site.configure("m1 m2")
     # Set a small quota, so that `repair` can fill the store.
     site.run(ALL, "echo KVSTORE_QUOTA_BACKEND_BYTES=500000 >>/etc/kvstore/kvstore.env")
     # Turn off compaction at the quota, or the cluster would free space before `repair` does.

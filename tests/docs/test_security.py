@@ -9,7 +9,18 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from tests.docs.machines import HEALTHY, NAMES, NETWORK, THREE_HEALTHY, Machines, machines, page_blocks
+from tests.docs.machines import (
+    HEALTHY,
+    KEY_SETTING,
+    NAMES,
+    NETWORK,
+    SETTINGS,
+    THREE_HEALTHY,
+    WITHOUT_TLS,
+    Machines,
+    machines,
+    page_blocks,
+)
 from tests.jepsen.network import Network
 from tests.jepsen.probe import missing, probe
 from tests.support.certificates import Authority
@@ -115,7 +126,7 @@ def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines,
     site.run(ALL, "rm ~/*.key")
     site.paste("m1", "security#1-create-the-key")
     site.paste(ALL, "security#under-systemd")
-    site.paste(ALL, "backup-restore#restore-a-cluster:2", edits={"http://": "https://"})
+    site.paste(ALL, "backup-restore#restore-a-cluster:2")
     site.paste("m1", "backup-restore#restore-a-cluster:3", THREE_HEALTHY)
     site.run("m1", "kvctl get shop/status", "open")
     assert pasted(site) >= UNDER_SYSTEMD
@@ -124,7 +135,7 @@ def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines,
 @pytest.mark.long
 def test_documented_steps_move_a_running_cluster_to_the_key(site: Machines, quiet: Quiet) -> None:
     quiet.begin_faults()  # the members warn that they lack TLS, and restart
-    site.paste(ALL, "deploy#2-configure")
+    site.paste(ALL, SETTINGS, edits=WITHOUT_TLS)
     site.paste(ALL, "deploy#3-start")
     site.run("m1", f"{HEALTHY}; kvctl put color green")
     site.run("m1", "grep -c 'beyond loopback' $MACHINE/journal", r"\A1\n")
@@ -144,7 +155,7 @@ def test_documented_steps_move_a_running_cluster_to_the_key(site: Machines, quie
         site.run(name, connect + BLOCKS["move-a-running-cluster-to-tls:3"], THREE_HEALTHY)
     site.run("m1", f"{connect}kvctl member list", r"(.* https://\S+:2480, https://\S+:2479, false\n){3}")
     site.run("m1", f"{connect}kvctl get color", "green")
-    site.run(ALL, "grep -c http: /etc/kvstore/kvstore.env || true", r"\A0\n")
+    site.run(ALL, "grep -v METRICS /etc/kvstore/kvstore.env | grep -c http: || true", r"\A0\n")
 
 
 def test_documented_steps_use_an_own_ca_and_reset_the_password(tmp_path: Path, quiet: Quiet) -> None:
@@ -152,8 +163,7 @@ def test_documented_steps_use_an_own_ca_and_reset_the_password(tmp_path: Path, q
     authority = Authority(tmp_path, "ca")
     root = authority.sign("root")
     with machines(tmp_path, quiet) as site:
-        site.paste(ALL, "deploy#2-configure")
-        site.run(ALL, "sed -i 's|http://|https://|g' /etc/kvstore/kvstore.env")
+        site.paste(ALL, SETTINGS, edits={KEY_SETTING: ""})
         site.paste(ALL, "security#use-your-own-ca")
         for number, name in enumerate(ALL.split(), 1):
             addresses = (f"{NETWORK}{number}", "127.0.0.1")  # peers connect from the latter in these tests

@@ -4,12 +4,26 @@ Git, and the members and kvctl of both releases, are real. A real build takes mi
 a wheel is an archive of scripts that start a release's programs, and `pip` unpacks it.
 """
 
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from kvstore.client import SyncClient
 from kvstore.common import levels
-from tests.docs.machines import THREE_HEALTHY, Machines, machines, page_blocks
+from tests.docs.machines import (
+    KEY_SETTING,
+    NETWORK,
+    SETTINGS,
+    THREE_HEALTHY,
+    WITHOUT_TLS,
+    Machines,
+    machines,
+    page_blocks,
+)
 from tests.support.builds import build_of, commit_of
 from tests.support.quiet.plugin import Quiet
 from tests.support.releases import previous_commit
@@ -51,6 +65,27 @@ def roll(site: Machines, block: str, release: str) -> None:
         site.run(name, WHICH_RELEASE, release)
 
 
+@contextmanager
+def writes_that_all_succeed() -> Iterator[None]:
+    stopping = threading.Event()
+
+    def write() -> int:
+        count = 0
+        while not stopping.wait(0.02):
+            client.put(f"0/{count}", "")
+            count += 1
+        return count
+
+    with SyncClient([f"{NETWORK}{number}:2379" for number in (1, 2, 3)]) as client, ThreadPoolExecutor() as pool:
+        writing = pool.submit(write)
+        try:
+            yield
+        finally:
+            stopping.set()
+        assert len(client.get("0/", prefix=True).kvs) == writing.result() > 0
+        print(f"{writing.result()} writes during the upgrade, none failed or lost")
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(560)
 def test_documented_steps_upgrade_a_cluster_and_roll_it_back(tmp_path: Path, quiet: Quiet) -> None:
@@ -63,13 +98,15 @@ def test_documented_steps_upgrade_a_cluster_and_roll_it_back(tmp_path: Path, qui
         for name in ALL.split():
             (site.all[name].root / "previous").symlink_to(build)
         site.run(ALL, INSTALL.format(release=PREVIOUS))
-        site.paste(ALL, "deploy#2-configure")
+        site.paste(ALL, SETTINGS, edits=WITHOUT_TLS | {KEY_SETTING: ""})
         site.paste(ALL, "deploy#3-start")
         site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
         site.run("m1", "kvctl put before 1")
 
         site.paste("m1", "upgrade#rolling-upgrade", f"(?s)level: {PREVIOUS_LEVEL}.*Backup saved")
-        roll(site, "upgrade#rolling-upgrade:2", "next")
+        site.run(ALL, "echo KVSTORE_INSECURE=true >>/etc/kvstore/kvstore.env")  # the changelog's step
+        with writes_that_all_succeed():
+            roll(site, "upgrade#rolling-upgrade:2", "next")
         site.run("m1", "kvctl feature-level --raise || echo refused", "(?s)hold.*refused")
         site.run("m1", "kvctl put held 2")
         roll(site, "upgrade#roll-back", "previous")
