@@ -29,8 +29,9 @@ COPY --from=build /opt/kvstore /opt/kvstore
 # A new volume takes the owner of the folder that it is mounted on. A user that OpenShift chooses is in the group root.
 RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/kvstore --create-home kvstore && \
     install -d -o kvstore -g root -m 0770 /var/lib/kvstore && \
-    install -d -o kvstore -g kvstore -m 0700 /mnt/backups
-ENV PATH=/opt/kvstore/bin:$PATH
+    install -d -o kvstore -g kvstore -m 0700 /mnt/backups /mnt/key
+# The entry point leaves root's credentials for `docker exec CONTAINER kvctl` in the volume.
+ENV PATH=/opt/kvstore/bin:$PATH XDG_CONFIG_HOME=/var/lib/kvstore/.config
 # Kubernetes' runAsNonRoot refuses a user name.
 USER 10001
 WORKDIR /var/lib/kvstore
@@ -42,10 +43,11 @@ EXPOSE 2379 2380
 # HTTP port, it runs `kvctl endpoint health`, which needs a login if authentication is on.
 HEALTHCHECK --interval=10s --timeout=10s --start-period=30s CMD ["python", "-m", "kvstore.cli.health", "1"]
 # Defaults for a single member. KVSTORE_* variables override ETCD_*; flags in a CMD would override both.
+# The entry point drops the three URLs if the member has a cluster key.
 # The peer address is IPv4 because localhost also resolves to ::1, which a container without IPv6 cannot listen on.
 ENV ETCD_DATA_DIR=/var/lib/kvstore/data \
     ETCD_LISTEN_PEER_URLS=http://127.0.0.1:2380 \
     ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
     ETCD_ADVERTISE_CLIENT_URLS=http://localhost:2379
-# There is no wrapper shell, because the member must receive SIGTERM to hand over its leadership.
-ENTRYPOINT ["kvstore", "serve"]
+# This provides a cluster key, and then becomes `kvstore serve`, which must receive SIGTERM to hand over its leadership.
+ENTRYPOINT ["python", "-m", "kvstore.cli.container"]

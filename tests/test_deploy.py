@@ -3,8 +3,8 @@
 These runs were made by hand, and no test repeats them:
 
 - kvstore.service with systemd 252 in a container: `kill -9`, reload, a removed member, and backups to `/mnt/backups`.
-- compose.yaml with `docker compose` 5.6 and Debian's `docker-compose` 1.29. The entry point that idles a removed
-  member ran only as a local process.
+- compose.yaml with `docker compose` 5.6 and Debian's `docker-compose` 1.29, but with another entry point. Its present
+  one and the image's have run only as local processes, here and in test_closed.py.
 """
 
 import json
@@ -17,21 +17,24 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from urllib.parse import urlsplit
+from typing import Any
 
 import psutil
 import pytest
 import yaml
 
+from kvstore.cli.container import PLAIN_URLS, member_variables
 from kvstore.cli.health import health_url, member_config
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.server.members.rejections import REMOVED_FILE
-from kvstore.settings.config import ServerConfig, resolve
+from kvstore.settings.config import resolve
+from kvstore.settings.exposure import check_closed
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.waiting import WAIT_SECONDS, wait_for
 
 DEPLOY = Path(__file__).parent.parent / "deploy"
+DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
 PROGRAM = [sys.executable, "-u", "-m", "kvstore", "serve"]  # not forked, so its flags show in /proc
 
 
@@ -40,54 +43,112 @@ def image_variables() -> dict[str, str]:
 
     The image must have no CMD, because compose cannot remove one and its flags would override all variables.
     """
-    text = (DEPLOY / "Dockerfile").read_text()
-    assert not re.search(r"^CMD", text, re.MULTILINE)
-    return dict(re.findall(r"\b(ETCD_\w+)=(\S+)", text))
+    assert not re.search(r"^CMD", DOCKERFILE, re.MULTILINE)
+    return dict(re.findall(r"\b(ETCD_\w+)=(\S+)", DOCKERFILE))
 
 
-def compose_configs() -> dict[str, ServerConfig]:
-    """Return the settings of each compose service, using the five members of five.env."""
-    members = (DEPLOY / "five.env").read_text().partition("MEMBERS=")[2].splitlines()[0]
-    text = re.sub(r"\$\{MEMBERS:-[^}]*\}", members, (DEPLOY / "compose.yaml").read_text())
-    services = yaml.safe_load(text)["services"]
-    return {name: resolve({}, image_variables() | service["environment"]) for name, service in services.items()}
+def image_command(instruction: str) -> list[str]:
+    [command] = re.findall(rf"(?m)^{instruction} [^[]*(.*)", DOCKERFILE)
+    return json.loads(command)
 
 
-def test_members_of_the_compose_file_listen_for_peers_and_clients() -> None:
-    found = compose_configs()
-    assert list(found) == ["m1", "m2", "m3", "m4", "m5", "new"]
-    for name, config in found.items():
-        assert config.name == name
-        assert {urlsplit(url).hostname for url in (*config.listen_peer_urls, *config.listen_client_urls)} == {"0.0.0.0"}
-        assert config.initial_advertise_peer_urls == dict(config.initial_cluster)[name] == (f"http://{name}:2380",)
-        assert {urlsplit(url).hostname for url in config.advertise_client_urls} == {name}
-        assert config.data_dir == Path("/var/lib/kvstore/data")
+def compose_services(text: str = "", **variables: str) -> dict[str, Any]:
+    """Return the services of a compose file, by default ours, with `variables` in compose's own environment."""
+
+    def interpolated(found: re.Match[str]) -> str:
+        return json.dumps(variables.get(found[1], found[2])) if found[1] else "$"
+
+    text = text or (DEPLOY / "compose.yaml").read_text()
+    return yaml.safe_load(re.sub(r"\$\$|\$\{(\w+):-(.*?)\}", interpolated, text))["services"]
 
 
-def test_the_added_member_joins_the_compose_cluster() -> None:
-    found = compose_configs()
-    assert set(found["new"].join) <= {url for config in found.values() for url in config.initial_advertise_peer_urls}
+def enter(folder: Path, entrypoint: list[str], **variables: str) -> tuple[int, dict[str, str], str]:
+    """Run an entry point in `folder`, and return its exit code, the environment of `kvstore serve`, and its errors."""
+    programs = folder / "bin"
+    programs.mkdir(exist_ok=True)
+    (programs / "kvstore").write_text(f'#!/bin/sh\n[ $1 = serve ] && exec env\nexec {sys.prefix}/bin/kvstore "$@"\n')
+    (programs / "kvstore").chmod(0o755)
+    environment = image_variables() | {"PATH": f"{programs}:{sys.prefix}/bin:{os.defpath}", "ETCD_DATA_DIR": "data"}
+    done = subprocess.run(
+        entrypoint, cwd=folder, env=environment | variables, capture_output=True, text=True, check=False
+    )
+    return done.returncode, dict(line.split("=", 1) for line in done.stdout.splitlines()), done.stderr
 
 
-def test_cluster_key_secures_every_member_of_the_compose_file() -> None:
-    plain = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
-    secure = yaml.safe_load((DEPLOY / "compose.key.yaml").read_text())["services"]
-    for name, service in plain.items():
-        config = resolve({}, image_variables() | service["environment"] | secure[name]["environment"])
-        assert [config.cluster_key.file] == [Path("/run/secrets", secret) for secret in secure[name]["secrets"]]
-        assert config.initial_advertise_peer_urls == (f"https://{name}:2380",)
-        assert config.advertise_client_urls == (f"https://{name}:2379",)
+@pytest.mark.slow
+@pytest.mark.parametrize(("insecure", "scheme"), [("", "https"), ("true", "http")])
+def test_members_of_the_compose_file_share_a_key_unless_they_are_insecure(
+    tmp_path: Path, insecure: str, scheme: str
+) -> None:
+    services = compose_services(KVSTORE_INSECURE=insecure)
+    for name, service in services.items():
+        assert service["environment"] == services["m1"]["environment"] | {"KVSTORE_NAME": name}
+        assert f"key:{Path(service['environment']['SHARED_CLUSTER_KEY']).parent}" in service["volumes"]
+
+    key = tmp_path / "shared.key"
+    variables = services["new"]["environment"] | {"SHARED_CLUSTER_KEY": str(key)}
+    config = resolve({}, enter(tmp_path, services["new"]["entrypoint"], **variables)[1])
+    check_closed(config)
+    assert key.exists() == (config.cluster_key is not None) == (not insecure)
+    assert config.join == tuple(f"{scheme}://m{number}:2380" for number in (1, 2, 3))
+    assert (*config.listen_client_urls, *config.listen_peer_urls) == (
+        f"{scheme}://0.0.0.0:2379",
+        f"{scheme}://0.0.0.0:2380",
+    )
+    assert config.initial_advertise_peer_urls == (f"{scheme}://new:2380",)
+    assert config.advertise_client_urls == (f"{scheme}://new:2379",)
 
 
-def test_image_defaults_give_a_single_member_that_its_host_can_reach() -> None:
-    config = resolve({}, image_variables())
-    assert config.listen_client_urls == ("http://0.0.0.0:2379",)
-    assert config.listen_peer_urls == ("http://127.0.0.1:2380",)  # not localhost, whose ::1 may not exist
+@pytest.mark.slow
+def test_image_creates_a_key_once_and_none_for_a_member_with_data(tmp_path: Path) -> None:
+    entrypoint = image_command("ENTRYPOINT")
+    key = tmp_path / "cluster.key"
+    options = tmp_path / ".config/kvctl.yaml"
+    config = resolve({}, enter(tmp_path, entrypoint)[1])
+    assert (config.cluster_key.file, config.listen_client_urls) == (key, ("https://0.0.0.0:2379",))
+    assert key.stat().st_mode & 0o777 == 0o600
+    assert all(Path(file).exists() for file in yaml.safe_load(options.read_text()).values())
+
+    created = key.read_bytes()
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/member.json").write_text('{"bootstrapped": true}')
+    assert (enter(tmp_path, entrypoint)[0], key.read_bytes()) == (0, created)
+
+    key.unlink()
+    code, _, error = enter(tmp_path, entrypoint)
+    assert (code, "KVSTORE_INSECURE=true" in error, key.exists()) == (2, True, False)
+
+    variables = enter(tmp_path, entrypoint, KVSTORE_INSECURE="true")[1]
+    assert resolve({}, variables).listen_client_urls == ("http://0.0.0.0:2379",)
+    assert (key.exists(), options.exists()) == (False, False)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        {"insecure": "true"},
+        {"join": "m1:2380"},
+        {"discovery-srv": "example.com"},
+        {"initial-cluster": "a=https://a:2380,b=https://b:2380"},
+        {"cert-file": "own.crt"},
+        {"advertise-client-urls": "http://kvstore:2379"},
+    ],
+    ids=str,
+)
+def test_image_gives_no_key_to_a_member_with_peers_or_other_wishes(flags: dict[str, str]) -> None:
+    assert member_variables(flags, image_variables()) == image_variables()
+
+
+def test_a_given_key_replaces_the_images_plain_urls() -> None:
+    assert PLAIN_URLS.items() < image_variables().items()
+    flags = {"cluster-key": "mounted.key", "join": "m1:2380"}
+    config = resolve(flags, member_variables(flags, image_variables()))
+    assert (config.cluster_key.file, config.listen_peer_urls) == (Path("mounted.key"), ("https://0.0.0.0:2380",))
 
 
 def test_image_copies_only_from_folders_that_a_clean_clone_has() -> None:
     """BuildKit accepts a pattern without a match only if the folders before its first wildcard exist."""
-    copies = re.findall(r"(?m)^COPY (?!--from)(.*) \S+$", (DEPLOY / "Dockerfile").read_text())
+    copies = re.findall(r"(?m)^COPY (?!--from)(.*) \S+$", DOCKERFILE)
     sources = " ".join(copies).split()
     assert "kvstore" in sources
     assert [source for source in sources if source.startswith("build/")] == []
@@ -95,8 +156,7 @@ def test_image_copies_only_from_folders_that_a_clean_clone_has() -> None:
 
 def health_check(member: Member, **variables: str) -> tuple[int, str]:
     """Run the image's HEALTHCHECK, with this member as process 1."""
-    (command,) = re.findall(r"(?m)^HEALTHCHECK .* CMD (.*)", (DEPLOY / "Dockerfile").read_text())
-    words = [str(member.pid) if word == "1" else word for word in json.loads(command)]
+    words = [str(member.pid) if word == "1" else word for word in image_command("HEALTHCHECK")]
     environment = clean_environment() | image_variables() | {"PATH": str(Path(sys.executable).parent)} | variables
     done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
     return done.returncode, done.stdout + done.stderr
@@ -143,7 +203,8 @@ def test_health_check_works_without_http_on_the_client_port(tmp_path: Path, flag
 @pytest.mark.parametrize(
     ("command", "variables", "url"),
     [
-        ("python /opt/kvstore/bin/kvstore serve", {}, "http://0.0.0.0:2379"),
+        ("python /opt/kvstore/bin/kvstore serve", {}, "https://0.0.0.0:2379"),
+        ("docker-init -- python -m kvstore.cli.container --insecure", {}, "http://0.0.0.0:2379"),
         ("sh -c start", {"KVSTORE_LISTEN_CLIENT_URLS": "http://0.0.0.0:1"}, "http://0.0.0.0:1"),
         ("docker-init -- kvstore serve --name kvstore --listen-client-urls http://[::]:1", {}, "http://[::]:1"),
         ("python /opt/kvstore/bin/kvstore-etcd -listen-client-http-urls=http://0.0.0.0:1", {}, "http://0.0.0.0:1"),
@@ -167,13 +228,14 @@ def test_health_check_derives_its_url_from_the_members_command_and_environment(
 
 @pytest.mark.slow
 def test_compose_leaves_a_removed_member_idle(tmp_path: Path) -> None:
-    (tmp_path / "kvstore").write_text('#!/bin/sh\necho "$$ $*"\n')
-    (tmp_path / "kvstore").chmod(0o755)
-    service = yaml.safe_load((DEPLOY / "compose.yaml").read_text().replace("$$", "$"))["services"]["m1"]
+    (tmp_path / "python").write_text('#!/bin/sh\necho "$$ python $*"\n')
+    (tmp_path / "python").chmod(0o755)
+    service = compose_services()["m1"]
     environment = {"PATH": f"{tmp_path}:{os.defpath}", "ETCD_DATA_DIR": str(tmp_path)}
     start = partial(subprocess.Popen, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     with start([*service["entrypoint"], "--flag"]) as process:
-        assert process.communicate()[0] == f"{process.pid} serve --flag\n", "the member gets the container's signals"
+        expected = f"{process.pid} {shlex.join(image_command('ENTRYPOINT'))} --flag\n"
+        assert process.communicate()[0] == expected, "the member gets the container's signals"
     (tmp_path / REMOVED_FILE).touch()
     with start(service["entrypoint"], start_new_session=True) as process:
         try:

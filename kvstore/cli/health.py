@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from kvstore.cli import etcd
+from kvstore.cli import container, etcd
 from kvstore.common.urls import ANY_HOSTS, is_secure, unix_path
 from kvstore.rpc.own_certificate import load_key_pair
 from kvstore.settings.config import ServerConfig, resolve
@@ -36,15 +36,15 @@ def member_config(command_line: list[str], environment: Mapping[str, str]) -> Se
     if "kvstore-etcd" in names:
         return etcd.settings(command_line[names.index("kvstore-etcd") + 1 :], environment)
 
-    flags = {}  # stays empty if the command line has no `kvstore serve`
-    for index, (program, subcommand) in enumerate(pairwise(names)):
-        if program == "kvstore" and subcommand == "serve":
+    flags = {}  # stays empty if the command line has neither `kvstore serve` nor the image's entry point
+    for index, pair in enumerate(pairwise(names)):
+        if pair in (("kvstore", "serve"), ("-m", container.__name__)):
             flags = etcd.go_flags(command_line[index + 2 :])
             break
     # `resolve` refuses --listen-client-urls without --advertise-client-urls. The check does not use the advertised
     # URLs, so any default will do.
     defaults = {"advertise-client-urls": LOCAL_SECURE_CLIENT}
-    return resolve(flags, environment, defaults)
+    return resolve(flags, container.member_variables(flags, environment), defaults)
 
 
 def health_url(config: ServerConfig) -> str | None:
