@@ -1,7 +1,7 @@
-# Written by `make manifests` from chart/ 9bbd0015d764e1bc
+# Written by `make manifests` from chart/ 444f8738bc1f7c38
 ---
 # Source: kvstore/templates/network.yaml
-# Anyone who reaches a peer port can act as a member, so only members may connect to it.
+# Only members may connect to a peer port. Without TLS, anyone who reaches it can act as a member.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -43,6 +43,16 @@ spec:
       app.kubernetes.io/instance: kvstore
       app.kubernetes.io/component: member
 ---
+# Source: kvstore/templates/key.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: kvstore-key
+  labels:
+    app.kubernetes.io/name: kvstore
+    app.kubernetes.io/instance: kvstore
+automountServiceAccountToken: false
+---
 # Source: kvstore/templates/fewer.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -66,6 +76,30 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: 70Gi}}
+---
+# Source: kvstore/templates/key.yaml
+# Kubernetes cannot limit `create` to one name. The job can read, change and delete nothing.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: kvstore-key
+  labels:
+    app.kubernetes.io/name: kvstore
+    app.kubernetes.io/instance: kvstore
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+---
+# Source: kvstore/templates/key.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: kvstore-key
+  labels:
+    app.kubernetes.io/name: kvstore
+    app.kubernetes.io/instance: kvstore
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kvstore-key}
+subjects:
+  - {kind: ServiceAccount, name: kvstore-key}
 ---
 # Source: kvstore/templates/network.yaml
 # Routes clients to any member that is ready.
@@ -170,6 +204,15 @@ spec:
           command: [sh, -ec]
           args:
             - |
+              # A key would lock out the clients of a cluster that ran without one, so the volume records that it has had the chart's key.
+              data=${KVSTORE_DATA_DIR:-$ETCD_DATA_DIR}
+              if [ -e "$data/member.json" ] && [ ! -e "$data.has-key" ]; then
+                echo "This volume has the data of a release that ran without the chart's own cluster key. If that had no TLS, set the" \
+                  "value insecure=true, and otherwise its clusterKeySecret or tls.issuer. Then delete the pods that are not ready." >&2
+                exit 2
+              fi
+              touch "$data.has-key"
+              kvstore key credentials /etc/kvstore-key/key root /etc/kvstore-root --days 3650
               # A removed member can never start on its data again, so a pod that is still wanted joins as a new member.
               data=${KVSTORE_DATA_DIR:-$ETCD_DATA_DIR}
               started=${TMPDIR:-/tmp}/started # lasts as long as the pod
@@ -204,15 +247,21 @@ spec:
             - name: KVSTORE_INITIAL_CLUSTER_TOKEN
               value: kvstore.default
             - name: KVSTORE_LISTEN_PEER_URLS
-              value: http://0.0.0.0:2380
+              value: https://0.0.0.0:2380
             - name: KVSTORE_INITIAL_ADVERTISE_PEER_URLS
-              value: http://$(KVSTORE_NAME).kvstore-peers.default.svc:2380
+              value: https://$(KVSTORE_NAME).kvstore-peers.default.svc:2380
             - name: KVSTORE_LISTEN_CLIENT_URLS
-              value: http://0.0.0.0:2379
+              value: https://0.0.0.0:2379
             - name: KVSTORE_ADVERTISE_CLIENT_URLS
-              value: http://$(KVSTORE_NAME).kvstore-peers.default.svc:2379
+              value: https://$(KVSTORE_NAME).kvstore-peers.default.svc:2379
             - name: KVSTORE_LISTEN_METRICS_URLS
               value: http://0.0.0.0:2381
+            - name: KVSTORE_CLUSTER_KEY
+              value: /etc/kvstore-key/key
+            - name: KVSTORE_TLS_SAN
+              value: kvstore,kvstore.default,kvstore.default.svc
+            - name: KVSTORE_URL
+              value: kvstores://127.0.0.1?credentials=/etc/kvstore-root
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -241,8 +290,12 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvstore}
             - {name: tmp, mountPath: /tmp}
+            - {name: cluster-key, mountPath: /etc/kvstore-key}
+            - {name: root, mountPath: /etc/kvstore-root}
       volumes:
         - {name: tmp, emptyDir: {}}
+        - {name: cluster-key, secret: {secretName: kvstore-key, defaultMode: 288}} # 0440
+        - {name: root, emptyDir: {medium: Memory}}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
@@ -289,6 +342,120 @@ spec:
       volumes:
         - {name: backup, persistentVolumeClaim: {claimName: kvstore-backup}}
 ---
+# Source: kvstore/templates/key.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: kvstore-key-d03152
+  labels:
+    app.kubernetes.io/name: kvstore
+    app.kubernetes.io/instance: kvstore
+spec:
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: kvstore
+        app.kubernetes.io/instance: kvstore
+        app.kubernetes.io/component: key
+    spec:
+      restartPolicy: Never
+      serviceAccountName: kvstore-key
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: key
+          image: kvstore:0.8.0.dev0
+          imagePullPolicy: IfNotPresent
+          env:
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+          command:
+            - python
+            - -c
+            - |
+              """Creates the Secret with the cluster key, unless it exists. Arguments: RELEASE NAMESPACE MEMBER..."""
+              
+              import base64
+              import json
+              import socket
+              import ssl
+              import sys
+              from http import HTTPStatus
+              from http.client import HTTPSConnection
+              from pathlib import Path
+              
+              from kvstore.member.cluster_key import new_cluster_key
+              
+              ACCOUNT = Path("/etc/kvstore-account")
+              TIMEOUT_SECONDS = 10
+              
+              
+              def create(secret, namespace, query=""):
+                  """Return False if the Secret exists."""
+                  tls = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+                  connection = HTTPSConnection("kubernetes.default.svc", timeout=TIMEOUT_SECONDS, context=tls)
+                  headers = {"Authorization": f"Bearer {(ACCOUNT / 'token').read_text()}", "Content-Type": "application/json"}
+                  connection.request("POST", f"/api/v1/namespaces/{namespace}/secrets{query}", json.dumps(secret), headers)
+                  response = connection.getresponse()
+                  if response.status not in (HTTPStatus.CREATED, HTTPStatus.CONFLICT):
+                      sys.exit(f"The Secret cannot be created: {response.status} {response.read().decode()}")
+                  return response.status == HTTPStatus.CREATED
+              
+              
+              def is_running(member):
+                  try:
+                      socket.create_connection((member, 2379), TIMEOUT_SECONDS).close()
+                  except OSError:
+                      return False
+                  return True
+              
+              
+              def main(release, namespace, *members):
+                  name = f"{release}-key"
+                  labels = {"app.kubernetes.io/name": "kvstore", "app.kubernetes.io/instance": release}
+                  secret = {"metadata": {"name": name, "labels": labels}}
+                  # A dry run tells whether the Secret exists, so this job needs no permission to read it.
+                  if create(secret, namespace, "?dryRun=All"):
+                      # No pod starts without the Secret. So one that runs has another key or none, and a new key would split them.
+                      if running := next(filter(is_running, members), None):
+                          sys.exit(
+                              f"The Secret {name} is missing, but {running} is running, so no key is created. If the members run "
+                              "without TLS, set the value insecure=true. Otherwise see docs/operations/kubernetes.md#the-cluster-key"
+                          )
+                      if create(secret | {"data": {"key": base64.b64encode(new_cluster_key()).decode()}}, namespace):
+                          print(f"Created the Secret {name}.")
+                          return
+                  print(f"The Secret {name} exists, and stays as it is.")
+              
+              
+              if __name__ == "__main__":
+                  main(*sys.argv[1:])
+          args:
+            - kvstore
+            - $(NAMESPACE)
+            - kvstore-0.kvstore-peers.default.svc
+            - kvstore-1.kvstore-peers.default.svc
+            - kvstore-2.kvstore-peers.default.svc
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts: [{name: account, mountPath: /etc/kvstore-account}]
+      volumes:
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 600}
+              - configMap: {name: kube-root-ca.crt}
+
+---
 # Source: kvstore/templates/backup.yaml
 apiVersion: batch/v1
 kind: CronJob
@@ -328,11 +495,12 @@ spec:
               imagePullPolicy: IfNotPresent
               env:
                 - name: KVCTL_ENDPOINTS
-                  value: http://kvstore.default.svc:2379
+                  value: https://kvstore.default.svc:2379?credentials=/etc/kvstore-root
               workingDir: /backup
               command: [sh, -ec]
               args:
                 - |
+                  kvstore key credentials /etc/kvstore-key/key root /etc/kvstore-root --days 3650
                   exec 9>.lock
                   flock 9 # a job that was started by hand may run beside the scheduled one
                   rm -f kvstore-*.part kvstore-*.unverified # left by a job that failed
@@ -410,5 +578,9 @@ spec:
                 capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
+                - {name: cluster-key, mountPath: /etc/kvstore-key}
+                - {name: root, mountPath: /etc/kvstore-root}
           volumes:
             - {name: backup, persistentVolumeClaim: {claimName: kvstore-backup}}
+            - {name: cluster-key, secret: {secretName: kvstore-key, defaultMode: 288}} # 0440
+            - {name: root, emptyDir: {medium: Memory}}

@@ -10,6 +10,8 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -19,6 +21,7 @@ import pytest
 import yaml
 
 from kvstore.cli.key import create
+from tests.support.certificates import KeyFiles
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.ports import free_ports
 from tests.support.programs import kvctl
@@ -41,6 +44,11 @@ def manifests() -> dict[tuple[str, str], Any]:
 def container(pod: dict[str, Any]) -> dict[str, Any]:
     [found] = pod["template"]["spec"]["containers"]
     return dict(found)
+
+
+def without_login(found: dict[str, Any]) -> list[str]:
+    """Return a container's command, without the line that needs the pod's mounts to write root's credentials."""
+    return [re.sub(r"(?m)^kvstore key credentials .*", "", word) for word in (*found["command"], *found["args"])]
 
 
 def test_checked_in_manifests_are_up_to_date_with_the_chart() -> None:
@@ -77,6 +85,7 @@ class Pods:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self.key = KeyFiles(path)
         self._ports: dict[str, int] = {}
         self.members: list[Member] = []
 
@@ -96,7 +105,7 @@ class Pods:
         settings = {
             one["name"]: one.get("value") for one in container(manifests()["StatefulSet", "kvstore"]["spec"])["env"]
         }
-        settings |= {"KVSTORE_NAME": pod, "KVSTORE_ZONE": ""}
+        settings |= {"KVSTORE_NAME": pod, "KVSTORE_ZONE": "", "KVSTORE_CLUSTER_KEY": str(self.key.key)}
         local = {name: self._local(value, pod) for name, value in settings.items()}
         member = Member(pod, self._path, self._ports[f"{pod}:2379"], self._ports[f"{pod}:2380"])
         member.environment = {**local, "ETCD_DATA_DIR": str(member.data_dir)}
@@ -107,8 +116,9 @@ class Pods:
     def probe(self, member: Member) -> int:
         port = self._ports[f"{member.name}:2381"]
         path = container(manifests()["StatefulSet", "kvstore"]["spec"])["readinessProbe"]["httpGet"]["path"]
-        with urlopen(f"http://127.0.0.1:{port}{path}") as answer:
+        with suppress(OSError), urlopen(f"http://127.0.0.1:{port}{path}") as answer:
             return int(answer.status)
+        return 0
 
 
 @pytest.fixture
@@ -122,17 +132,17 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
 @pytest.mark.slow
 def test_pods_form_a_cluster_that_grows_and_is_backed_up(pods: Pods, tmp_path: Path) -> None:
     initial = [pods.start() for _ in range(manifests()["StatefulSet", "kvstore"]["spec"]["replicas"])]
-    for member in initial:
-        member.wait_ready()
-    assert [pods.probe(member) for member in initial] == [200] * 3
+    wait_for(lambda: [pods.probe(member) for member in initial] == [200] * 3, "the pods are ready", 100)
     fourth = pods.start()
-    fourth.wait_ready()
-    assert fourth.status().header.cluster_id == initial[0].status().header.cluster_id  # type: ignore[union-attr]
+    wait_for(lambda: pods.probe(fourth) == 200, "the fourth pod is ready", 100)
 
     folder = tmp_path / "backup"
     folder.mkdir()
     with kvctl() as program:
-        environment = {"PATH": f"{program}:{sys.prefix}/bin:/usr/bin:/bin", "KVCTL_ENDPOINTS": initial[0].target}
+        url = f"https://{fourth.target}?credentials={pods.key.root}"
+        environment = {"PATH": f"{program}:{sys.prefix}/bin:/usr/bin:/bin", "KVCTL_ENDPOINTS": url}
+        members = subprocess.check_output(["kvctl", "member", "list"], env=clean_environment() | environment)
+        assert members.count(b" started") == 4
         old = [folder / f"kvstore-2020-01-{day + 1:02}T03-00-00Z.db" for day in range(KEPT)]
         subprocess.run(["kvctl", "backup", "create", old[0]], env=clean_environment() | environment, check=True)
         for file in old[1:]:
@@ -144,7 +154,7 @@ def test_pods_form_a_cluster_that_grows_and_is_backed_up(pods: Pods, tmp_path: P
 
 
 def test_a_pod_mounts_the_backup_claim_at_install() -> None:
-    [job] = [one for (kind, _), one in manifests().items() if kind == "Job"]
+    [job] = [one for (kind, name), one in manifests().items() if kind == "Job" and "-bind-" in name]
     [volume] = job["spec"]["template"]["spec"]["volumes"]
     assert ("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]) in manifests()
 
@@ -164,7 +174,7 @@ def fake(folder: Path, program: str, script: str) -> dict[str, str]:
 def test_removed_member_idles_in_its_pod_and_rejoins_with_an_empty_directory_in_the_next_pod(tmp_path: Path) -> None:
     data = tmp_path / "data"
     member = container(manifests()["StatefulSet", "kvstore"]["spec"])
-    command = [*member["command"], *member["args"]]
+    command = without_login(member)
     environment = fake(tmp_path, "kvstore", "ls $ETCD_DATA_DIR") | {"ETCD_DATA_DIR": str(data), "TMPDIR": str(tmp_path)}
     data.mkdir()
     (data / "log").touch()
@@ -185,9 +195,30 @@ def test_removed_member_idles_in_its_pod_and_rejoins_with_an_empty_directory_in_
     assert subprocess.check_output(command, env=environment | {"KVSTORE_BOOTSTRAP_EXPECT": "3"}) == b"it only joins\n"
 
 
+@pytest.mark.slow
+def test_a_member_refuses_data_that_has_never_had_the_charts_key(tmp_path: Path) -> None:
+    command = without_login(container(manifests()["StatefulSet", "kvstore"]["spec"]))
+    environment = fake(tmp_path, "kvstore", "mkdir -p data; touch data/member.json") | {"ETCD_DATA_DIR": "data"}
+    start = partial(subprocess.run, command, cwd=tmp_path, env=environment | {"TMPDIR": "."}, capture_output=True)
+    assert [start().returncode, start().returncode] == [0, 0]
+
+    (tmp_path / "data.has-key").unlink()
+    refused = start()
+    assert (refused.returncode, b"insecure=true" in refused.stderr) == (2, True)
+    assert not (tmp_path / "data.has-key").exists()
+
+
+def test_manifests_are_secure_and_contain_no_key() -> None:
+    assert "Secret" not in {kind for kind, _ in manifests()}
+    assert manifests()["Role", "kvstore-key"]["rules"] == [
+        {"apiGroups": [""], "resources": ["secrets"], "verbs": ["create"]}
+    ]
+    assert set(re.findall(r"http://[^\s:]*:\d+", MANIFESTS.read_text())) == {"http://0.0.0.0:2381"}
+
+
 def backup_command() -> list[str]:
     found = container(manifests()["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"])
-    return [*found["command"], *found["args"]]
+    return without_login(found)
 
 
 @pytest.mark.slow
@@ -255,7 +286,7 @@ def rendered(tmp_path: Path, template: str, existing: object, *values: str, rele
         pytest.skip("helm is not installed")
     chart = shutil.copytree(CHART, tmp_path / "chart", dirs_exist_ok=True)
     file = chart / "templates" / template
-    file.write_text(re.sub(r'lookup ".* }}', f"fromJson `{json.dumps(existing)}` }}}}", file.read_text()))
+    file.write_text(re.sub(r'lookup ".* }}', lambda _: f"fromJson `{json.dumps(existing)}` }}}}", file.read_text()))
     helm = ["helm", "template", release, str(chart), f"--show-only=templates/{template}", *values]
     return {one["kind"]: one for one in yaml.safe_load_all(subprocess.check_output(helm))}
 
@@ -268,6 +299,36 @@ def test_a_setting_replaces_the_charts_own_value(tmp_path: Path) -> None:
     assert len(values) == len(env)
     assert values["KVSTORE_LISTEN_CLIENT_URLS"] == "http://[::]:2379,unix://a"
     assert values["KVSTORE_SNAPSHOT_COUNT"] == "1000000"
+
+
+def member_variables(tmp_path: Path, *values: str) -> dict[str, str]:
+    env = container(rendered(tmp_path, "members.yaml", {}, *values)["StatefulSet"]["spec"])["env"]
+    return {one["name"]: one.get("value") for one in env}
+
+
+@pytest.mark.slow
+def test_tls_san_adds_to_the_names_of_the_service(tmp_path: Path) -> None:
+    names = member_variables(tmp_path, "--set=settings.tls-san={a.example,10.0.0.9}")["KVSTORE_TLS_SAN"]
+    assert names == "kvstore,kvstore.default,kvstore.default.svc,a.example,10.0.0.9"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("value", "is_open"), [("--set=insecure=true", True), ("--set-string=insecure=false", False)])
+def test_only_the_value_insecure_opens_the_members(tmp_path: Path, value: str, is_open: bool) -> None:
+    variables = member_variables(tmp_path, value)
+    assert ("KVSTORE_INSECURE" in variables, "KVSTORE_CLUSTER_KEY" in variables) == (is_open, not is_open)
+    assert variables["KVSTORE_LISTEN_PEER_URLS"].startswith("http://") == is_open
+
+
+@pytest.mark.slow
+def test_a_release_without_the_charts_key_is_not_given_one(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    members = rendered(tmp_path, "members.yaml", {})["StatefulSet"]
+    assert "Job" in rendered(tmp_path, "key.yaml", members)
+    for other in ("insecure=true", "clusterKeySecret=ours", "tls.issuer=ours"):
+        members = rendered(tmp_path, "members.yaml", {}, f"--set={other}")["StatefulSet"]
+        with pytest.raises(subprocess.CalledProcessError):
+            rendered(tmp_path, "key.yaml", members)
+        assert "set insecure=true" in capfd.readouterr().err
 
 
 @pytest.mark.slow
@@ -292,8 +353,7 @@ def test_the_backup_alert_selects_the_cronjob_of_its_release(tmp_path: Path) -> 
 
 
 def hook_command(job: dict[str, Any]) -> list[str]:
-    found = container(job["spec"])
-    return [*found["command"], *found["args"]]
+    return without_login(container(job["spec"]))
 
 
 @pytest.mark.slow

@@ -25,12 +25,12 @@ resources:
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi}
 
-# The resources of each job: the backup, the job that binds the backup claim, and the two hooks.
+# The resources of each job: the backup, those that create the key and bind the backup claim, and the two hooks.
 jobResources: {} # such as {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 2Gi}}
 
 # These fields of a pod's spec apply to members and jobs.
 imagePullSecrets: [] # such as [{name: registry}]
-serviceAccountName: "" # an existing service account; it needs no permissions
+serviceAccountName: "" # an existing service account; it needs no permissions, and the key's job has its own
 nodeSelector: {}
 tolerations: []
 
@@ -45,19 +45,25 @@ userId: 10001
 extraVolumes: []
 extraVolumeMounts: []
 
-# Any setting from docs/reference/settings.md, such as auto-compaction-retention: 1h. It replaces the chart's own value.
+# Any setting from docs/reference/settings.md, such as auto-compaction-retention: 1h. It replaces the chart's own value,
+# except that tls-san adds to the names of the Service.
 settings: {}
 
-# Name of a Secret with environment variables. With authentication on, it needs KVCTL_USER=root:password for backups,
-# and KVSTORE_JOIN_TOKEN for new members without peer certificates.
+# Name of a Secret with environment variables. If authentication is on without a cluster key, it needs
+# KVCTL_USER=root:password for backups, and KVSTORE_JOIN_TOKEN for new members without peer certificates.
 secret: ""
 
-# Name of a Secret whose entry `key` is a cluster key, from `kvstore key create`. It turns on TLS and authentication, and
-# replaces `tls` and the logins in `secret`. Set it from the first install on.
+# By default, a job creates a cluster key in the Secret RELEASE-key, which turns on TLS and authentication. Each of
+# `clusterKeySecret`, `tls.issuer` and `insecure` replaces that key. Choose at the first install.
+
+# Name of a Secret whose entry `key` is a cluster key of your own, from `kvstore key create`.
 clusterKeySecret: ""
 
+# Whether the members may run without TLS and logins. Every pod can then read and change everything.
+insecure: false
+
 tls:
-  issuer: "" # a cert-manager issuer; empty disables TLS
+  issuer: "" # a cert-manager issuer
   issuerKind: Issuer # or ClusterIssuer
   clientCertificates: false # whether clients must present a certificate (mTLS)
 

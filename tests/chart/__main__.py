@@ -5,13 +5,18 @@ Run it with `make suite WHAT=chart`. It needs root, and leaves its logs in build
 Everything runs in new network, mount and PID namespaces. When their first process exits, for whatever reason, the
 kernel kills the others and removes the interfaces and mounts.
 
-The test installs the chart, upgrades it while a pod is down, scales it from 3 to 5 to 3 to 5, rolls it back, takes a
-backup, restores it, uninstalls it and installs it again, with the blocks of docs/operations/kubernetes.md. A client
-writes throughout, and after each step every acknowledged write must be there, except those newer than the restored
-backup. The run needs root and micromamba, changes nothing outside its own namespaces, `build/` and the checkout's
-bytecode, and is not part of CI. `deploy/kubernetes.yaml` is generated from the chart, and not tested separately.
+There are three scenarios, and `ARGS=plain` runs only that one. They use the blocks of docs/operations/kubernetes.md.
 
-In every step, the namespace has a ResourceQuota and enforces the `restricted` Pod Security Standard. The test adds
+- `default` installs the chart, tries it as a stranger, loses its key, upgrades it while a pod is down, scales it from 3
+  to 5 to 3 to 5, rolls it back, takes a backup, restores it, uninstalls it and installs it again.
+- `plain` upgrades a release of the previous chart, which has no TLS, installs over its volumes, and secures it.
+- `manifests` applies `deploy/kubernetes.yaml`, and runs its job again.
+
+A client writes throughout, and after each step every acknowledged write must be there, except those newer than a
+restored backup. The run needs root and micromamba, changes nothing outside its own namespaces, `build/` and the
+checkout's bytecode, and is not part of CI.
+
+The namespace enforces the `restricted` Pod Security Standard and, with Helm, has a ResourceQuota. The test adds
 `jobResources` to the default values, as the quota requires. The first step submits every object and pod in a dry run,
 with these values and with those of that page's cluster policies. `ARGS=--admission-only` stops after that step.
 
@@ -21,10 +26,10 @@ These parts are real, and these are not:
   three kvstore members are the API server's store
 - members, hooks and jobs: real processes with their rendered commands, variables and probes, as user 10001 with a
   read-only root, each pod in its own network namespace
-- kubelet, container runtime and image: a stand-in, which runs the checkout in place of the image
+- kubelet, container runtime, `kubectl exec` and image: a stand-in, which runs the checkout in place of the image
 - DNS, kube-proxy and the volume provisioner: stand-ins; the storage class is `WaitForFirstConsumer`, and a volume is
   a tmpfs on one of five nodes
-- OpenShift, cert-manager, Secrets, the Prometheus Operator, the network policy and resource limits: not tested
+- OpenShift, cert-manager, the Prometheus Operator, the network policy and resource limits: not tested
 """
 
 import argparse
@@ -45,10 +50,12 @@ from tests.chart.control_plane import control_plane
 from tests.chart.network import GATEWAY, Network
 from tests.chart.nodes import Nodes
 from tests.chart.pod import ROOT
-from tests.chart.steps import STEPS, Release, shell
+from tests.chart.steps import SCENARIOS, Release, shell
+from tests.support.builds import build_of
 from tests.support.certificates import Certificates
+from tests.support.releases import previous_release
 
-LIMIT_SECONDS = 1500
+LIMIT_SECONDS = 2700
 
 
 def isolate(folder: Path) -> None:
@@ -60,10 +67,11 @@ def isolate(folder: Path) -> None:
         resolver.touch()
     (folder / "resolv.conf").write_text(f"nameserver {GATEWAY}\n")
     subprocess.run(["mount", "--bind", folder / "resolv.conf", resolver], check=True)
-    shutil.copytree(ROOT / "deploy/chart", folder / "kvstore/deploy/chart")  # where the manual's commands expect it
+    shutil.copytree(ROOT / "deploy", folder / "kvstore/deploy")  # where the manual's commands expect it
+    shell(f"mkdir ~/previous && git archive {previous_release()} deploy/chart | tar -x -C ~/previous")
 
 
-def run(folder: Path, *, admission_only: bool) -> None:
+def run(folder: Path, scenarios: list[str], *, admission_only: bool) -> None:
     isolate(folder)
     network = Network()
     certificates = Certificates(folder)
@@ -75,12 +83,15 @@ def run(folder: Path, *, admission_only: bool) -> None:
         if admission_only:
             return
 
-        release = Release(api, Nodes(api, network, folder, certificates.server))
-        for step in STEPS:
-            began = time.monotonic()
-            result = step(release)
-            writes = release.writer.check()
-            print(f"ok {time.monotonic() - began:3.0f} s  {step.__doc__}: {result}; {writes}", flush=True)
+        nodes = Nodes(api, network, folder, certificates.server)
+        for name in scenarios:
+            release = Release(api, nodes, network)
+            for step in SCENARIOS[name]:
+                began = time.monotonic()
+                result = step(release)
+                writes = release.writer.check()
+                print(f"ok {time.monotonic() - began:3.0f} s  {name}: {step.__doc__}: {result}; {writes}", flush=True)
+            release.delete()
 
 
 def fail(error: BaseException | None) -> None:
@@ -92,6 +103,7 @@ def fail(error: BaseException | None) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
+    parser.add_argument("scenario", nargs="?", choices=SCENARIOS, help="the only scenario to run")
     parser.add_argument("--admission-only", action="store_true", help="only check that the API server admits the chart")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -100,8 +112,8 @@ def main() -> None:
     if not options.isolated or os.getpid() != 1:
         if os.geteuid():
             sys.exit("This needs root, to create namespaces.")
-        for package in ("kvstore", "raft"):  # the pods cannot write bytecode
-            compileall.compile_dir(ROOT / package, quiet=1)
+        for code in (ROOT / "kvstore", ROOT / "raft", build_of(previous_release())):  # the pods cannot write bytecode
+            compileall.compile_dir(code, quiet=1)
         unshare = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
         command = [*unshare, sys.executable, "-m", "tests.chart", "--isolated", *sys.argv[1:]]
         os.execvpe("unshare", command, {"PATH": os.environ["PATH"], "HOME": str(folder)})
@@ -111,7 +123,7 @@ def main() -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     try:
-        run(folder, admission_only=options.admission_only)
+        run(folder, [options.scenario] if options.scenario else list(SCENARIOS), admission_only=options.admission_only)
     except (Exception, KeyboardInterrupt) as error:
         fail(error)
     print("All steps passed.", flush=True)

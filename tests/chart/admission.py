@@ -32,16 +32,18 @@ def check_admission(api: Api) -> str:
     values = Path.home() / "values.yaml"
     values.write_text(example)
     shell(f"kubectl create serviceaccount {yaml.safe_load(example)['serviceAccountName']}")
+    shell("kubectl create serviceaccount kvstore-key")  # the dry run of the key's pod needs it
 
     admitted = 0
     for options in (JOB_RESOURCES, f"{JOB_RESOURCES} {RESTORE}", f"-f {values}", f"-f {values} {RESTORE}"):
-        shell(f"{RENDER} {options} | kubectl create --dry-run=server --warnings-as-errors -f -")
+        shell(f"{RENDER} {options} | kubectl apply --server-side --dry-run=server --warnings-as-errors -f -")
         for spec in _pod_specs(options):
             status, response = _submit(api, spec)
             assert status == 201, response
             admitted += 1
 
     _check_rules_are_enforced(api)
+    shell("kubectl delete serviceaccount kvstore-key")
     return f"{admitted} pods admitted; refused without resources, and without a security context"
 
 

@@ -7,13 +7,15 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from cryptography import x509
+
 from kvstore.rpc.tls import client_context
+from tests.chart.network import API_PORT
 from tests.compat.suites.kubernetes import Api
-from tests.support.certificates import Certificates
+from tests.support.certificates import NAMES, Certificates
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_for
 
-PORT = 6443
 SERVICES = "10.96.0.0/24"
 
 
@@ -21,8 +23,8 @@ SERVICES = "10.96.0.0/24"
 def control_plane(folder: Path, certificates: Certificates) -> Iterator[Api]:
     """Start the control plane, and point KUBECONFIG to it."""
     admin = certificates.authority.sign("admin", organization="system:masters")
-    server = certificates.server
-    cluster = {"server": f"https://127.0.0.1:{PORT}", "certificate-authority": str(certificates.ca)}
+    server = certificates.authority.sign("api", names=[*NAMES, x509.DNSName("kubernetes.default.svc")])
+    cluster = {"server": f"https://127.0.0.1:{API_PORT}", "certificate-authority": str(certificates.ca)}
     config = {
         "apiVersion": "v1",
         "kind": "Config",
@@ -37,7 +39,7 @@ def control_plane(folder: Path, certificates: Certificates) -> Iterator[Api]:
     os.environ["KUBECONFIG"] = str(kubeconfig)
     tls = client_context(certificates.ca)
     tls.load_cert_chain(admin.cert, admin.key)
-    api = Api(PORT, tls)
+    api = Api(API_PORT, tls)
     with ExitStack() as stack:
 
         def start(program: str, *flags: str) -> None:
@@ -48,7 +50,7 @@ def control_plane(folder: Path, certificates: Certificates) -> Iterator[Api]:
         start(
             "kube-apiserver",
             f"--etcd-servers={','.join(store.endpoints)}",
-            f"--secure-port={PORT}",
+            f"--secure-port={API_PORT}",
             "--bind-address=127.0.0.1",
             "--advertise-address=10.96.0.1",
             "--endpoint-reconciler-type=none",
@@ -56,6 +58,7 @@ def control_plane(folder: Path, certificates: Certificates) -> Iterator[Api]:
             f"--tls-cert-file={server.cert}",
             f"--tls-private-key-file={server.key}",
             f"--client-ca-file={certificates.ca}",
+            "--authorization-mode=RBAC",
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={server.cert}",
             f"--service-account-signing-key-file={server.key}",
@@ -66,7 +69,8 @@ def control_plane(folder: Path, certificates: Certificates) -> Iterator[Api]:
         common = [f"--kubeconfig={kubeconfig}", "--leader-elect=false", "--secure-port=0"]
         start("kube-scheduler", *common)
         # Disable the node lifecycle controller, which would taint the nodes because they send no heartbeats.
-        start("kube-controller-manager", *common, "--controllers=*,-node-lifecycle-controller")
+        controllers = "--controllers=*,-node-lifecycle-controller"
+        start("kube-controller-manager", *common, controllers, f"--root-ca-file={certificates.ca}")
         account = "/api/v1/namespaces/default/serviceaccounts/default"
         wait_for(lambda: api("GET", account)[0] == 200, "the controllers run", timeout=180)
         yield api

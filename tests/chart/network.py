@@ -15,6 +15,7 @@ import dns.rdatatype
 import dns.rrset
 
 GATEWAY = "10.244.0.1"
+API_PORT = 6443
 
 
 def ip(*commands: str) -> None:
@@ -72,6 +73,7 @@ class Network:
             names[domain] = address
             for port in service["spec"]["ports"]:
                 backends[address, port["port"]] = [(one["addresses"][0], ports[port["name"]]) for one, ports in ready]
+        backends[names["kubernetes.default.svc."], 443] = [("127.0.0.1", API_PORT)]
         for front in backends.keys() - self._proxied:
             ip(f"address replace {front[0]}/32 dev pods")
             background(self._accept, socket.create_server(front))

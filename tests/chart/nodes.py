@@ -28,7 +28,7 @@ class Nodes:
         self._network = network
         self._folder = folder
         self._pods: dict[str, Pod] = {}  # by UID
-        self.logs: dict[str, Path] = {}  # the log file of the newest pod with each name
+        self.newest: dict[str, Pod] = {}  # by name
         (folder / "volumes").mkdir()
         (folder / "logs").mkdir()
         self._create("/apis/storage.k8s.io/v1/storageclasses", STORAGE_CLASS)
@@ -55,7 +55,7 @@ class Nodes:
                 metadata = pod["metadata"]
                 if metadata["uid"] not in self._pods:
                     new = self._pods[metadata["uid"]] = Pod(self._api, self._network, self._folder, pod)
-                    self.logs[metadata["name"]] = new.log
+                    self.newest[metadata["name"]] = new
                     background(new.run)
                 self._pods[metadata["uid"]].is_deleted = "deletionTimestamp" in metadata
             slices = read(self._api, "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")
@@ -85,13 +85,13 @@ class Nodes:
         self._create("/api/v1/persistentvolumes", {"metadata": {"name": folder.name}, "spec": volume})
 
     def _serve_logs(self, certificate: Pair) -> None:
-        logs = self.logs
+        pods = self.newest
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:  # /containerLogs/NAMESPACE/POD/CONTAINER
                 self.send_response_only(200)
                 self.end_headers()
-                self.wfile.write(logs[self.path.split("/")[3]].read_bytes())
+                self.wfile.write(pods[self.path.split("/")[3]].log.read_bytes())
 
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(certificate.cert, certificate.key)

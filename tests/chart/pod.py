@@ -1,10 +1,13 @@
 """Stands in for the kubelet's work on one pod: it runs the rendered commands and probes, and reports their status.
 
 A container is a process in the pod's network namespace, with the pod's user, volumes and a read-only root. In place of
-the image, it sees this machine's programs, this checkout, and the variables and entry point of deploy/Dockerfile.
+the image, it sees this machine's programs, this checkout, and the variables and entry point of deploy/Dockerfile. An
+image with the previous release's tag has that release's code.
 """
 
+import base64
 import json
+import os
 import re
 import subprocess
 import sys
@@ -20,6 +23,8 @@ import psutil
 
 from tests.chart.network import Network
 from tests.compat.suites.kubernetes import Api
+from tests.support.builds import build_of
+from tests.support.releases import previous_release, previous_version
 
 ROOT = Path(__file__).parents[2]
 DEFAULT = "/api/v1/namespaces/default"
@@ -52,12 +57,13 @@ class Pod:
         self._path = f"{DEFAULT}/pods/{self._metadata['name']}"
         self._folder = folder
         self.log = folder / "logs" / f"{self._metadata['name']}.{self._metadata['uid'][:8]}.log"
+        self.log.touch()
         self._restarts = 0
         self._has_exited = False
 
     def run(self) -> None:
-        self._namespace, self._address = self._network.attach()
         self._volumes = {volume["name"]: self._volume(volume) for volume in self._spec.get("volumes", ())}
+        self._namespace, self._address = self._network.attach()
         [main] = self._spec["containers"]
         for container in self._spec.get("initContainers", ()):
             self._keep_running(container, lambda code: code != 0)
@@ -68,6 +74,11 @@ class Pod:
         if not self._has_exited:
             self._report("Failed", main, {"terminated": {"exitCode": 137}})
         self._api("DELETE", self._path, {"gracePeriodSeconds": 0, "preconditions": {"uid": self._metadata["uid"]}})
+
+    def exec_prefix(self) -> list[str]:
+        """Return what stands in for `kubectl exec POD --`."""
+        [main] = self._spec["containers"]
+        return self._command(main | {"command": [], "args": []}, self._variables(main))
 
     def _keep_running(self, container: Any, restarts: Callable[[int], bool]) -> None:
         delay = 0
@@ -146,7 +157,7 @@ class Pod:
         command += ["bwrap", "--unshare-pid", "--as-pid-1", "--proc", "/proc", "--dev", "/dev", "--dir", WORKDIR]
         for mount in container.get("volumeMounts", ()):
             option = "--ro-bind" if mount.get("readOnly") else "--bind"
-            command += [option, str(self._volumes[mount["name"]]), mount["mountPath"]]
+            command += ["--dir", mount["mountPath"], option, str(self._volumes[mount["name"]]), mount["mountPath"]]
         for folder in IMAGE_FOLDERS:
             command += ["--dir", str(Path(folder).parent), "--ro-bind-try", folder, folder]
         command += ["--remount-ro", "/", "--chdir", container.get("workingDir", WORKDIR), "--clearenv"]
@@ -163,6 +174,8 @@ class Pod:
 
     def _variables(self, container: Any) -> dict[str, str]:
         found = dict(IMAGE_VARIABLES)
+        if container["image"].endswith(f":{previous_version()}"):
+            found["PYTHONPATH"] = str(build_of(previous_release()))
         for service in read(self._api, f"{DEFAULT}/services")["items"] if self._spec["enableServiceLinks"] else ():
             prefix = service["metadata"]["name"].upper().replace("-", "_")
             spec = service["spec"]
@@ -184,13 +197,37 @@ class Pod:
         return found
 
     def _volume(self, volume: Any) -> Path:
-        if "emptyDir" in volume:
-            folder = self._folder / "volumes" / f"{self._metadata['uid']}-{volume['name']}"
-            folder.mkdir()
-            folder.chmod(0o777)
-            return folder
-        claim = read(self._api, f"{DEFAULT}/persistentvolumeclaims/{volume['persistentVolumeClaim']['claimName']}")
-        return self._folder / "volumes" / claim["spec"]["volumeName"]
+        if claim := volume.get("persistentVolumeClaim"):
+            bound = read(self._api, f"{DEFAULT}/persistentvolumeclaims/{claim['claimName']}")
+            return self._folder / "volumes" / bound["spec"]["volumeName"]
+        folder = self._folder / "volumes" / f"{self._metadata['uid']}-{volume['name']}"
+        folder.mkdir()
+        folder.chmod(0o777)
+        for source in volume["projected"]["sources"] if "projected" in volume else [volume]:
+            for name, content in self._files(source).items():
+                (folder / name).write_bytes(content)
+                (folder / name).chmod(source.get("secret", {}).get("defaultMode", 0o644))
+                os.chown(folder / name, 0, self._spec["securityContext"]["fsGroup"])
+        return folder
+
+    def _files(self, source: Any) -> dict[str, bytes]:
+        match source:
+            case {"emptyDir": _}:
+                return {}
+            case {"secret": {"secretName": name}}:
+                while not self.is_deleted:  # a pod waits for its Secret
+                    status, secret = self._api("GET", f"{DEFAULT}/secrets/{name}")
+                    if status == 200:
+                        return {file: base64.b64decode(text) for file, text in secret["data"].items()}
+                    time.sleep(1)
+                return {}
+            case {"configMap": {"name": name}}:
+                files = read(self._api, f"{DEFAULT}/configmaps/{name}")["data"]
+                return {file: text.encode() for file, text in files.items()}
+            case {"serviceAccountToken": {"path": file}}:
+                path = f"{DEFAULT}/serviceaccounts/{self._spec['serviceAccountName']}/token"
+                return {file: self._api("POST", path, {"spec": {}})[1]["status"]["token"].encode()}
+        raise NotImplementedError(source)
 
     def _report(self, phase: str, container: Any, state: Any, is_ready: bool = False) -> None:
         is_main = container in self._spec["containers"]

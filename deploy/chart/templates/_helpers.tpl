@@ -12,8 +12,22 @@ app.kubernetes.io/component: member
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
+{{- /* These two give "true" or nothing. The text "false", as from --set-string, must not open the cluster. */}}
+{{- define "kvstore.isInsecure" -}}
+{{ if eq (toString .Values.insecure) "true" }}true{{ end }}
+{{- end }}
+
+{{- define "kvstore.hasOwnKey" -}}
+{{ if not (or (include "kvstore.isInsecure" .) .Values.tls.issuer .Values.clusterKeySecret) }}true{{ end }}
+{{- end }}
+
+{{- /* The name of the Secret with the cluster key, if there is one. */}}
+{{- define "kvstore.keySecret" -}}
+{{ if include "kvstore.hasOwnKey" . }}{{ .Release.Name }}-key{{ else }}{{ .Values.clusterKeySecret | default "" }}{{ end }}
+{{- end }}
+
 {{- define "kvstore.scheme" -}}
-{{ if or .Values.tls.issuer .Values.clusterKeySecret }}https{{ else }}http{{ end }}
+{{ if or .Values.tls.issuer (include "kvstore.keySecret" .) }}https{{ else }}http{{ end }}
 {{- end }}
 
 {{- /* With a cluster key, a pod that runs kvctl first writes root's credentials, into memory. */}}
@@ -30,7 +44,7 @@ kvstore key credentials /etc/kvstore-key/key root /etc/kvstore-root --days 3650
 {{- if .Values.tls.issuer }}
   {{- fail "set either clusterKeySecret or tls.issuer" }}
 {{- end -}}
-- {name: cluster-key, secret: {secretName: {{ .Values.clusterKeySecret }}, defaultMode: 288}} # 0440
+- {name: cluster-key, secret: {secretName: {{ include "kvstore.keySecret" . }}, defaultMode: 288}} # 0440
 - {name: root, emptyDir: {medium: Memory}}
 {{- end }}
 
@@ -43,7 +57,7 @@ envFrom: [{secretRef: {name: {{ . }}}}]
 env:
   - name: KVCTL_ENDPOINTS
     value: {{ include "kvstore.scheme" . }}://{{ .Release.Name }}.{{ .Release.Namespace }}.svc:2379
-    {{- if .Values.clusterKeySecret }}?credentials=/etc/kvstore-root{{ end }}
+    {{- if include "kvstore.keySecret" . }}?credentials=/etc/kvstore-root{{ end }}
   {{- if .Values.tls.issuer }}
   - {name: KVCTL_CACERT, value: /etc/kvstore/ca.crt}
   - {name: KVCTL_CERT, value: /etc/kvstore/tls.crt}

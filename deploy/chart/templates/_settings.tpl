@@ -1,3 +1,7 @@
+{{- define "kvstore.serviceNames" -}}
+{{ .Release.Name }},{{ .Release.Name }}.{{ .Release.Namespace }},{{ .Release.Name }}.{{ .Release.Namespace }}.svc
+{{- end }}
+
 {{- /* The settings that the chart gives every member. An entry of `settings` replaces one of them. */}}
 {{- define "kvstore.ownSettings" -}}
 {{- $name := .Release.Name }}
@@ -17,9 +21,12 @@
 - {name: KVSTORE_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
 - {name: KVSTORE_ADVERTISE_CLIENT_URLS, value: "{{ $scheme }}://$(KVSTORE_NAME).{{ $peers }}:2379"}
 - {name: KVSTORE_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
-{{- if .Values.clusterKeySecret }}
+{{- if include "kvstore.isInsecure" . }}
+- {name: KVSTORE_INSECURE, value: "true"}
+{{- end }}
+{{- if include "kvstore.keySecret" . }}
 - {name: KVSTORE_CLUSTER_KEY, value: /etc/kvstore-key/key}
-- {name: KVSTORE_TLS_SAN, value: "{{ $name }},{{ $name }}.{{ .Release.Namespace }},{{ $name }}.{{ .Release.Namespace }}.svc"}
+- {name: KVSTORE_TLS_SAN, value: {{ include "kvstore.serviceNames" . | quote }}}
 - {name: KVSTORE_URL, value: "kvstores://127.0.0.1?credentials=/etc/kvstore-root"} # for `kubectl exec POD -- kvctl`
 {{- end }}
 {{- if .Values.tls.issuer }}

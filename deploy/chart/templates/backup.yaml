@@ -55,7 +55,7 @@ spec:
               command: [sh, -ec]
               args:
                 - |
-                  {{- if .Values.clusterKeySecret }}
+                  {{- if include "kvstore.keySecret" . }}
                   {{- include "kvstore.logIn" . | nindent 18 }}
                   {{- end }}
                   exec 9>.lock
@@ -81,7 +81,7 @@ spec:
               securityContext: {{- include "kvstore.containerSecurity" . | nindent 16 }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
-                {{- if .Values.clusterKeySecret }}
+                {{- if include "kvstore.keySecret" . }}
                 {{- include "kvstore.keyMounts" . | nindent 16 }}
                 {{- end }}
                 {{- if .Values.backup.keySecret }}
@@ -92,7 +92,7 @@ spec:
                 {{- end }}
           volumes:
             - {name: backup, persistentVolumeClaim: {claimName: {{ $name }}}}
-            {{- if .Values.clusterKeySecret }}
+            {{- if include "kvstore.keySecret" . }}
             {{- include "kvstore.keyVolumes" . | nindent 12 }}
             {{- end }}
             {{- with .Values.backup.keySecret }}

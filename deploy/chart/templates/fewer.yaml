@@ -40,7 +40,7 @@ spec:
           command: [sh, -ec]
           args:
             - |
-              {{- if .Values.clusterKeySecret }}
+              {{- if include "kvstore.keySecret" . }}
               {{- include "kvstore.logIn" . | nindent 14 }}
               {{- end }}
               replicas={{ int .Values.replicas }}
@@ -56,7 +56,7 @@ spec:
           resources: {{ toJson . }}
           {{- end }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
-          {{- if .Values.clusterKeySecret }}
+          {{- if include "kvstore.keySecret" . }}
           volumeMounts: {{- include "kvstore.keyMounts" . | nindent 12 }}
       volumes: {{- include "kvstore.keyVolumes" . | nindent 8 }}
           {{- else if .Values.tls.issuer }}

@@ -3,6 +3,8 @@
 {{- range $key, $value := .Values.settings }}
 {{- if eq $key "name" }}
 {{- fail "settings.name cannot be set, because each member is named after its pod" }}
+{{- else if eq $key "insecure" }}
+{{- fail "set the value insecure in place of settings.insecure, because the jobs and the URLs depend on it too" }}
 {{- else if not (kindIs "invalid" $value) }}
 {{- range kindIs "slice" $value | ternary $value (list $value) }}
 {{- /* Helm reads the numbers of a values file as floats, which are exact only below 2^53. */}}
@@ -13,6 +15,9 @@
 {{- $text := kindIs "string" $value | ternary $value (kindIs "slice" $value | ternary (join "," $value) (toJson $value)) }}
 {{- $_ := set $settings (printf "KVSTORE_%s" ($key | upper | replace "-" "_")) $text }}
 {{- end }}
+{{- end }}
+{{- if and (include "kvstore.keySecret" .) (hasKey $settings "KVSTORE_TLS_SAN") }}{{/* the jobs dial the Service */}}
+{{- $_ := set $settings "KVSTORE_TLS_SAN" (printf "%s,%s" (include "kvstore.serviceNames" .) $settings.KVSTORE_TLS_SAN) }}
 {{- end }}
 {{- if and .Values.restore (ne (int .Values.replicas) 1) }}
 {{- fail "set replicas to 1 to restore a backup; the other members join afterwards" }}
@@ -55,7 +60,10 @@ spec:
           command: [sh, -ec]
           args:
             - |
-              {{- if .Values.clusterKeySecret }}
+              {{- if include "kvstore.hasOwnKey" . }}
+              {{- .Files.Get "scripts/own_key.sh" | trim | nindent 14 }}
+              {{- end }}
+              {{- if include "kvstore.keySecret" . }}
               {{- include "kvstore.logIn" . | nindent 14 }}
               {{- end }}
               {{- .Files.Get "scripts/member.sh" | trim | nindent 14 }}
@@ -91,7 +99,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvstore}
             - {name: tmp, mountPath: /tmp}
-            {{- if .Values.clusterKeySecret }}
+            {{- if include "kvstore.keySecret" . }}
             {{- include "kvstore.keyMounts" . | nindent 12 }}
             {{- end }}
             {{- if .Values.backup.keySecret }}
@@ -120,6 +128,9 @@ spec:
               {{- end }}
               data=${KVSTORE_DATA_DIR:-data}
               [ ! -e "$data" ] || { echo "Nothing is restored, because this member has data."; exit; }
+              {{- if include "kvstore.hasOwnKey" . }}
+              touch "$data.has-key"
+              {{- end }}
               # Derive the revision from the time, so that it is above those of every earlier restore too. With another
               # factor, such as a million, `--at` would take the revisions for Unix times.
               revision=$(kvctl backup list /backup | grep -F /backup/{{ .Values.restore }} | cut -f3 | head -1 | tr -dc 0-9)
@@ -144,7 +155,7 @@ spec:
       {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        {{- if .Values.clusterKeySecret }}
+        {{- if include "kvstore.keySecret" . }}
         {{- include "kvstore.keyVolumes" . | nindent 8 }}
         {{- end }}
         {{- if .Values.restore }}

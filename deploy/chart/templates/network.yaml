@@ -36,7 +36,7 @@ spec:
   selector:
     matchLabels: {{- include "kvstore.member" . | nindent 6 }}
 ---
-# Anyone who reaches a peer port can act as a member, so only members may connect to it.
+# Only members may connect to a peer port. Without TLS, anyone who reaches it can act as a member.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
