@@ -11,6 +11,7 @@ from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
+from kvstore.backup.complete.disk import create_private
 from kvstore.cli.progress import Progress
 from kvstore.client.types import KeyValue
 from kvstore.kvctl.copying import Warnings, pages, read_deadlines
@@ -36,7 +37,7 @@ async def export(
 
     All values are read at the same revision. In a directory, a file's path is its key without the prefix. Keys that are
     not a valid path inside the directory are skipped. They are listed on stderr, and the exit code is 5. Only a JSON
-    Lines file has room for TTLs.
+    Lines file has room for TTLs. Only you can read the files and the new directories.
 
     A key that has expired or been deleted since the exported revision has no TTL in the file, and kvctl warns of it.
 
@@ -165,25 +166,31 @@ def _write_file(root: str, name: bytes, value: bytes) -> None:
     # `refusal` checks only the name. An existing symbolic link could still lead out of the folder.
     if os.path.commonpath((root, os.path.realpath(parent))) != root:
         raise OSError("a symbolic link leads out of the folder")
-    os.makedirs(parent, exist_ok=True)
+    _make_private_folder(Path(parent))
     with replacing(path) as out:
         out.write(value)
 
 
 def _make_root(root: Path) -> str:
-    root.mkdir(parents=True, exist_ok=True)
+    _make_private_folder(root)
     return os.path.realpath(root)
+
+
+def _make_private_folder(path: Path) -> None:
+    for folder in (*reversed(path.parents), path):  # with `parents=True`, only the last one would get the mode
+        if not folder.is_dir():
+            folder.mkdir(mode=0o700, exist_ok=True)
 
 
 @contextmanager
 def replacing(path: str) -> Iterator[IO[bytes]]:
-    """Yield a new file that atomically replaces `path` after the `with` block.
+    """Yield a new private file that atomically replaces `path` after the `with` block.
 
     On an exception, the new file is deleted.
     """
     temporary = os.path.join(os.path.dirname(path), f".kvctl-{secrets.token_hex(8)}.tmp")
     try:
-        with open(temporary, "xb") as out:
+        with create_private(Path(temporary)) as out:
             yield out
             out.flush()
             os.fsync(out.fileno())

@@ -136,6 +136,8 @@ def _open_import(
     """Yield an import with its two files open. If the block fails, the journal remains, so that a rerun can resume."""
     if acked_path is None:
         acked_path = Path(os.devnull)  # without --acked, the log of acknowledged puts is discarded
+    elif not acked_path.exists():
+        acked_path.touch(0o600)  # it names keys
     with Journal(journal_path) as journal, acked_path.open("wb") as acked_file:
         yield Import(session.client, journal, acked_file=acked_file, left_out=left_out, retry_seconds=retry_seconds)
 

@@ -150,3 +150,13 @@ async def test_mirror_reports_a_rejected_write_in_one_line(address: str, client:
     await client.set_prefix_quota("full/", max_keys=1)
     outcome = run("kvctl", f"--endpoints={address}", "make-mirror", address, "--prefix=team/", "--dest-prefix=full/")
     outcome.failed(1, "destination", "quota")
+
+
+async def test_exports_are_private(address: str, client: Client, tmp_path: Path) -> None:
+    await client.put("private/a/b/c", "secret")
+    kvctl(address, "export", tmp_path / "new/folder", "--prefix=private/").ok()
+    kvctl(address, "export", tmp_path / "keys.jsonl", "--prefix=private/").ok()
+    run("kvctl", f"--endpoints={address}", "history", "export", f"{tmp_path}/changes.csv", "private/", "--prefix").ok()
+    modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.rglob("*")}
+    folders = dict.fromkeys(("new", "folder", "a", "b"), 0o700)
+    assert modes == folders | dict.fromkeys(("c", "keys.jsonl", "changes.csv"), 0o600)
