@@ -39,6 +39,7 @@ from kvstore.rpc.server.counts import Counts
 from kvstore.rpc.server.http1 import Http1Handover
 from kvstore.server.audit.record import STREAM
 from kvstore.services.topics.lag import LagMeter
+from kvstore.state.checks import all_ops_max
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class Handovers:
         """Call this on the event loop. `local` holds the RPC methods that the JSON gateway calls."""
         pages = Pages(server, local.counts)
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
-        gateway = Gateway(local, bytes_max)
+        gateway = Gateway(local, bytes_max, all_ops_max(config.max_txn_ops))
         with_ui = config.enable_ui and config.enable_grpc_gateway  # the web UI needs /v3/
         hosts = _own_hosts(config)
         access = Access(

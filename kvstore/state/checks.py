@@ -118,14 +118,18 @@ def _op_count(branch: Sequence[AnyOp]) -> int:
     return count
 
 
+def all_ops_max(max_ops: int) -> int:
+    # A txn without nesting may have `max_ops` in each of its three lists: compare, success and failure.
+    return max(ALL_OPS_MAX, 3 * max_ops)
+
+
 def check_total_op_count(txns: Sequence[AnyTxn], max_ops: int) -> None:
     """Limit the total number of compares and operations in a request, across all txns, levels and branches.
 
     `max_ops` applies only to each path through the nested txns. Without a total limit, just validating a deeply nested
     request could take seconds.
     """
-    # A txn without nesting may have `max_ops` in each of its three lists: compare, success and failure.
-    ops_left = max(ALL_OPS_MAX, 3 * max_ops)
+    ops_left = all_ops_max(max_ops)
     unseen = list(txns)
     while unseen:
         txn = unseen.pop()

@@ -20,10 +20,11 @@ BODY_FACTOR: Final = 2
 
 @final
 class JsonCalls:
-    def __init__(self, methods: LocalMethods, message_bytes_max: int) -> None:
+    def __init__(self, methods: LocalMethods, message_bytes_max: int, ops_max: int) -> None:
         self.document_bytes_max = BODY_FACTOR * message_bytes_max
         self._methods = methods
         self._message_bytes_max = message_bytes_max
+        self._ops_max = ops_max
         self._uploads = methods.counts.uploads
         self._converter = Converter(methods.counts.responses)
         # A stream waits for its next message inside an `asyncio.timeout` that has no deadline. `close_streams`
@@ -100,7 +101,7 @@ class JsonCalls:
 
     async def _encode_request(self, route: Route, document: bytes) -> bytes:
         try:
-            message = await message_of(route.request, document)
+            message = await message_of(route.request, document, is_strict=route.is_own, ops_max=self._ops_max)
         except MappingError as error:
             raise KvError(Code.INVALID_ARGUMENT, str(error)) from None
         encoded = message.SerializeToString()

@@ -1,7 +1,7 @@
 """Converts between JSON and protobuf messages as etcd's gateway does, in proto3's JSON form.
 
 - Fields are named as in the .proto file. Fields with a default value are omitted.
-- Unknown fields are ignored with a warning. kvstore's own fields (such as a TTL) are refused where they do not belong.
+- kvstore's own routes refuse unknown fields. etcd's ignore them with a warning, except kvstore's own (such as a TTL).
 - 64-bit numbers are written as strings, and read as strings or numbers.
 - Bytes are base64. When read, both alphabets, line breaks and missing padding are accepted.
 - An enum is read as its name or its number.
@@ -13,6 +13,7 @@ import asyncio
 import base64
 import binascii
 import json
+import re
 from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final, NoReturn, TypeVar
@@ -23,6 +24,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message import Message
 
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.state.checks import ALL_OPS_MAX
 
 log = structlog.get_logger(__name__)
 
@@ -32,6 +34,10 @@ _warned: Final[set[str]] = set()  # the unknown fields that have been logged
 # The headers of the HTTP response that is being prepared. The first unknown field adds a warning to them.
 response_headers: Final[ContextVar[dict[bytes, bytes]]] = ContextVar("response_headers")
 IN_PLACE_BYTES: Final = 16 * 1024  # smaller documents are converted on the event loop, in up to about 1 ms
+# A request may have this many objects and arrays, and this many commas, for each operation of the largest transaction.
+OBJECTS_PER_OP: Final = 3
+COMMAS_PER_OP: Final = 15
+_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)  # it never fails, so the search takes linear time
 # Converts URL-safe base64 to standard base64, and removes the line breaks that many tools insert.
 _TO_STANDARD_BASE64: Final = str.maketrans("-_", "+/", "\r\n")
 # Advice for a client that sends a field to the wrong route. The field names are in lower case without underscores, so
@@ -61,15 +67,20 @@ class MappingError(ValueError):
     """The JSON document is not a valid form of the protobuf message. The error text is sent to the client."""
 
 
-async def message_of(kind: type[M], document: bytes) -> M:
+async def message_of(kind: type[M], document: bytes, *, is_strict: bool, ops_max: int) -> M:
     """Like `parse`, but in a thread for a large document. An empty document gives an empty message."""
     if len(document) < IN_PLACE_BYTES:
-        return parse(kind, document)
-    return await asyncio.to_thread(parse, kind, document)
+        return parse(kind, document, is_strict, ops_max)
+    return await asyncio.to_thread(parse, kind, document, is_strict, ops_max)
 
 
-def parse(kind: type[M], document: bytes) -> M:
-    """Convert the first JSON value of the document to a message. Raises MappingError."""
+def parse(kind: type[M], document: bytes, is_strict: bool = False, ops_max: int = ALL_OPS_MAX) -> M:
+    """Convert the first JSON value of the document to a message. Raises MappingError.
+
+    is_strict: whether an unknown field is refused.
+    ops_max: the number of operations in the largest transaction that the member accepts.
+    """
+    _check_value_count(document, ops_max)
     message = kind()
     try:
         text = document.decode("utf-8")
@@ -81,7 +92,7 @@ def parse(kind: type[M], document: bytes) -> M:
             return message
         if not isinstance(value, dict):
             raise MappingError("json: the request must be a JSON object")
-        ParseDict(_known_fields(kind.DESCRIPTOR, value), message)
+        ParseDict(_known_fields(kind.DESCRIPTOR, value, is_strict), message)
     except MappingError:
         raise
     except (ParseError, ValueError) as error:
@@ -90,6 +101,21 @@ def parse(kind: type[M], document: bytes) -> M:
     except (RecursionError, MemoryError):
         raise MappingError("json: the document is nested too deeply") from None
     return message
+
+
+def _check_value_count(document: bytes, ops_max: int) -> None:
+    """Refuse a document of very many small values before it is parsed, which would take seconds."""
+    objects_max = OBJECTS_PER_OP * ops_max
+    commas_max = COMMAS_PER_OP * ops_max
+
+    def has_too_many(text: bytes) -> bool:
+        return text.count(b"{") + text.count(b"[") > objects_max or text.count(b",") > commas_max
+
+    if has_too_many(document) and has_too_many(_STRING.sub(b"", document)):  # counting is faster than removing strings
+        raise MappingError(
+            f"json: too many operations or values in the request; it may have {objects_max} objects and arrays, "
+            f"and {commas_max} values"
+        )
 
 
 def _reject_constant(name: str) -> NoReturn:
@@ -106,32 +132,35 @@ def _parse_number(text: str) -> float:
 _DECODER: Final = json.JSONDecoder(parse_float=_parse_number, parse_constant=_reject_constant)
 
 
-def _known_fields(descriptor: Any, value: dict[str, Any]) -> dict[str, Any]:
+def _known_fields(descriptor: Any, value: dict[str, Any], is_strict: bool) -> dict[str, Any]:
     """Return the known fields in a form that the protobuf library reads correctly.
 
     The library misreads invalid base64, base64 with line breaks, unknown enum values, and strings in place of objects.
-    Unknown fields are reported, unless their value is empty.
+    Unless `is_strict`, an unknown field with an empty value is dropped silently.
     """
     known: dict[str, Any] = {}
     fields = _fields_by_name(descriptor)
     for name, content in value.items():
         field = fields.get(name)
         if field is None:
-            if content:
-                _report_unknown(descriptor.name, name)
+            if content or is_strict:
+                _report_unknown(descriptor, name, is_strict)
         elif field.is_repeated and isinstance(content, list):
-            known[name] = [_normalized_value(field, item) for item in content]
+            known[name] = [_normalized_value(field, item, is_strict) for item in content]
         elif content is not None:
-            known[name] = _normalized_value(field, content)
+            known[name] = _normalized_value(field, content, is_strict)
     return known
 
 
-def _report_unknown(message_name: str, field_name: str) -> None:
-    """Warn the client and the log of a field that is ignored. Raises MappingError if it belongs to another route."""
+def _report_unknown(descriptor: Any, field_name: str, is_strict: bool) -> None:
+    """Warn the client and the log of a field that is ignored. Raises MappingError if it must not be."""
     if advice := _ADVICE_BY_FIELD.get(field_name.replace("_", "").lower()):
-        raise MappingError(f"json: {message_name} cannot have {field_name[:40]}; {advice}")
+        raise MappingError(f"json: {descriptor.name} cannot have {field_name[:40]}; {advice}")
+    if is_strict:
+        known = ", ".join(field.name for field in descriptor.fields) or "none"
+        raise MappingError(f"json: {descriptor.name} has no field {field_name[:40]!a}; its fields are: {known}")
 
-    field = f"{message_name}.{field_name[:40]!a}"
+    field = f"{descriptor.name}.{field_name[:40]!a}"
     headers = response_headers.get({})  # a WebSocket has no response headers
     if not headers:
         # 299 is HTTP's code for a miscellaneous warning. json.dumps quotes and escapes the text.
@@ -152,7 +181,7 @@ def _enum_names(enum: Any) -> frozenset[str]:
     return frozenset(value.name for value in enum.values)
 
 
-def _normalized_value(field: Any, content: Any) -> Any:
+def _normalized_value(field: Any, content: Any, is_strict: bool) -> Any:
     """Check and normalize the JSON value of a field, which is given by its descriptor."""
     if field.type == FieldDescriptor.TYPE_BYTES:
         if not isinstance(content, str):
@@ -161,7 +190,7 @@ def _normalized_value(field: Any, content: Any) -> Any:
     if field.message_type is not None:
         if not isinstance(content, dict):
             raise MappingError(f"json: {field.name} must be an object")
-        return _known_fields(field.message_type, content)
+        return _known_fields(field.message_type, content, is_strict)
     if field.enum_type is not None and not _is_enum_value(field.enum_type, content):
         raise MappingError(f"json: unknown value {str(content)[:40]!r} for enum {field.enum_type.full_name}")
     return content

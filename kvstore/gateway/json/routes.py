@@ -21,6 +21,11 @@ class Route:
     client_streaming: bool
     server_streaming: bool
 
+    @property
+    def is_own(self) -> bool:
+        """Whether etcd lacks this route."""
+        return self.method.startswith("/kvstore.")
+
 
 def _route(path: str) -> Route:
     method = method_descriptor(path)

@@ -36,15 +36,16 @@ from kvstore.gateway.json.websocket import WebSocketCall
 from kvstore.rpc.server.base import HANG_UP
 from kvstore.rpc.server.http1.writing import WRITE_CHUNK
 from kvstore.rpc.server.local import LocalMethods
+from kvstore.state.checks import ALL_OPS_MAX
 
 
 @final
 class Gateway:
     """An ASGI application for /v3/."""
 
-    def __init__(self, methods: LocalMethods, message_bytes_max: int) -> None:
-        """`message_bytes_max` is the size limit for a request, which is the same as for gRPC."""
-        self._calls = JsonCalls(methods, message_bytes_max)
+    def __init__(self, methods: LocalMethods, message_bytes_max: int, ops_max: int = ALL_OPS_MAX) -> None:
+        """The limits on a request's size and on a transaction's operations are the same as for gRPC."""
+        self._calls = JsonCalls(methods, message_bytes_max, ops_max)
         self._budget = methods.counts.responses
         self._uploads = methods.counts.uploads
 

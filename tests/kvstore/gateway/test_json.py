@@ -509,3 +509,11 @@ async def test_each_response_warns_of_an_unknown_field(port: int, path: str) -> 
         writer.close()
         assert head.startswith(b"HTTP/1.1 200")
         assert (b"warning: 299" in head.lower()) == (b"leese" in head) == (b"leese" in body)
+
+
+def test_values_are_counted_outside_of_strings() -> None:
+    name = '{[,"\\' * 100
+    assert parse(pb.AuthUserAddRequest, json.dumps({"name": name}).encode(), ops_max=1).name == name
+    for document in (b'{"success": [{}, {}]}', b'{"a": "\\\\", "b": [%b0]}' % (b"0," * 20)):
+        with pytest.raises(MappingError, match="it may have 3 objects and arrays, and 15 values"):
+            parse(pb.TxnRequest, document, ops_max=1)

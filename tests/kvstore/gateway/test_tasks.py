@@ -169,3 +169,20 @@ async def test_keys_and_debounce_work_over_json(port: int) -> None:
     _, answer = await post(port, "/v3/tasks/list", b"{}")
     listed = [(status["task"]["key"], status["state"]) for status in answer["tasks"]]
     assert listed == [("acme", "CANCELLED"), ("acme", "WAITING")]
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "field"),
+    [
+        ("/v3/keys/txn", {"compares": [{"key": "YQ=="}], "success": [{"request_put": {"key": "YQ=="}}]}, "compares"),
+        ("/v3/keys/txn", {"compare": [{"key": "YQ==", "revision": 1}]}, "revision"),  # in a message of etcd
+        ("/v3/keys/increment", {"key": "YQ==", "min": 0}, "min"),  # an empty value counts too
+        ("/v3/history/read", {"key": "YQ==", "rangeend": "Yg=="}, "rangeend"),
+    ],
+)
+async def test_own_routes_refuse_an_unknown_field(port: int, path: str, body: object, field: str) -> None:
+    status, error = await post(port, path, json.dumps(body).encode())
+    assert status == 400
+    assert f"has no field '{field}'; its fields are: " in error["message"]
+    status, found = await post(port, "/v3/kv/range", b'{"key": "YQ==", "unknown": 1}')
+    assert (status, "kvs" in found) == (200, False)
