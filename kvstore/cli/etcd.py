@@ -1,7 +1,8 @@
 """The `kvstore-etcd` command: a drop-in replacement for the `etcd` binary.
 
 It takes the same settings as `kvstore serve`, but follows etcd's conventions: there is no subcommand, the log is JSON,
-the data is in <name>.etcd, `--version` prints etcd's format, and --config-file overrides all other settings.
+the data is in <name>.etcd, `--version` prints etcd's format, and --config-file overrides all other settings. The
+member is open to other machines, and a new cluster keeps no history beyond its last compaction.
 """
 
 import os
@@ -9,6 +10,7 @@ import platform
 import signal
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 
 from kvstore.cli.main import GRPC_ENVIRONMENT, as_ours
@@ -50,7 +52,8 @@ def settings(arguments: list[str], environment: Mapping[str, str]) -> ServerConf
     flags = go_flags(arguments)
     # The default data directory depends on the member's name, so the settings are resolved twice.
     name = resolve(flags, environment, file_alone=True).name
-    return resolve(flags, environment, DEFAULTS | {"data-dir": f"{name}.etcd"}, file_alone=True)
+    config = resolve(flags, environment, DEFAULTS | {"data-dir": f"{name}.etcd"}, file_alone=True)
+    return replace(config, bootstraps_without_history=True)  # etcd's users expect a compaction to remove old values
 
 
 def go_flags(arguments: list[str]) -> dict[str, str]:

@@ -60,6 +60,7 @@ from kvstore.server.members.overview import Overview
 from kvstore.server.members.peers import Peers
 from kvstore.server.members.rejections import LOST_DATA
 from kvstore.server.members.versions import ClusterVersions
+from kvstore.server.no_history import record_no_history
 from kvstore.server.node_settings import node_config
 from kvstore.server.periodic import Changes, seconds_to_beat
 from kvstore.server.recovery.shipper import LogShipper
@@ -545,6 +546,9 @@ class KvServer:
         self.clocks.saw_fresh_entry()
         self._batcher.poll_level_request = None  # the cluster's first entry, which sets its feature level, exists now
         await self.floor.reach()
+        # Only the first leader does this. A member that starts late cannot tell a new cluster from an old one.
+        if self.config.bootstraps_without_history and self._first_level.has_begun_empty_cluster:
+            await record_no_history(self)
         self.published.set()
 
     # Called by the node

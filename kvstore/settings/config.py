@@ -75,6 +75,7 @@ class ServerConfig:
     initial_cluster_state: str = "new"  # or "existing"
     initial_cluster_token: str = "etcd-cluster"
     force_new_cluster: bool = False
+    bootstraps_without_history: bool = False  # a new cluster gets a history size of 0; only `kvstore-etcd` sets this
     join: tuple[str, ...] = ()  # peer URLs of the cluster to join; if set, initial_advertise_peer_urls may be empty
     join_token: str = field(default="", repr=False)  # from `kvctl member invite`
     zone: str = ""  # members in the same zone tend to fail together

@@ -12,12 +12,15 @@ import grpc
 import pytest
 
 from kvstore.cli.etcd import settings
+from kvstore.client import SyncClient
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
 from tests.compat.conformance.etcd import BIN
+from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 SAMPLE = """
 name: 'sample'
@@ -220,3 +223,22 @@ def test_flag_names_of_newer_and_older_etcd_releases_are_accepted(
 def test_error_names_an_unknown_feature_gate() -> None:
     with pytest.raises(SettingsError, match=r"--feature-gates: 'Nope=true' is not Gate=true"):
         settings(["--feature-gates=Nope=true"], {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("founder", ["kvstore-etcd", "kvstore serve"])
+def test_compaction_removes_old_values_only_in_a_cluster_that_it_has_bootstrapped(tmp_path: Path, founder: str) -> None:
+    drop_in = [sys.executable, "-m", "kvstore.cli.etcd"]
+    with Cluster(1, tmp_path, program=drop_in if founder == "kvstore-etcd" else None) as cluster:
+        [member] = cluster.members
+        with SyncClient(member.client_url, timeout=60) as client:
+            client.put("password", "old")
+            client.compact(client.put("password", "new").header.revision)
+            member.stop()
+            member.program = drop_in
+            cluster.start()
+            if founder == "kvstore serve":
+                assert client.history_retention().is_default
+                return
+            assert client.history_retention().size == 0
+            wait_for(lambda: client.history_retention().first_revision == 3, "the old value is pruned")

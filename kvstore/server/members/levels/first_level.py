@@ -34,6 +34,7 @@ class FirstLevel:
         self._background = Background()
         self._term = 0  # the last term in which this member began to decide
         self._level: int | None = None  # the decision of that term, once it is made
+        self.has_begun_empty_cluster = False  # whether this member has decided the level of a cluster without data
 
     def poll_request(self) -> bytes | None:
         """Return the encoded FeatureLevel request to prepend to the leader's next entry, or _NO_REQUEST.
@@ -76,6 +77,7 @@ class FirstLevel:
             is_superseded = self._term != term  # a later term's decision may have begun during the query
             if self._may_decide_without(missing, deadline) and not is_superseded:
                 self._level = self._highest_level([self._peers.view(), *views.values()])
+                self.has_begun_empty_cluster = is_blank(replica.store)
                 replica.node.wake()  # so that it polls again for the entry that waits
                 return
             await asyncio.sleep(RETRY_SECONDS)
