@@ -117,9 +117,9 @@ class AuthCalls:
         return Access.of(await self._calls.read(lambda e: e.peers.Access, AccessRequest(), timeout))
 
     async def set_access(self, *, workers_need_write: bool, timeout: float | None = None) -> Access:
-        """Change the cluster's access settings. Requires root. Not in etcd.
+        """Require `readwrite` on a queue from its workers, as feature level 12 always does. Requires root. Not in etcd.
 
-        workers_need_write: taking and completing tasks needs `readwrite` on the queue, instead of only `read`.
+        workers_need_write: must be True.
         """
         request = AccessSettings(workers_need_write=workers_need_write)
         return Access.of(await self._calls.mutate(lambda e: e.peers.SetAccess, request, timeout))

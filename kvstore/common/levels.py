@@ -60,6 +60,8 @@ EXPECTED_POLICY: Final = 12
 EPOCHS: Final = 12
 # Also level 12: the name of a deleted user is refused for as long as its certificates would be accepted.
 DELETED_USERS: Final = 12
+# Also level 12: a worker needs write access to its queues, whatever the cluster's access settings say.
+WORKERS_WRITE: Final = 12
 
 # A member replays the log of any level, but serves only from this one on (server/members/levels/floor.py).
 FLOOR: Final = 11

@@ -441,7 +441,9 @@ class AccessSettings(_message.Message):
 
     WORKERS_NEED_WRITE_FIELD_NUMBER: _builtins.int
     workers_need_write: _builtins.bool
-    """Taking and completing tasks needs write as well as read permission on the queue key."""
+    """Taking and completing tasks needs write as well as read permission on the queue key, as it always does from feature
+    level 12 on. It must be true.
+    """
     def __init__(
         self,
         *,

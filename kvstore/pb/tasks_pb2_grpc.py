@@ -166,7 +166,7 @@ class TasksServicer:
         """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
         registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
         without an error when the worker's lease expires or the worker opens another stream.
-        Permission: read on each queue key, and write too if `workers_need_write` is set (Peers.SetAccess). For a
+        Permission: read and write on each queue key (below level 12, write only after Peers.SetAccess). For a
         subscription, always both, and read on its keys. A worker belongs to the user who registered it.
         Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
         and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.

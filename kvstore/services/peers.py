@@ -13,7 +13,7 @@ from kvstore.backup.complete.archive import KIND, Header
 from kvstore.backup.complete.codec import Decoder
 from kvstore.common import levels
 from kvstore.common.idempotency import RETENTION_MS
-from kvstore.errors import MEMBER_NOT_FOUND
+from kvstore.errors import MEMBER_NOT_FOUND, Code, KvError
 from kvstore.pb import peer_pb2 as pb
 from kvstore.pb.command_pb2 import AccessSettings
 from kvstore.pb.peer_pb2_grpc import PeersServicer
@@ -26,6 +26,7 @@ from kvstore.server.user_quotas import user_of
 from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check, check_root, check_user, identify, queue_readers, while_allowed
 from kvstore.state.command import Op
+from kvstore.state.tasks.admission.permissions import workers_need_write
 
 # In etcd's ranges, a zero byte is the lowest key. As a range's end, it means that there is no end.
 _FIRST_KEY: Final = b"\0"
@@ -132,6 +133,8 @@ class PeersService(PeersServicer):
     async def SetAccess(self, request: AccessSettings, context: Any) -> pb.AccessResponse:
         server = self._server
         who = await check_root(server, context)
+        if not request.workers_need_write:
+            raise KvError(Code.INVALID_ARGUMENT, "kvstore: workers_need_write cannot be turned off")
         raw = request.SerializeToString()
         tag = idempotency_tag_of(ContextCaller(context), bytes([Op.ACCESS]), raw)
         await server.propose_one(Op.ACCESS, raw, who.user, who.revision, tag=tag)
@@ -141,7 +144,8 @@ class PeersService(PeersServicer):
         """Report the access settings, and the ranges that the user may read and write."""
         table = self._server.auth.table
         response = pb.AccessResponse(
-            header=self._server.header_message(revision=0), workers_need_write=table.workers_need_write
+            header=self._server.header_message(revision=0),
+            workers_need_write=workers_need_write(table, self._server.store.feature_level),
         )
         for low, high in table.readable(who.user, _FIRST_KEY, None):
             response.readable.add(key=low, range_end=high or _OPEN_END)

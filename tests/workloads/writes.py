@@ -38,7 +38,8 @@ class Writes(Workload):
         async with asyncio.TaskGroup() as self.group:
             for _ in range(_WRITERS):
                 self.group.create_task(self._tell(stories))
-            await self._change_setting()
+            if "pruning" not in self.testbed.faults:  # that fault sets the policy itself
+                await self._change_retention()
 
     async def check(self) -> None:
         await asyncio.gather(*(subject.check() for subject in self._subjects))
@@ -65,12 +66,11 @@ class Writes(Workload):
                 await story(self._new_subject(story))
             await self.think(5)
 
-    async def _change_setting(self) -> None:
-        story = access if "pruning" in self.testbed.faults else self.rng.choice([access, retention])
-        subject = self._new_subject(story)
+    async def _change_retention(self) -> None:
+        subject = self._new_subject(retention)
         while not self.testbed.is_stopping:
             with suppress(Interrupted):
-                await story(subject)
+                await retention(subject)
             await self.think(5)
 
 
@@ -399,7 +399,7 @@ async def role(subject: Subject) -> None:
     await subject.write(lambda client: client.auth.role_delete(name), None)
 
 
-# A cluster has only one of each of these settings. Their values make no difference to the other workloads.
+# A cluster has only one retention policy. These sizes make no difference to the other workloads.
 
 
 async def retention(subject: Subject) -> None:
@@ -411,16 +411,6 @@ async def retention(subject: Subject) -> None:
 
     subject.read = read
     await subject.write(lambda client: client.set_history_retention(size), size)
-
-
-async def access(subject: Subject) -> None:
-    is_needed = subject.rng.chance(0.5)
-
-    async def read(client: Client) -> Any:
-        return (await client.auth.access()).workers_need_write or None
-
-    subject.read = read
-    await subject.write(lambda client: client.auth.set_access(workers_need_write=is_needed), is_needed or None)
 
 
 KEY_STORIES: Final[list[Story]] = [key, counter, batched_message, key_with_ttl, lease]

@@ -226,7 +226,7 @@ def test_member_serves_nobody_while_another_has_turned_authentication_off(tmp_pa
             assert root.get("a").kvs[0].value == b"d"
 
 
-def test_rule_for_workers_is_set_although_root_exists(tmp_path: Path) -> None:
+def test_authentication_is_turned_on_although_root_exists(tmp_path: Path) -> None:
     files = KeyFiles(tmp_path)
     with Cluster(1, tmp_path, tls=files) as cluster:
         [member] = cluster.members
@@ -234,14 +234,12 @@ def test_rule_for_workers_is_set_although_root_exists(tmp_path: Path) -> None:
         member.arguments.append("--moving-to-cluster-key")
         member.start()
         with connect([member], files.root) as root:
-            root.auth.set_access(workers_need_write=False)
             root.auth.disable()
         assert member.stop() == 0
         member.arguments.pop()
         member.start()
         with connect([member], files.root) as root:
             assert root.auth.status().enabled
-            assert root.auth.access().workers_need_write
 
 
 async def test_users_log_in_but_are_no_members(tmp_path: Path) -> None:

@@ -261,7 +261,7 @@ def test_teams_have_schedules_with_the_same_name(alone: Cluster, users: Clients)
     assert root.schedules() == []
 
 
-def test_reader_cannot_work_once_workers_need_write(alone: Cluster, users: Clients) -> None:
+def test_reader_cannot_work(alone: Cluster, users: Clients) -> None:
     async def register(user: str) -> None:
         async with (
             Client(alone.endpoints, user=user, password="pw") as client,
@@ -272,13 +272,16 @@ def test_reader_cannot_work_once_workers_need_write(alone: Cluster, users: Clien
 
     users["root"].auth.role_add("look")
     users["root"].auth.role_grant_permission("look", "read", "kvstore/tasks/", prefix=True)
-    assert "may only read: viewer." in kvctl(alone, ROOT, "user", "grant-role", "viewer", "look").error
-    asyncio.run(register("viewer"))
-    assert "warning" not in kvctl(alone, ROOT, "auth", "workers", "readwrite").error
+    users["root"].auth.user_grant_role("viewer", "look")
+    assert "to run their workers: viewer" in kvctl(alone, ROOT, "auth", "workers").error
+    kvctl(alone, ROOT, "auth", "workers", "read").failed(2, "must be readwrite")
+    with pytest.raises(errors.ClientError, match="cannot be turned off"):
+        users["root"].auth.set_access(workers_need_write=False)
     with pytest.raises(errors.PermissionDenied):
         asyncio.run(register("viewer"))
     asyncio.run(register("a"))
     assert users["a"].auth.access().queue_readers == ()
+    assert b"Workers need readwrite" in kvctl(alone, ROOT, "auth", "workers", "readwrite").ok()
 
 
 def test_backup_role_takes_backups_and_nothing_else(alone: Cluster, users: Clients, tmp_path: Path) -> None:

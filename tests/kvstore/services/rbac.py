@@ -496,7 +496,9 @@ def admin_cases() -> list[Case]:
         Case("/kvstore.v1.Quotas/Remove", "", ROOT, _unary(QUOTAS, "Remove", REMOVE_QUOTA)),
         Case("/kvstore.v1.Peers/Time", "", ANY, _unary(PEERS, "Time", peer_pb2.TimeRequest())),
         Case("/kvstore.v1.Peers/Access", "", ANY, _unary(PEERS, "Access", peer_pb2.AccessRequest())),
-        Case("/kvstore.v1.Peers/SetAccess", "", ROOT, _unary(PEERS, "SetAccess", AccessSettings())),
+        Case(
+            "/kvstore.v1.Peers/SetAccess", "", ROOT, _unary(PEERS, "SetAccess", AccessSettings(workers_need_write=True))
+        ),
         Case("/kvstore.v1.Peers/List", "", ANY, _unary(PEERS, "List", peer_pb2.ListPeersRequest())),
         Case("/kvstore.v1.History/Budget", "", ANY, _unary(HISTORY, "Budget", history_pb2.HistoryBudgetRequest())),
         Case("/kvstore.v1.History/Digest", "", ALL_KEYS, _unary(HISTORY, "Digest", DIGEST)),
@@ -593,9 +595,7 @@ async def _complete_many(channel: Any, metadata: Any, side: Side) -> None:
 
 
 def task_cases() -> list[Case]:
-    """Return the cases for the queue `q`. Submitting needs write permission for its key; working and listing
-    need read.
-    """
+    """Return the cases for the queue `q`. Submitting needs write permission for its key, listing read, working both."""
 
     def case(rpc: str, name: str, needs: Any, request: Any, call: Any = _unary) -> Case:
         return Case(f"/kvstore.v1.Tasks/{rpc}", name, needs, call(TASKS, rpc, request))
@@ -688,7 +688,7 @@ def task_cases() -> list[Case]:
             (point("r", SUBSCRIPTION), move, point("r", b"zz")),
             partial(work, "kvstore/subscription/s"),
         ),
-        Case("/kvstore.v1.Tasks/Work", "", (read,), partial(work, "q")),
+        Case("/kvstore.v1.Tasks/Work", "", (read, write), partial(work, "q")),
     ]
 
 

@@ -143,7 +143,7 @@ async def test_prefix_list_skips_the_qualified_ids_of_other_users(users: Users, 
 
 
 async def test_other_users_cannot_use_or_revoke_the_lease_of_a_worker(users: Users) -> None:
-    ann, bob = [await users.add(name, ("read", "kvstore/tasks/q")) for name in ("ann", "bob")]
+    ann, bob = [await users.add(name, ("readwrite", "kvstore/tasks/q")) for name in ("ann", "bob")]
     async with ann.session(60) as session:
         responses = aiter(ann.tasks.work(session.lease, ["q"], 1))
         await anext(responses)
@@ -155,7 +155,7 @@ async def test_other_users_cannot_use_or_revoke_the_lease_of_a_worker(users: Use
 
 
 async def test_final_task_of_a_group_fails_with_a_reason_if_it_may_not_read_the_results(users: Users) -> None:
-    await users.add("ann", ("read", "kvstore/tasks/albums"))
+    await users.add("ann", ("readwrite", "kvstore/tasks/albums"))
     async with (
         App(users.address, user="root", password="root") as app,
         App(users.address, user="ann", password="ann") as albums,

@@ -6,7 +6,6 @@ import typer
 
 from kvstore.client.types import key_range, prefix_end
 from kvstore.kvctl.arguments import FirstKey, FromKey, Prefix
-from kvstore.kvctl.commands.access.auth import warn_of_readers
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import base64_text, present, quote, write, write_fields, write_json, write_table
 from kvstore.kvctl.printers import response_json, write_header_fields
@@ -84,7 +83,6 @@ async def role_grant_permission(
         role, cast("Kind", kind.lower()), key, range_end, prefix=prefix, from_key=from_key
     )
     session.show(response_json(header), f"Role {role} updated")
-    await warn_of_readers(session)
 
 
 async def role_revoke_permission(

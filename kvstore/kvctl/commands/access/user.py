@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from kvstore.kvctl.commands.access.auth import warn_of_readers
 from kvstore.kvctl.commands.access.role import RoleName, write_names, write_permissions, write_role
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import write
@@ -140,7 +139,6 @@ async def user_grant_role(
     """
     header = await session.client.auth.user_grant_role(name, role)
     session.show(response_json(header), f"Role {role} is granted to user {name}")
-    await warn_of_readers(session)
 
 
 async def user_revoke_role(session: SimpleOrJson, name: UserName, role: RoleName) -> None:

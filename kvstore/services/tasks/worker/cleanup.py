@@ -36,7 +36,8 @@ def propose_as_member(server: KvServer, command: pb.TaskCommand, done: Callable[
 class WorkerCleanup:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._checked_table: AuthTable | None = None  # the auth table at the leader's last check of all workers
+        # The auth table and the feature level at the leader's last check of all workers.
+        self._checked_rules: tuple[AuthTable, int] | None = None
 
     def closed(self, worker_id: int, stream_id: int) -> None:
         """Stop assigning tasks to a worker whose stream has closed. Its tasks are reassigned unless it returns soon."""
@@ -61,16 +62,16 @@ class WorkerCleanup:
         Normally the worker's own member is faster. This check covers the case that the member is down.
         """
         if not self._server.leads:
-            self._checked_table = None
+            self._checked_rules = None
             return
         table = self._server.store.auth
-        if table is self._checked_table:
+        ledger = self._server.tasks.ledger
+        if (table, ledger.level) == self._checked_rules:
             return
-        self._checked_table = table
+        self._checked_rules = (table, ledger.level)
         if not table.enabled:
             return
 
-        ledger = self._server.tasks.ledger
         for worker in list(ledger.workers.values()):
             is_active = bool(worker.row.capacity or worker.attempts)
             if is_active and worker.row.user:

@@ -1,7 +1,7 @@
 """Permission checks for task queues. Each queue has a key, and the permissions on that key apply to the queue.
 
-For example, a user needs write access to the key kvstore/tasks/mail to submit or cancel tasks in the queue `mail`, and
-read access to see or run them. What a request does to ordinary keys is checked elsewhere (state/auth.py).
+For example, a user needs write access to the key kvstore/tasks/mail to submit or cancel tasks in the queue `mail`,
+read access to see them, and both to run them. What a request does to ordinary keys is checked in state/auth.py.
 
 Each `refuse_<action>(table, who, ...)` returns the error that forbids the user `who` that action, or None if it is
 allowed. So `a or b` checks both rules.
@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvstore.auth.table import AuthTable, Identity
+from kvstore.common import levels
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
@@ -184,21 +185,23 @@ def _refuse_affecting_worker(table: AuthTable, who: Identity, command: TaskComma
 
 
 def refuse_taking_tasks(table: AuthTable, who: Identity, queues: Iterable[str], ledger: Ledger) -> KvError | None:
-    """Check the basic rule, and add two: job queues need root, and consumers need write access.
-
-    A consumer takes messages away from the others. With the setting `workers_need_write`, every worker needs it too.
-    """
+    """Check the basic rule, and add two: job queues need root, and taking work from others needs write access."""
     distinct = list(dict.fromkeys(queues))
     if error := refuse_taking_tasks_basic(table, who, distinct, ledger):
         return error
     for queue in distinct:
         if error := _require_root_for_jobs(table, who, queue):
             return error
-        if is_subscription(queue) or table.workers_need_write:
+        if is_subscription(queue) or workers_need_write(table, ledger.level):
             error = table.refuse_write(who, permission_key(queue))
             if error:
                 return error
     return None
+
+
+def workers_need_write(table: AuthTable, level: int) -> bool:
+    """Whether workers need write access, as consumers do at every level."""
+    return level >= levels.WORKERS_WRITE or table.workers_need_write
 
 
 def refuse_controlling_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -> KvError | None:
