@@ -41,9 +41,8 @@ def serve(**flags: str | None) -> None:
 
     [bold]kvstore serve[/bold]
 
-    [bold]kvstore serve --name a --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380
-    --listen-peer-urls http://10.0.0.1:2380 --initial-advertise-peer-urls http://10.0.0.1:2380
-    --listen-client-urls http://10.0.0.1:2379 --advertise-client-urls http://10.0.0.1:2379[/bold]
+    [bold]kvstore serve --name a --cluster-key cluster.key --advertise-client-urls https://10.0.0.1:2379
+    --join 10.0.0.1:2380,10.0.0.2:2380,10.0.0.3:2380 --bootstrap-expect 3[/bold]
     """
     from kvstore.cli.serve import serve as run
 

@@ -181,11 +181,11 @@ async def member_invite(
     session: SimpleOrJson,
     ttl: Annotated[str, typer.Option(help="How long the token is valid, such as 10m or 24h.")] = "1h",
 ) -> None:
-    """Print a join token that admits one new member.
+    """Print a join token that admits one new member, if the peer ports require no certificate.
 
     Example, on the new machine:
 
-    KVSTORE_JOIN_TOKEN=... kvstore serve --name=m4 --join=10.0.0.1:2380
+    KVSTORE_JOIN_TOKEN=... kvstore serve --insecure --name=m4 --join=10.0.0.1:2380
     """
     ttl_seconds = round(seconds(ttl, "--ttl"))
     if ttl_seconds < 1:

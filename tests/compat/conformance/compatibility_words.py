@@ -68,6 +68,10 @@ DIFFERENT_SETTINGS = {
         "Also works on a learner, takes the peer URL of the settings, and keeps entries that may have been "
         "acknowledged. A member refuses to start if the flag was left set and members have been added."
     ),
+    "host-whitelist": (
+        "Applies only to what a browser could send, and IP addresses, names without a dot and advertised hosts always "
+        "pass. Empty by default. `kvstore-etcd` uses etcd's default."
+    ),
     "initial-advertise-peer-urls": UNIX_PEERS,
     "initial-cluster": OTHER_DATA,
     "initial-cluster-token": OTHER_DATA,
