@@ -322,6 +322,7 @@ class ListQuotasResponse(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -340,6 +341,10 @@ class ListQuotasResponse(_message.Message):
     def cluster(self) -> Global___ClusterLimits:
         """Unset while the members have not agreed on them."""
 
+    @_builtins.property
+    def refusals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each of `prefixes`, how many writes its quota has refused in the whole cluster since this member started."""
+
     def __init__(
         self,
         *,
@@ -348,10 +353,11 @@ class ListQuotasResponse(_message.Message):
         users: _abc.Iterable[Global___UserQuota] | None = ...,
         topics: _abc.Iterable[Global___TopicLimits] | None = ...,
         cluster: Global___ClusterLimits | None = ...,
+        refusals: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "header", b"header", "prefixes", b"prefixes", "topics", b"topics", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "header", b"header", "prefixes", b"prefixes", "refusals", b"refusals", "topics", b"topics", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -31,10 +31,12 @@ class QuotaService(QuotasServicer):
             own = server.user_quotas.quota_of(who.user)
             users = [quota for quota in users if own is not None and quota.user == own.user]
 
-        prefixes = sorted(server.store.quotas.prefixes.items())
+        quotas = server.store.quotas
+        prefixes = [prefix for prefix in sorted(quotas.prefixes) if _may_see(table, who, prefix)]
         return pb.ListQuotasResponse(
             header=server.header_message(server.store.current_revision),
-            prefixes=[quota for prefix, quota in prefixes if _may_see(table, who, prefix)],
+            prefixes=[quotas.prefixes[prefix] for prefix in prefixes],
+            refusals=[quotas.refusals.get(prefix, 0) for prefix in prefixes],
             users=users,
             topics=[limits for limits in server.store.history.topics if _may_see(table, who, topic_key(limits.topic))],
             cluster=server.agreed_limits(),
