@@ -145,7 +145,10 @@ BANS = [
         "kvstore/",
         banned("kvstore.client", "kvstore.tasks"),
         "a member does not depend on the client",
-        only=tuple(f"kvstore/{name}/" for name in ("client", "tasks", "contrib", "cli", "kvctl", "testing")),
+        only=(
+            *(f"kvstore/{name}/" for name in ("client", "tasks", "contrib", "cli", "kvctl", "testing")),
+            "kvstore/gateway/ui_bulk.py",  # loaded on demand, so that the web UI selects tasks by kvctl's code
+        ),
     ),
     Ban(
         "kvstore/kvctl/",

@@ -16,6 +16,8 @@ _LIBRARY_MODULES: Final = ("kvstore.client", "kvstore.tasks", "kvstore.contrib",
 # The place at which the program made a blocking call. It is set in the context of the coroutine that serves that call
 # on the background loop.
 _blocked_caller: Final = ContextVar[Place | None]("kvstore caller", default=None)
+# If this is set, `warn` appends its texts here. A member collects them for the user of its web UI.
+collected_warnings: Final = ContextVar[list[str] | None]("kvstore warnings", default=None)
 
 
 def caller() -> Place:
@@ -42,7 +44,10 @@ def caller_context() -> Context:
 
 def warn(text: str, category: type[KvstoreWarning] = KvstoreWarning) -> None:
     """Issue `text` as a warning, attributed to the program's line that called the client. Ignores an empty text."""
-    if text:
+    collected = collected_warnings.get()
+    if text and collected is not None:
+        collected.append(text)
+    elif text:
         file, line, module_globals = caller()
         registry = module_globals.setdefault("__warningregistry__", {})  # where Python notes the warnings already shown
         module = module_globals.get("__name__", "<string>")

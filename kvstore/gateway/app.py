@@ -14,6 +14,7 @@ This module loads starlette, uvicorn and prometheus_client, which take 7 MB of m
 
 import asyncio
 import json
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, final
 from urllib.parse import urlsplit
@@ -58,9 +59,10 @@ class Handovers:
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
         gateway = Gateway(local, bytes_max, all_ops_max(config.max_txn_ops))
         with_ui = config.enable_ui and config.enable_grpc_gateway  # the web UI needs /v3/
+        ui_routes = [*ui.routes(), *ui.bulk_routes(local)] if with_ui else []
         hosts = _own_hosts(config)
         access = Access(
-            make_app(pages, with_ui=with_ui, with_metrics=config.enable_client_metrics),
+            make_app(pages, ui_routes=ui_routes, with_metrics=config.enable_client_metrics),
             gateway if config.enable_grpc_gateway else None,
             hosts=hosts,
             origins=config.cors,
@@ -111,7 +113,7 @@ class Pages:
 
 
 def make_app(
-    pages: Pages, *, metrics_only: bool = False, with_ui: bool = False, with_metrics: bool = True
+    pages: Pages, *, metrics_only: bool = False, ui_routes: Sequence[Route] = (), with_metrics: bool = True
 ) -> Starlette:
     """Build the application. With `metrics_only`, for --listen-metrics-urls, it serves only metrics and health."""
     gzip = Middleware(GZipMiddleware, compresslevel=1)  # compresses 170 KB to 15 KB
@@ -127,8 +129,7 @@ def make_app(
             assert route.methods is not None
             route.methods.discard("HEAD")  # as in etcd, these endpoints accept only GET
 
-    if with_ui:
-        routes += ui.routes()
+    routes += ui_routes
     app = Starlette(routes=routes, exception_handlers={404: _not_found, 405: _not_allowed})
     app.router.redirect_slashes = False
     return app

@@ -6,19 +6,23 @@
     lib/          calls to the API, conversions, and the state that views share
 
 The files contain no data from the store. The web UI gets its data from /v3/, with the permissions of its user.
+It cancels and deletes tasks through ui_bulk.py.
 """
 
 import asyncio
 import hashlib
+import importlib
 import re
 from pathlib import Path
-from typing import Final
+from typing import Final, final
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from kvstore.gateway.health import failure
+from kvstore.gateway.json.responses import Receive, Scope, Send, refuse
+from kvstore.rpc.server.local import LocalMethods
 
 FOLDER: Final = Path(__file__).parents[1] / "ui"
 NAME: Final = re.compile(r"(?:components/|lib/|views/)?[a-z-]{1,64}\.(html|js|css|svg)")  # such as views/keys.js
@@ -61,6 +65,27 @@ def routes() -> list[Route]:
         Route("/ui/{name}", _file),
         Route("/ui/{folder}/{name}", _file),
     ]
+
+
+def bulk_routes(methods: LocalMethods) -> list[Route]:
+    return [Route(f"/ui/tasks/{one}", _BulkAction(one, methods), methods=["POST"]) for one in ("cancel", "delete")]
+
+
+@final
+class _BulkAction:
+    """An ASGI application for one action of ui_bulk.py."""
+
+    def __init__(self, action: str, methods: LocalMethods) -> None:
+        self._action = action
+        self._methods = methods
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        # A browser sends this type for another site only if --cors allows that site.
+        if Request(scope).headers.get("content-type") != "application/json":
+            await refuse(scope, send, 415, "the content type must be application/json")
+            return
+        bulk = await asyncio.to_thread(importlib.import_module, "kvstore.gateway.ui_bulk")
+        await bulk.serve(self._action, self._methods, scope, receive, send)
 
 
 async def _to_folder(request: Request) -> Response:

@@ -1,10 +1,13 @@
 // The frame around the views: navigation, login, keyboard shortcuts, and the footer with the kvctl commands.
 
 import { html, nothing, render } from "./lit-html.js";
-import { forgetAccess, incomplete, logIn, logOut, session } from "./lib/api.js";
+import { forgetAccess, incomplete, logIn, session } from "./lib/api.js";
 import { recorded } from "./lib/commands.js";
+import { dialog, showDialog } from "./lib/dialog.js";
 import { moment } from "./lib/format.js";
+import { logOut, navigateWith } from "./lib/navigation.js";
 import { expirePermissions } from "./lib/permissions.js";
+import { pressed } from "./lib/presses.js";
 import { attempt, drawWith, parsed, screen, staleness, update } from "./lib/screen.js";
 import * as changes from "./views/changes.js";
 import * as durations from "./views/durations.js";
@@ -39,13 +42,16 @@ async function go() {
   const { signal } = leaving;
   [name, query] = parsed(location.hash);
   if (!Object.hasOwn(VIEWS, name)) name = NAMES[0];
-  Object.assign(screen, { poll: null, search: "", confirming: null });
+  Object.assign(screen, { poll: null, search: "", problems: [] });
+  // What was typed into a form but not applied would look like a part of the next page.
+  for (const form of document.querySelectorAll("main form:not(.editor, .login, [role=search])")) form.reset();
   update();
   await attempt(() => VIEWS[name].open(query, signal));
 }
 
 function frame() {
   return html`
+    ${dialog()}
     <header>
       <a class="brand" href="#/"><img src="icon.svg" alt="" width="24" height="24" />kvstore</a>
       <nav aria-label="Views">
@@ -60,21 +66,21 @@ function frame() {
         )}
       </nav>
       <div class="tools">
-        ${session.user ? html`<button @click=${leave}>Log out <bdi>${session.user}</bdi></button>` : nothing}
+        ${session.user ? html`<button @click=${logOut}>Log out <bdi>${session.user}</bdi></button>` : nothing}
         <button class="quiet" @click=${nextScheme} title="Theme: system, light or dark" aria-label="Theme">◐</button>
       </div>
     </header>
     <main class=${staleness() && !session.mustLogIn ? "stale" : ""}>
       ${session.mustLogIn ? logInForm() : [banners(), VIEWS[name].view()]}
     </main>
-    <footer>${commands()}</footer>
+    <footer>${session.mustLogIn ? nothing : commands()}</footer>
   `;
 }
 
 function banners() {
   const [reason, at] = [staleness(), screen.poll?.at];
-  const dismissible = (text) => {
-    const dismiss = () => ((screen.problems = screen.problems.filter((one) => one !== text)), update());
+  const dismissible = ({ text }) => {
+    const dismiss = () => ((screen.problems = screen.problems.filter((one) => one.text !== text)), update());
     return banner(text, html`<button @click=${dismiss}>Dismiss</button>`);
   };
   return html`<div class="banners">
@@ -84,31 +90,37 @@ function banners() {
   </div>`;
 }
 
-function reload() {
-  screen.problems = [];
-  go();
-}
-
 function banner(text, button = nothing) {
   return html`<p class="problem banner" role="alert">
     <span>${text}</span>
-    <button @click=${reload}>Reload</button>
+    <button @click=${go}>Reload</button>
     ${button}
     ${
       text.includes("permission denied")
-        ? html`<button @click=${() => ((session.mustLogIn = true), update())}>Log in as another user</button>`
+        ? html`<button @click=${changeUser}>Log in as another user</button>`
         : nothing
     }
   </p>`;
 }
 
+function changeUser() {
+  if (session.user) return logOut();
+  session.mustLogIn = true;
+  return update();
+}
+
+/** After a token has expired, the views still hold their user's data and drafts, so another user must log out first. */
 function logInForm() {
   const isInsecure = location.protocol === "http:" && !LOOPBACK.test(location.hostname);
-  return html`<form class="login panel" @submit=${enter}>
+  return html`<form class="login panel" @submit=${pressed(enter)}>
     <h1>Log in</h1>
     ${session.refusal ? html`<p class="problem" role="alert">Single sign-on failed. ${session.refusal}</p>` : nothing}
     ${loginError ? html`<p class="problem" role="alert">${loginError}</p>` : nothing}
-    <label>User <input name="user" autocomplete="username" autofocus required .value=${session.user} /></label>
+    ${session.user ? html`<p class="note">Your login has expired. To continue as another user, log out.</p>` : nothing}
+    <label>
+      User
+      <input name="user" autocomplete="username" autofocus required ?readonly=${session.user} value=${session.user} />
+    </label>
     <label>Password <input name="password" type="password" autocomplete="current-password" /></label>
     ${
       isInsecure
@@ -122,22 +134,15 @@ function logInForm() {
   </form>`;
 }
 
-async function enter(event) {
-  event.preventDefault();
-  const { user, password } = Object.fromEntries(new FormData(event.target));
+async function enter(form) {
+  const { user, password } = Object.fromEntries(new FormData(form));
   try {
-    await logIn(user, password);
+    await logIn(session.user || user, password);
     loginError = "";
-    reload();
+    go();
   } catch (error) {
     loginError = error.message;
-    update();
   }
-}
-
-function leave() {
-  logOut();
-  reload();
 }
 
 function commands() {
@@ -188,7 +193,7 @@ const isTyping = (target) => target.matches("input, textarea, select");
 
 /** Digits open a view, / focuses the search, up and down move between rows, and Escape leaves a field. */
 function onKey(event) {
-  if (event.ctrlKey || event.metaKey || event.altKey) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog")) return;
   const { key, target } = event;
   if (key === "Escape" && isTyping(target)) target.blur();
   if (isTyping(target)) return;
@@ -203,7 +208,6 @@ function onKey(event) {
 }
 
 if (SCHEMES.includes(localStorage.scheme)) document.documentElement.style.colorScheme = localStorage.scheme;
-drawWith(() => render(frame(), document.body));
-addEventListener("hashchange", go);
+drawWith(() => (render(frame(), document.body), showDialog()));
 addEventListener("keydown", onKey);
-go();
+navigateWith(go);

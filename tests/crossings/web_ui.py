@@ -6,8 +6,7 @@ from tempfile import TemporaryDirectory
 from typing import Self
 from urllib.parse import quote
 
-from tests.support.browser import LOAD_SECONDS, Browser
-from tests.support.waiting import wait_for
+from tests.support.browser import Browser
 
 
 class WebUi:
@@ -46,9 +45,10 @@ class WebUi:
     def put_losing_response(self, key: str, value: str) -> None:
         """Save, lose the response after the member has applied the write, and save again."""
         self._fill_editor(key, value)
-        self.browser.lose_response("keys/txn")
+        self.browser.lose_responses("keys/txn")
         self.browser.click(".editor .primary")
         self.browser.wait_text("not confirmed", ".editor .problem")
+        self.browser.restore()
         self._submit(".editor")
 
     def resume(self, id_: str) -> list[str]:
@@ -62,8 +62,9 @@ class WebUi:
 
     def _fill_editor(self, key: str, value: str) -> None:
         browser = self.browser
-        # Navigating away closes an editor that a rejected save left open. The target is an empty folder, so that
-        # permissions on other keys do not matter.
+        if browser.text(".editor"):  # a rejected save has left it open
+            browser.click(".editor button", "Cancel")
+        # The first target is an empty folder, so that permissions on other keys do not matter.
         browser.run(f"location.hash = '#/keys?in={quote(key)}/'")
         browser.wait("!document.querySelector('[aria-label=Value]')")
         browser.run(f"location.hash += '&key={quote(key)}'")
@@ -81,8 +82,7 @@ class WebUi:
     def _submit(self, form: str) -> None:
         browser = self.browser
         problem = f"{form} .problem"
-        before = browser.text(problem)
         browser.click(f"{form} .primary")
-        wait_for(lambda: not browser.text(form) or browser.text(problem) != before, "a response", LOAD_SECONDS)
+        browser.wait(f"!document.querySelector('{form} [aria-busy]')")
         if shown := browser.text(problem):
             raise RuntimeError(shown)

@@ -49,6 +49,7 @@ class Browser:
         assert PROGRAM is not None
         self.requests: list[str] = []  # the URLs that pages have requested
         self.complaints: list[str] = []  # errors on the console, such as Content-Security-Policy violations
+        self.prompts: list[str] = []  # the types of the browser's own dialogs, each of which is accepted
         self._number = 0
         self._process = subprocess.Popen(
             [PROGRAM, *FLAGS, f"--user-data-dir={folder}", "about:blank"],
@@ -83,6 +84,12 @@ class Browser:
     def _note(self, method: str, found: dict[str, Any]) -> None:
         if method == "Network.requestWillBeSent":
             self.requests.append(found["request"]["url"])
+        elif method == "Page.javascriptDialogOpening":
+            self.prompts.append(found["type"])
+            accept = {"id": 0, "method": "Page.handleJavaScriptDialog", "params": {"accept": True}}
+            self._socket.send(json.dumps(accept))
+        elif method == "Runtime.consoleAPICalled" and found["type"] == "error":
+            self.complaints.append(json.dumps(found["args"])[:2000])
         elif method == "Runtime.exceptionThrown":
             self.complaints.append(json.dumps(found["exceptionDetails"])[:2000])
         elif method == "Log.entryAdded" and found["entry"]["level"] == "error":
@@ -113,10 +120,22 @@ class Browser:
 
     def click(self, selector: str, text: str = "") -> None:
         """Wait for an enabled element that matches the selector and contains the text, and click it."""
-        all_of_them = f"[...document.querySelectorAll({json.dumps(selector)})]"
-        found = f"{all_of_them}.find(one => one.innerText.includes({json.dumps(text)}))"
-        self.wait(f"{found} && !{found}.disabled")
-        self.run(f"{found}.click()")
+        self.wait(f"(one => !one.disabled && (one.click(), true))({_element(selector, text)})")
+
+    def double_click(self, selector: str, text: str = "") -> None:
+        """Click twice with the mouse, in one place. The page is redrawn in between."""
+        middle = "(box => ({x: box.x + box.width / 2, y: box.y + box.height / 2}))(one.getBoundingClientRect())"
+        scroll = "one.scrollIntoView({block: 'center'})"
+        point = self.wait(f"(one => !one.disabled && ({scroll}, {middle}))({_element(selector, text)})")
+        for number in (1, 2):
+            for kind in ("mousePressed", "mouseReleased"):
+                self.ask("Input.dispatchMouseEvent", type=kind, button="left", clickCount=number, **point)
+            self.wait("!document.querySelector('[aria-busy]') || !!document.querySelector('dialog[open]')")
+            self.redraw()
+
+    def redraw(self) -> None:
+        """Wait until the page has drawn what has happened so far."""
+        self.run("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
     def fill(self, selector: str, text: str) -> None:
         """Replace the contents of a field."""
@@ -125,20 +144,36 @@ class Browser:
         self.run(f"{field}.focus(), {field}.select()")
         self.ask("Input.insertText", text=text)
 
-    def press(self, key: str, code: int = 0) -> None:
-        text = {"text": "\r" if key == "Enter" else key} if key == "Enter" or len(key) == 1 else {}
-        self.ask("Input.dispatchKeyEvent", type="keyDown", key=key, windowsVirtualKeyCode=code, **text)
-        self.ask("Input.dispatchKeyEvent", type="keyUp", key=key, windowsVirtualKeyCode=code)
+    def press(self, key: str, code: int = 0, *, control: bool = False) -> None:
+        event = {"key": key, "windowsVirtualKeyCode": code, "modifiers": 2 if control else 0}
+        is_text = not control and (key == "Enter" or len(key) == 1)
+        text = {"text": "\r" if key == "Enter" else key} if is_text else {}
+        self.ask("Input.dispatchKeyEvent", type="keyDown", **event, **text)
+        self.ask("Input.dispatchKeyEvent", type="keyUp", **event)
 
-    def lose_response(self, path: str) -> None:
-        """Make the page's next request whose URL ends with `path` fail after the server has responded to it."""
+    def lose_responses(self, path: str) -> None:
+        """Make the page's requests whose URL ends with `path` fail after the server has responded, until `restore`."""
+        self._intercept(path, "await send(url, options); throw new TypeError('the response was lost')")
+
+    def hold(self, path: str) -> None:
+        """Keep the page's requests whose URL ends with `path` from being sent, until `restore`."""
+        self._intercept(path, "window.held += 1; await restored; return send(url, options)")
+
+    def disconnect(self) -> None:
+        """Make all new requests of the page fail, until `restore`."""
+        self._intercept("", "throw new TypeError('Failed to fetch')")
+
+    def restore(self) -> None:
+        self.run("restore()")
+
+    def _intercept(self, path: str, script: str) -> None:
         self.run(f"""{{
             const send = fetch;
+            const restored = new Promise(done => window.restore = () => (window.fetch = send, done()));
+            window.held = 0;
             window.fetch = async (url, options) => {{
-                const response = await send(url, options);
-                if (!url.endsWith({json.dumps(path)})) return response;
-                window.fetch = send;
-                throw new TypeError("the response was lost");
+                if (!url.endsWith({json.dumps(path)})) return send(url, options);
+                {script};
             }};
         }}""")
 
@@ -166,6 +201,11 @@ class Browser:
         self._socket.close()
         self._process.terminate()
         self._process.wait()
+
+
+def _element(selector: str, text: str) -> str:
+    all_of_them = f"[...document.querySelectorAll({json.dumps(selector)})]"
+    return f"{all_of_them}.find(one => one.innerText.includes({json.dumps(text)}))"
 
 
 def _pages(port: int) -> list[dict[str, str]]:

@@ -2,7 +2,8 @@
 // JSON is indented up to 128 KiB, and large numbers keep all their digits.
 
 import { html, nothing } from "../lit-html.js";
-import { beginning, fromUtf8, utf8 } from "../lib/bytes.js";
+import { beginning, escaped, fromUtf8, text, utf8 } from "../lib/bytes.js";
+import { tell } from "../lib/dialog.js";
 import { shown, size } from "../lib/format.js";
 import { formatJson } from "../lib/json.js";
 import { topicOf } from "../lib/reserved.js";
@@ -17,7 +18,7 @@ export function decode(key, value) {
   if (topicOf(key) === null || !value.startsWith("\0{") || end < 0) return plain;
   try {
     const headers = Object.entries(JSON.parse(fromUtf8(value.slice(1, end))));
-    if (headers.some(([, text]) => typeof text !== "string")) return plain;
+    if (headers.some(([, one]) => typeof one !== "string")) return plain;
     return { headers: headers.map((pair) => pair.map(utf8)), body: value.slice(end + 1) };
   } catch {
     return plain;
@@ -47,9 +48,17 @@ export function preview(key, value) {
 export function block(value) {
   const formatted = formatJson(value) ?? value;
   return html`<pre class="value">${shown(beginning(formatted, BLOCK_BYTES), "\n\t")}</pre>
-    ${formatted.length > BLOCK_BYTES ? html`<p class="note">Truncated. The value has ${size(value.length)}.</p>` : nothing}`;
+    ${formatted.length > BLOCK_BYTES ? html`<p>${showAll(value)}</p>` : nothing}`;
 }
 
+/** All of a long value, as one text node, because an element for each escape would take too long. */
+export const wholeText = (bytes) => text(bytes) ?? escaped(bytes, "\n\t");
+
 function rest(displayed, stored = displayed) {
-  return displayed.length > PREVIEW_BYTES ? html` … <small>${size(stored.length)}</small>` : nothing;
+  return displayed.length > PREVIEW_BYTES ? html` … ${showAll(stored)}` : nothing;
+}
+
+function showAll(value) {
+  const show = () => tell(html`<pre class="value" tabindex="0">${wholeText(formatJson(value) ?? value)}</pre>`);
+  return html`<button type="button" @click=${show}>Show all ${size(value.length)}</button>`;
 }

@@ -4,13 +4,14 @@
 
 import { html, nothing } from "../lit-html.js";
 import { timeToLive } from "../lib/api.js";
-import { count, interval } from "../lib/format.js";
+import { count, interval, keyName } from "../lib/format.js";
 import { mayWrite } from "../lib/permissions.js";
+import { confirmButton } from "../lib/presses.js";
 import { isInternal } from "../lib/reserved.js";
-import { attempt, reveal } from "../lib/screen.js";
+import { reveal } from "../lib/screen.js";
 import { compareAndSwap } from "../lib/writes.js";
 import { diff } from "./diff.js";
-import { badge, confirmButton, keyLink } from "./widgets.js";
+import { badge, keyLink, readOnly } from "./widgets.js";
 
 let lastRefused = null; // the Difference whose conflict is scrolled into view
 
@@ -50,11 +51,12 @@ export class Difference {
     if (isInternal(key)) return nothing; // a write would publish a message again, or move a consumer's offset
     if (this.isRestored) return html`<span role="status">${badge(before ? "Restored" : "Removed", "good")}</span>`;
     if (before?.erased) return badge("old value erased", "bad");
-    if (!mayWrite(key)) return nothing;
+    if (!mayWrite(key)) return readOnly("this key");
     const [label, confirmation] = before
       ? ["Restore old value", `Confirm restore${this.consequences()}`]
       : ["Undo creation", "Delete this key"];
-    return confirmButton(this, label, confirmation, () => attempt(() => this.restore()));
+    const question = html`${before ? "Restore the old value of" : "Delete"} <span class="mono">${keyName(key)}</span>?`;
+    return confirmButton(label, question, confirmation, () => this.restore());
   }
 
   consequences() {

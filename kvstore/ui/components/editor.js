@@ -1,18 +1,28 @@
 // The form that writes a key. It saves with compare-and-swap, so it never overwrites a change that the user has not seen.
-// It starts with the stored text. With escapes, a backslash is written twice. A key below kvstore/ needs a
-// confirmation, because saving it can publish a message or move an offset.
+// What is typed is stored as it is, unless the user turns on escapes. A key below kvstore/ needs a confirmation, because
+// saving it can publish a message or move an offset.
 
 import { html, nothing } from "../lit-html.js";
-import { isOutcomeUnknown } from "../lib/api.js";
-import { escaped, fromArray, text, unescaped, utf8, wanted } from "../lib/bytes.js";
+import { escaped, fromArray, fromUtf8, text, unescaped, utf8 } from "../lib/bytes.js";
 import { count, id, idOf, keyName, relativeTime } from "../lib/format.js";
 import { formatJson } from "../lib/json.js";
+import { button, pressed } from "../lib/presses.js";
 import { sideEffect } from "../lib/reserved.js";
 import { messageOf, reveal, update } from "../lib/screen.js";
-import { compareAndSwap } from "../lib/writes.js";
+import { compareAndSwap, Unconfirmed } from "../lib/writes.js";
 import { diff } from "./diff.js";
 
 const LONG_BYTES = 131_072; // browsers take seconds to show a longer value in a text field
+
+/** Return the text for a field without escapes, or null if it cannot hold the bytes. newline: "" for a single line. */
+function plainText(bytes, newline) {
+  const lines = newline ? bytes.split(newline) : [bytes];
+  try {
+    return lines.some((line) => /[\r\n]/.test(line)) ? null : fromUtf8(lines.join("\n"));
+  } catch {
+    return null;
+  }
+}
 
 export class Editor {
   /**
@@ -22,48 +32,71 @@ export class Editor {
   constructor(kv, { folder = "", expiry = 0 }) {
     this.problem = "";
     this.expiry = expiry;
-    this.load(kv);
-    this.isEscaped ||= text(folder) === null;
-    this.key = this.toField(folder);
+    this.isEscaped = false;
+    this.isSaving = false;
+    this.isShown = true; // false once the user has left, although a save may still be under way
+    this.load(kv, folder);
   }
 
-  load(kv) {
+  load(kv, folder = "") {
     const value = kv?.value ?? "";
     this.kv = kv;
     this.conflict = null; // after a refused save: {current, diff}, where `current` is null for a deleted key
     this.file = null; // the bytes of the chosen file
     this.isLong = value.length > LONG_BYTES;
-    this.isEscaped = !this.isLong && text(value) === null;
-    this.value = this.isLong ? "" : this.toField(value);
+    this.setFields({ key: folder, value: this.isLong ? "" : value });
     this.ttl = "";
     this.removesTtl = false;
     this.lease = this.leaseBefore = kv && kv.lease !== "0" ? id(kv.lease) : "";
+    this.saved = this.draft();
   }
 
-  toField(bytes) {
-    return this.isEscaped ? escaped(bytes, "\n\t") : text(bytes);
+  /** A browser turns every line break into LF, so the editor remembers CRLF. Other bytes lock their field. */
+  setFields(fields) {
+    this.newline = fields.value.includes("\r\n") ? "\r\n" : "\n";
+    this.locked = {};
+    for (const [name, bytes] of Object.entries(fields)) {
+      const [newline, plain] = name === "key" ? ["", ""] : [this.newline, "\n\t"];
+      const typed = this.isEscaped ? null : plainText(bytes, newline);
+      this[name] = typed ?? escaped(bytes, plain);
+      if (!this.isEscaped && typed === null) this.locked[name] = bytes;
+    }
   }
 
-  fromField(typed) {
-    return this.isEscaped ? unescaped(typed) : utf8(typed);
+  /** Return the bytes of the field "key" or "value". Throws an Error for an invalid escape. */
+  bytesOf(name) {
+    if (this.isEscaped) return unescaped(this[name]);
+    return this.locked[name] ?? utf8(this[name]).replaceAll("\n", this.newline);
   }
 
+  draft() {
+    return [this.key, this.value, this.file, this.ttl, this.removesTtl, this.lease];
+  }
+
+  differsFrom(draft) {
+    return this.draft().some((one, at) => one !== draft[at]);
+  }
+
+  /** Return what the user would lose by leaving, or "". */
+  loss() {
+    if (this.isSaving) return "The save has not been confirmed yet. If it fails after you have left, your edit is lost.";
+    return this.differsFrom(this.saved) ? "Your edit has not been saved." : "";
+  }
+
+  /** done: called with the key after a save, unless the user has typed on or left. */
   view(done, cancel) {
     const { kv, problem, conflict } = this;
-    const warning = sideEffect(kv?.key ?? wanted(this.key));
+    const warning = sideEffect(kv?.key ?? utf8(this.key));
+    const overwrite = (control) => control.form.reportValidity() && this.save(conflict.current, done);
     return html`<form
       class="editor"
-      @submit=${(event) => (event.preventDefault(), this.save(done))}
+      @submit=${pressed(() => this.save(this.kv, done))}
       @keydown=${(event) => {
         if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) event.currentTarget.requestSubmit();
       }}
     >
       <h2>${kv ? html`<span class="mono">${keyName(kv.key)}</span>` : "New key"}</h2>
-      ${
-        kv
-          ? nothing
-          : html`<label>Key <input name="key" spellcheck="false" .value=${this.key} @input=${this.onInput} /></label>`
-      }
+      ${kv ? nothing : this.keyField()}
       ${
         this.isLong
           ? html`<p class="note">This value is too large to edit here. Download it, edit the file and upload it.</p>`
@@ -79,20 +112,34 @@ export class Editor {
       </div>
       ${warning ? html`<label class="check warning"><input type="checkbox" required /> ${warning} Save anyway.</label>` : nothing}
       <div class="outcome">
-        ${problem ? html`<p class="problem" role="alert">${problem}</p>` : this.conflictNotice()}
+        ${problem ? html`<p class="problem" role="alert">${problem}</p>` : nothing} ${this.conflictNotice()}
         <div class="buttons">
-          <button class=${conflict ? "danger" : "primary"} title="Ctrl+Enter">
-            ${conflict ? "Overwrite" : "Save"}
-          </button>
-          ${conflict?.current ? html`<button type="button" @click=${this.onLoadCurrent}>Load current value</button>` : nothing}
+          <button class="primary" title="Ctrl+Enter">Save</button>
           <button type="button" @click=${cancel}>Cancel</button>
+          ${conflict?.current ? html`<button type="button" @click=${this.onLoadCurrent}>Load current value</button>` : nothing}
+          ${conflict ? button("Overwrite", overwrite, "danger") : nothing}
         </div>
       </div>
     </form>`;
   }
 
+  keyField() {
+    return html`<label>
+      Key
+      <input name="key" spellcheck="false" ?readonly=${"key" in this.locked} .value=${this.key} @input=${this.onInput} />
+    </label>`;
+  }
+
+  escapesNote() {
+    if (Object.keys(this.locked).length)
+      return html`<p class="warning">Some of these bytes can be shown only as escapes. To edit them, check Use escapes.</p>`;
+    const hasHidden = !this.isEscaped && text(utf8(this.key + this.value)) === null;
+    return hasHidden ? html`<p class="note">This text has invisible characters. Use escapes shows them.</p>` : nothing;
+  }
+
   valueField() {
-    const hasFile = this.file !== null;
+    const [hasFile, isLocked] = [this.file !== null, "value" in this.locked];
+    const mayFormat = !hasFile && !isLocked && formatJson(this.value) !== null;
     return html`<label>
         Value
         <textarea
@@ -100,17 +147,19 @@ export class Editor {
           rows="9"
           spellcheck="false"
           ?disabled=${hasFile}
+          ?readonly=${isLocked}
           .value=${this.value}
           @input=${this.onInput}
         ></textarea>
       </label>
+      ${this.escapesNote()}
       <div class="bar">
         <label class="check grow">
           <input type="checkbox" .checked=${this.isEscaped} @change=${this.onEscapes} />
           Use escapes
           <small><code>\\xff</code> byte, <code>\\u202e</code> character, <code>\\\\</code> backslash</small>
         </label>
-        <button type="button" ?disabled=${hasFile || formatJson(this.value) === null} @click=${this.onFormat}>
+        <button type="button" ?disabled=${!mayFormat} @click=${this.onFormat}>
           Format JSON
         </button>
       </div>`;
@@ -175,14 +224,11 @@ export class Editor {
 
   /** Switch between plain text and escapes without changing the bytes. */
   onEscapes = ({ target }) => {
-    const fields = this.kv ? ["value"] : ["key", "value"];
     try {
-      const bytes = fields.map((name) => this.fromField(this[name]));
-      if (!target.checked && bytes.some((one) => text(one) === null)) {
-        throw new Error("The key or value contains bytes that can only be written as escapes.");
-      }
+      const [fields, isUnchanged] = [{ key: this.bytesOf("key"), value: this.bytesOf("value") }, !this.loss()];
       this.isEscaped = target.checked;
-      fields.forEach((name, at) => (this[name] = this.toField(bytes[at])));
+      this.setFields(fields);
+      if (isUnchanged) this.saved = this.draft();
       this.problem = "";
     } catch (error) {
       target.checked = this.isEscaped;
@@ -197,21 +243,28 @@ export class Editor {
     update();
   };
 
-  async save(done) {
+  /** base: the state of the key that may be replaced. Only the button Overwrite passes that of a conflict. */
+  async save(base, done) {
+    if (this.isSaving) return;
+    const sent = this.draft();
+    let key = this.kv?.key;
     try {
-      const key = this.kv?.key ?? this.fromField(this.key);
+      key ??= this.bytesOf("key");
       if (!key) throw new Error("Enter a key.");
       const ttl = this.newTtl();
       if (this.isLong && this.file === null && ttl === undefined) throw new Error("Choose a file.");
-      const value = this.file ?? (this.isLong ? this.kv.value : this.fromField(this.value));
-      const succeeded = await this.write(key, value, ttl);
-      this.problem = "";
-      if (succeeded) return done(key);
+      const value = this.file ?? (this.isLong ? this.kv.value : this.bytesOf("value"));
+      Object.assign(this, { problem: "", isSaving: true });
+      await this.write(key, base, value, ttl);
     } catch (error) {
-      const verdict = isOutcomeUnknown(error) ? "The save was not confirmed. It is safe to repeat." : "Not saved.";
-      this.problem = html`<b>${verdict}</b> ${messageOf(error)}`;
+      this.problem = error instanceof Unconfirmed ? error.message : `Not saved. ${messageOf(error)}`;
     }
-    return reveal(".outcome");
+    this.isSaving = false;
+    const failure = this.problem || (this.conflict && "Not saved. The key was modified while you were editing.");
+    if (failure && !this.isShown) throw new Error(`${escaped(key)}: ${failure}`);
+    if (failure) return reveal(".outcome");
+    this.saved = sent;
+    if (this.isShown && !this.differsFrom(sent)) done(key);
   }
 
   /** Return the TTL in milliseconds, 0 to remove it, or undefined to keep it. */
@@ -223,14 +276,17 @@ export class Editor {
     return ttl;
   }
 
-  async write(key, value, ttl) {
-    const base = this.conflict ? this.conflict.current : this.kv; // the state that the user has seen last
-    const lease = base && this.lease === this.leaseBefore ? undefined : idOf(this.lease);
+  async write(key, base, value, ttl) {
+    const typedLease = this.lease;
+    const lease = base && typedLease === this.leaseBefore ? undefined : idOf(typedLease);
     if (!base && this.expiry && ttl === undefined) throw new Error("The key had a TTL. Enter a new TTL, or remove it.");
     const isOnlyTtl = ttl !== undefined && lease === undefined && value === base.value;
-    const { succeeded, current } = await compareAndSwap(key, base, isOnlyTtl ? { ttl } : { value, lease, ttl });
-    if (!succeeded)
-      this.conflict = { current, diff: current && current.value !== value && diff(key, current.value, value) };
-    return succeeded;
+    const { succeeded, revision, current } = await compareAndSwap(key, base, isOnlyTtl ? { ttl } : { value, lease, ttl });
+    const changes = current && current.value !== value && diff(key, current.value, value);
+    this.conflict = succeeded ? null : { current, diff: changes };
+    if (!succeeded) return;
+    // What the user has typed meanwhile is an edit of what was saved.
+    this.kv = isOnlyTtl ? base : { key, value, mod_revision: revision };
+    this.leaseBefore = typedLease;
   }
 }

@@ -3,12 +3,14 @@
 import { html, nothing } from "../lit-html.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
-import { count, plural } from "../lib/format.js";
+import { count, plural, shownText } from "../lib/format.js";
+import { unfinished } from "../lib/navigation.js";
 import { mayAdminister, mayChangeQueue } from "../lib/permissions.js";
-import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
+import { button, confirmButton } from "../lib/presses.js";
+import { groupOf } from "../lib/reserved.js";
+import { messageOf, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, Listing, NOT_FOUND, unless } from "../lib/tasks.js";
 import { perform, write } from "../lib/writes.js";
-import { confirmButton } from "./widgets.js";
 
 const retrying = new Map(); // the number of dead letters retried so far, for each queue with a retry in progress
 
@@ -24,9 +26,10 @@ export function countLink(number, href, tone = "") {
 export function retryAllButton(queue, reload, filters = null) {
   if (!mayChangeQueue(utf8(queue))) return nothing;
   if (retrying.has(queue)) return html`<button disabled>Retried ${count(retrying.get(queue))} …</button>`;
-  const retry = () => attempt(() => retryAll(queue, filters).then(() => reload()));
-  const question = filters ? "Retry all that match the filters" : "Retry all dead letters, whatever the filters";
-  return confirmButton(`retry ${queue} ${JSON.stringify(filters)}`, "Retry all", question, retry);
+  const retry = () => retryAll(queue, filters).then(() => reload());
+  const question = html`Retry dead letters of <b><bdi>${shownText(groupOf(queue) ?? queue)}</bdi></b>?`;
+  const confirmation = filters ? "Retry all that match the filters" : "Retry all dead letters, whatever the filters";
+  return confirmButton("Retry all", question, confirmation, retry);
 }
 
 /**
@@ -48,7 +51,7 @@ async function retryAll(queue, filters) {
     });
     for (const id of listing.refusal ? ids : ids.reverse()) {
       try {
-        // A dead letter may expire meanwhile.
+        // Somebody may delete a dead letter meanwhile.
         await write("tasks/retry", { id, is_exact: true }).catch(unless([NOT_FOUND]));
         retrying.set(queue, retrying.get(queue) + 1);
       } catch (error) {
@@ -74,7 +77,5 @@ async function retryAll(queue, filters) {
 export function pauseButton(name, paused, reload) {
   if (!mayAdminister()) return nothing;
   const command = kvctl(["task", "queue", paused ? "--resume" : "--pause"], utf8(name));
-  return html`<button @click=${() => perform("tasks/queue", { name, paused: !paused }, command, reload)}>
-    ${paused ? "Resume" : "Pause"}
-  </button>`;
+  return button(paused ? "Resume" : "Pause", () => perform("tasks/queue", { name, paused: !paused }, command, reload));
 }

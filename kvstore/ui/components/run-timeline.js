@@ -4,7 +4,7 @@
 import { html, nothing } from "../lit-html.js";
 import { fromBase64, utf8 } from "../lib/bytes.js";
 import { count, duration, moment, plural, relativeTime, shownText } from "../lib/format.js";
-import { isFinished } from "../lib/tasks.js";
+import { isFinished, valueOf } from "../lib/tasks.js";
 import { preview } from "./content.js";
 import { callOf, foldedError, STATES, stateBadge, taskLink, viewOf } from "./task-parts.js";
 import { badge, empty, matches, searchField, showMore, table } from "./widgets.js";
@@ -18,7 +18,7 @@ const COLUMNS = {
   " ": "bars",
   Details: "",
 };
-const TONES = { STEP: "good", SLEEP: "warn", WAIT: "warn", CHILD: "active", FAILED: "bad" };
+const TONES = { STEP: "good", SLEEP: "warn", WAIT: "warn", CHILD: "active" };
 const REASON_BYTES = 100; // a longer list of what a run waits for may be incomplete
 
 /**
@@ -38,7 +38,8 @@ export function runTimeline(run, rows, children, limit, extend) {
     return [
       (kind === "STEP" ? last : first).number, // the number from which a run can be retried
       moment(start),
-      badge(kind === "FAILED" ? STATES.FAILED[0] : kind.toLowerCase()),
+      // A cancelled run also ends with a FAILED entry, but one without an error.
+      badge(kind === "FAILED" ? STATES[first.error ? "FAILED" : "CANCELLED"][0] : kind.toLowerCase()),
       child ? callOf(child) : shownText(name),
       hasDuration ? duration(to[at] - start) : nothing,
       html`<svg
@@ -86,7 +87,7 @@ function details({ kind, first, last, due, failures, isPending }, child) {
     kind === "CHILD" && (child || state) && stateBadge(child || last),
     isPending && kind === "WAIT" && html`<b>waits for this signal</b>`,
     outcome[last.kind],
-    data && !error && kind !== "WAIT" && last.kind !== "CHILD" && preview("", fromBase64(data)),
+    data && !error && kind !== "WAIT" && last.kind !== "CHILD" && preview("", valueOf(data)),
     failures.length && (error ? tries : html`<span class="note">after ${tries}</span>`),
     isPending && due && html`<span class="note">(${until} ${relativeTime(due)})</span>`,
     user && kind !== "WAIT" && html`by <bdi>${shownText(user)}</bdi>`,

@@ -8,19 +8,18 @@ import { fromUtf8, utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { moment, parseMoment, shown } from "../lib/format.js";
 import { mayChangeQueue, mayChangeSomeQueue } from "../lib/permissions.js";
+import { pressed } from "../lib/presses.js";
 import { groupOf } from "../lib/reserved.js";
-import { address, attempt, update } from "../lib/screen.js";
+import { address, attempt, restUntil, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, isMessage, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
-import { BulkButton } from "./bulk-button.js";
-import { CANCELLATION } from "./cancellation.js";
-import { DELETION } from "./deletion.js";
+import { BulkAction, CANCELLATION, DELETION } from "./bulk-action.js";
 import { retryAllButton } from "./queues.js";
 import { STATES, taskTable } from "./task-parts.js";
-import { empty, loading, showMore, tabs } from "./widgets.js";
+import { asOf, empty, loading, readOnly, showMore, tabs } from "./widgets.js";
 
 const PAGE = 50;
 const REQUESTS = 10; // for one page of the list; each scans up to 20,000 tasks
-const REST = 20; // a list that was slow to read is refreshed only after this many times as long
+const LIVE_MS = 10_000; // a list that rests for longer says how old it is
 const INVALID_ARGUMENT = 3;
 const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text", "key", "astray"];
 const UNITS = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
@@ -31,6 +30,7 @@ export class TaskList {
   names = [];
   exact = null; // the task whose ID is the search text
   reading = new AbortController(); // of a search or "Show more"
+  isEdited = false; // the form has text that the list does not apply yet
   readAt = 0;
   dueAt = 0; // when to refresh the list; Infinity after a search or "Show more", which would cost too much
 
@@ -41,11 +41,12 @@ export class TaskList {
     const options = this.options();
     const finished = filters.until ? ["--finished-before=now"] : [];
     const selection = options.length ? options : ["--all"];
-    const button = (action, command) => new BulkButton(action, () => this.newListing(), command, this.reload, signal);
-    this.buttons = [
-      button(CANCELLATION, kvctl(["task", "cancel", ...selection])),
-      button(DELETION, kvctl(["task", "delete", ...selection, ...finished])),
-    ];
+    const bulk = (action, command) => new BulkAction(action, this.request(), command, this.reload, signal);
+    const isFinished = ["DONE", "FAILED", "CANCELLED"].includes(filters.state);
+    this.actions = [
+      !isFinished && bulk(CANCELLATION, kvctl(["task", "cancel", ...selection])),
+      (isFinished || !filters.state) && bulk(DELETION, kvctl(["task", "delete", ...selection, ...finished])),
+    ].filter(Boolean);
     record(kvctl(["task", "list", "-w", "table", ...(this.group === null ? [] : ["--order=id"]), ...options]));
     const listNames = async () => ({ names: this.names = [] } = await call("tasks/names", {}, signal));
     listNames().catch(() => {}); // the names are only suggestions, and the list reports the same errors
@@ -62,17 +63,20 @@ export class TaskList {
   }
 
   mayChange() {
-    if (this.group !== null) return false;
     const { queue } = this.filters;
     return queue ? mayChangeQueue(utf8(queue)) : mayChangeSomeQueue();
   }
 
-  newListing() {
+  request() {
     const { state, since, until, astray, ...others } = this.filters;
     const times = { since_ms: since || 0, until_ms: until || 0 };
     const request = { ...others, ...times, state: state || 0, only_workflows: this.name === "runs" };
     if (astray) request.only_astray = true;
-    return new Listing(request, ({ task }) => this.group !== null || !isMessage(task));
+    return request;
+  }
+
+  newListing() {
+    return new Listing(this.request(), ({ task }) => this.group !== null || !isMessage(task));
   }
 
   reload = () => ((this.dueAt = 0), this.read());
@@ -99,7 +103,7 @@ export class TaskList {
     Object.assign(this, {
       listing,
       readAt: began,
-      dueAt: isScan ? Infinity : Date.now() + REST * (Date.now() - began),
+      dueAt: isScan ? Infinity : restUntil(began),
     });
   }
 
@@ -148,17 +152,22 @@ export class TaskList {
           list="${name}-list"
           autocomplete="off"
           placeholder=${hint}
-          .value=${value}
+          value=${value}
         />
         <datalist id="${name}-list">${options.map((one) => html`<option value=${one}></option>`)}</datalist>
       </label>`;
     const time = (name, label, hint) =>
       field(name, label, hint, Number(filters[name]) ? moment(Number(filters[name])) : "");
     const queues = this.queues.map(({ name }) => name).filter((name) => groupOf(name) === null);
-    return html`<form
-      class="filters"
-      @submit=${(event) => (event.preventDefault(), attempt(() => this.apply(event.target)))}
-    >
+    const onInput = ({ currentTarget: form }) => {
+      this.isEdited = [...form.querySelectorAll("input")].some((one) => one.value !== one.defaultValue);
+      update();
+    };
+    const onReset = () => ((this.isEdited = false), update());
+    const clear = html`<a class="button" href=${address(this.name)} @click=${({ target }) => target.closest("form").reset()}
+      >Clear</a
+    >`;
+    return html`<form class="filters" @submit=${pressed((form) => this.apply(form))} @input=${onInput} @reset=${onReset}>
       ${field("text", group === null ? "ID or argument" : "ID or key", "such as 1042")}
       ${
         group === null
@@ -173,7 +182,7 @@ export class TaskList {
           : nothing
       }
       <button class="primary">Search</button>
-      ${group === null && Object.values(filters).some(Boolean) ? html`<a class="button" href=${address(this.name)}>Clear</a>` : nothing}
+      ${group === null && (this.isEdited || Object.values(filters).some(Boolean)) ? clear : nothing}
     </form>`;
   }
 
@@ -184,10 +193,10 @@ export class TaskList {
       const [, number, unit] = /^(\d+) ?(s|m|min|h|d)$/.exec(typed[name]) ?? [];
       const at = unit ? Date.now() - number * UNITS[unit] : parseMoment(typed[name]);
       typed[name] = String(Math.max(1, Math.floor(at / 1000) * 1000));
-      form.elements[name].value = moment(Number(typed[name]));
     }
-    if (location.hash === this.link(typed)) return this.reload();
-    location.hash = this.link(typed);
+    if (location.hash !== this.link(typed)) return (location.hash = this.link(typed));
+    form.reset();
+    return this.reload();
   }
 
   /** As in kvctl, only the key and "astray" narrow a queue's dead letters, so other filters hide the button. */
@@ -198,15 +207,22 @@ export class TaskList {
     return retryAllButton(queue, this.reload, { key, only_astray: Boolean(astray) });
   }
 
+  buttons(noun) {
+    const active = this.actions.find(({ progress }) => progress);
+    if (active) return active.view();
+    if (this.isEdited) return html`<span class="warning">Press Search to apply the filters.</span>`;
+    if (!this.mayChange()) return readOnly(`these ${noun}s`);
+    const hasActions = this.group === null && !this.listing.refusal;
+    return [this.retryButton(), hasActions ? this.actions.map((action) => action.view()) : nothing];
+  }
+
   results(noun) {
     const { exact, filters, isReading, listing, queues } = this;
     const { tasks, more, refusal } = listing;
     const heading = noun[0].toUpperCase() + noun.slice(1);
     const others = tasks.filter(({ task }) => task.id !== exact?.task.id);
     const isById = refusal || (this.group !== null && filters.state !== "FAILED");
-    const refresh = html`As of ${moment(this.readAt)}. <button @click=${() => attempt(this.reload)}>Refresh</button>`;
-    const active = this.buttons.filter(({ phase }) => phase);
-    const buttons = active.length ? active : this.buttons;
+    const refresh = asOf(this.readAt, this.reload);
     const hint = filters.text ? " The search looks for words in IDs and in the JSON of arguments." : "";
     return html`
       ${refusal ? html`<p class="warning">These ${noun}s are in the order of their IDs, and the time filters do not apply: ${refusal}</p>` : nothing}
@@ -218,10 +234,9 @@ export class TaskList {
       }
       <div class="bar results">
         <span class="note grow"
-          >${isById ? "By ID." : "Newest first."} ${this.dueAt === Infinity && !isReading ? refresh : nothing}</span
+          >${isById ? "By ID." : "Newest first."} ${this.dueAt > Date.now() + LIVE_MS && !isReading ? refresh : nothing}</span
         >
-        ${active.length ? nothing : this.retryButton()}
-        ${this.mayChange() && !refusal ? buttons.map((button) => button.view(noun)) : nothing}
+        ${this.buttons(noun)}
       </div>
       ${others.length ? taskTable(others, queues, heading) : nothing}
       ${

@@ -1,19 +1,20 @@
 // The page of one task or workflow run.
 
 import { html, nothing } from "../lit-html.js";
-import { call } from "../lib/api.js";
-import { fromBase64, fromUtf8, toBase64, utf8 } from "../lib/bytes.js";
+import { call, isOutcomeUnknown } from "../lib/api.js";
+import { fromUtf8, toBase64, utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, duration, plural, shown, shownText } from "../lib/format.js";
 import { operationsOf, readJournal } from "../lib/journal.js";
 import { formatArguments } from "../lib/json.js";
 import { mayChangeQueue } from "../lib/permissions.js";
+import { button, confirmButton, pressed } from "../lib/presses.js";
 import { groupOf } from "../lib/reserved.js";
-import { address, attempt } from "../lib/screen.js";
-import { durationOf, isFinished, Listing, NOT_FOUND, queueOf, unless } from "../lib/tasks.js";
-import { perform } from "../lib/writes.js";
+import { address, restUntil } from "../lib/screen.js";
+import { durationOf, isFinished, Listing, NOT_FOUND, queueOf, unless, valueOf } from "../lib/tasks.js";
+import { perform, Unconfirmed } from "../lib/writes.js";
+import { changeTasks, DELETION } from "./bulk-action.js";
 import { block, headerList, preview } from "./content.js";
-import { deleteTask } from "./deletion.js";
 import { runTimeline } from "./run-timeline.js";
 import {
   callOf,
@@ -26,10 +27,9 @@ import {
   viewOf,
   waitsFor,
 } from "./task-parts.js";
-import { confirmButton, empty, loading } from "./widgets.js";
+import { empty, loading, readOnly } from "./widgets.js";
 
 const PAGE = 50;
-const REST = 20; // a slow search for the holders of a key is repeated only after this many times as long
 
 const fact = (name, content) =>
   content && content !== nothing ? [html`<dt>${name}</dt>`, html`<dd>${content}</dd>`] : nothing;
@@ -80,7 +80,7 @@ export class TaskPage {
     const began = Date.now();
     const { status } = await call("tasks/get", { id, is_exact: true, with_key_holders: true }, this.signal);
     const { key_holders: ids = [], key_holder_count: total = 0 } = status;
-    this.holders = { ids, total, dueAt: Date.now() + REST * (Date.now() - began) };
+    this.holders = { ids, total, dueAt: restUntil(began) };
   }
 
   view() {
@@ -90,11 +90,11 @@ export class TaskPage {
     const { task, error, result } = status;
     const children = this.children?.refusal ? [] : (this.children?.tasks ?? []);
     const hasArguments = task.payload && groupOf(queueOf(task)) === null;
-    const payload = fromBase64(task.payload);
+    const payload = valueOf(task.payload);
     const values = [
       section("Error", error && !status.is_suspended && traceback(error)),
       section("Arguments", hasArguments && (formatArguments(payload)?.length ?? Infinity) > PAGE && block(payload)),
-      section("Result", result && block(fromBase64(result))),
+      section("Result", result && block(valueOf(result))),
       section(
         "Headers",
         task.headers && headerList(task.headers.map(({ name, value = "" }) => [name, value].map(utf8))),
@@ -132,7 +132,7 @@ export class TaskPage {
       <dl class="facts">
         ${fact("Waits for", waitsFor(status, queue))}
         ${fact("Error", task.is_workflow && failure && html`<span class="bad">${headline(failure, Infinity)}</span>`)}
-        ${fact("Status", status.status && preview("", fromBase64(status.status)))}
+        ${fact("Status", status.status && preview("", valueOf(status.status)))}
         ${fact("Progress", state === "RUNNING" && progress && shownText(progress))}
         ${fact("ID", html`<span class="mono">${shown(id)}</span>`)}
         ${fact(group === null ? "Queue" : "Consumer group", inQueue)}
@@ -159,28 +159,36 @@ export class TaskPage {
     const act = (action) => () => perform(`tasks/${action}`, shown, kvctl(["task", action], id), this.read);
     const back = address(viewOf(task), { queue: queueOf(task) });
     const backLink = html`<a class="button" href=${back}>Back</a>`;
-    if (!mayChangeQueue(queueOf(task))) return backLink;
+    if (!mayChangeQueue(queueOf(task))) return [readOnly(`this ${noun}`), backLink];
 
-    const remove = () =>
-      attempt(async () => {
-        await deleteTask(status);
-        record(kvctl(["task", "delete"], id));
-        location.hash = back;
-      });
+    const confirmed = (label, confirmation, work) => {
+      const question = html`${label} ${callOf(status)}, which has the ID <span class="mono">${shownText(task.id)}</span>?`;
+      return confirmButton(label, question, confirmation, work);
+    };
     const resume = () =>
       perform("tasks/retry", { ...shown, confirmed: true }, kvctl(["task", "retry", "--yes"], id), this.read);
     const retry = status.has_compensated
-      ? confirmButton(`resume ${id}`, "Resume", "Resume without undoing the compensation", resume)
-      : html`<button class="primary" @click=${act("retry")}>${task.is_workflow ? "Resume" : "Retry"}</button>`;
+      ? confirmed("Resume", "Resume without undoing the compensation", resume)
+      : button(task.is_workflow ? "Resume" : "Retry", act("retry"), "primary");
     const parts = task.waits_for ? "result and its group" : "result";
     const what = task.is_workflow ? "run with its journal and its descendants" : `task with its ${parts}`;
-    return html`${["FAILED", "CANCELLED"].includes(state) ? retry : nothing}
-      ${status.is_astray ? html`<button @click=${act("cancel")}>Cancel ${noun}</button>` : nothing}
-      ${
-        isFinished(status)
-          ? confirmButton(`${state} ${id}`, "Delete", `Delete this ${what}`, remove)
-          : html`<button @click=${act("cancel")}>Cancel ${noun}</button>`
-      } ${backLink}`;
+    return [
+      ["FAILED", "CANCELLED"].includes(state) ? retry : nothing,
+      status.is_astray || !isFinished(status) ? confirmed(`Cancel ${noun}`, `Cancel this ${noun}`, act("cancel")) : nothing,
+      isFinished(status) ? confirmed("Delete", `Delete this ${what}`, () => this.remove(status, back)) : nothing,
+      backLink,
+    ];
+  }
+
+  async remove({ task, state }, back) {
+    const { status } = await call("tasks/get", { id: task.id, is_exact: true });
+    if (status.state !== state) throw new Error("Not deleted. The task's state has changed.");
+    const { warnings } = await changeTasks(DELETION, { id: task.id }).catch((error) => {
+      throw isOutcomeUnknown(error) ? new Unconfirmed(error) : error;
+    });
+    record(kvctl(["task", "delete"], this.id));
+    if (warnings.length) throw new Error(`Deleted, but ${warnings.join("; ")}`);
+    if (!this.signal.aborted) location.hash = back;
   }
 
   signalForm() {
@@ -190,10 +198,7 @@ export class TaskPage {
     const [, awaited = ""] = (isSuspended && /(?:^|; )signal (.*?)(?:; |$)/.exec(progress)) || [];
     return html`<details>
       <summary>Send a signal</summary>
-      <form
-        class="inline signal"
-        @submit=${(event) => (event.preventDefault(), attempt(() => this.send(event.target)))}
-      >
+      <form class="inline signal" @submit=${pressed((form) => this.send(form))}>
         <input name="signal" aria-label="Signal name" placeholder="Name" required value=${awaited} />
         <input
           name="value"
@@ -218,9 +223,6 @@ export class TaskPage {
     const signal = { id: this.status.task.id, is_exact: true, name, data: toBase64(data) };
     const request = { success: [{ request_signal: signal }] };
     const command = kvctl(["task", "signal"], this.id, utf8(name), ...(data ? [data] : []));
-    const button = form.querySelector("button");
-    button.disabled = true; // a double click must not send two signals
     await perform("keys/txn", request, command, () => (form.reset(), (form.parentNode.open = false), this.read()));
-    button.disabled = false;
   }
 }

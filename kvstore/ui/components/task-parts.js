@@ -41,7 +41,7 @@ export const viewOf = (task) => (task.is_workflow ? "runs" : "tasks");
 
 export const taskLink = (id, view = "tasks") => html`<a class="mono" href=${address(view, { id })}>${shown(id)}</a>`;
 
-const cut = (bytes, most) => [shown(beginning(bytes, most)), bytes.length > most ? "…" : ""];
+const cut = (bytes, most) => [shown(beginning(bytes, most), " "), bytes.length > most ? "…" : ""];
 
 /** The last line of an error, without the module of an exception of kvstore. */
 export const headline = (error, most = DETAIL_BYTES) =>

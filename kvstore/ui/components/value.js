@@ -2,18 +2,20 @@
 
 import { html, nothing } from "../lit-html.js";
 import { call, range, timeToLive } from "../lib/api.js";
-import { array, beginning, escaped, text } from "../lib/bytes.js";
+import { array, beginning, text } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, id, keyName, milliseconds, moment, relativeTime, shown, size, span } from "../lib/format.js";
 import { readChanges } from "../lib/history.js";
 import { formatJson } from "../lib/json.js";
+import { guards, mayLeave } from "../lib/navigation.js";
 import { mayWrite } from "../lib/permissions.js";
+import { confirmButton } from "../lib/presses.js";
 import { isInternal } from "../lib/reserved.js";
 import { address, attempt, keyAddress, update } from "../lib/screen.js";
 import { compareAndSwap } from "../lib/writes.js";
-import { decode, headerList } from "./content.js";
+import { decode, headerList, wholeText } from "./content.js";
 import { Editor } from "./editor.js";
-import { confirmButton, loading } from "./widgets.js";
+import { loading, readOnly } from "./widgets.js";
 
 const INITIAL_BYTES = 16_384; // how much of a long value is shown until the user clicks "Show all"
 
@@ -29,28 +31,42 @@ const state = {
   isRaw: false,
 };
 let editor = null;
+let newestRead = 0; // an older read must not replace what a newer one has shown
+
+guards.add(() => editor?.loss());
 
 export const isOpen = () => state.key !== undefined || editor !== null;
 
-export async function open(key, at, signal) {
-  if (key !== state.key) {
-    editor = null;
-    Object.assign(state, { key, kv: null, isLoaded: false, isRaw: false });
-  }
-  if (key === undefined) return;
-  record(at ? kvctl(["history", "state", "--at", at.revision], key) : kvctl(["get"], key));
-  await load(at, signal);
+function setEditor(next) {
+  if (editor) editor.isShown = false;
+  editor = next;
+  update();
 }
 
-async function load(at = null, signal = undefined) {
-  const { key } = state;
-  const [{ kvs }, ttl] = await Promise.all([range(key, "", { at, signal }), at || !key ? 0 : timeToLive(key, signal)]);
-  const [kv = null] = kvs;
-  if (key !== state.key) return;
-  display({ kv, isLoaded: true, isWhole: false, change: null, lease: null, expiry: ttl && Date.now() + ttl });
-  if (!kv) return;
-  [state.change, state.lease] = await Promise.all([lastChange(kv, signal), at ? null : leaseOf(kv, signal)]);
-  update();
+/** Call this when the user has left the page. A reload or a new login keeps the editor. */
+export const closeEditor = () => setEditor(null);
+
+export function open(key, at) {
+  newestRead += 1;
+  Object.assign(state, { key, kv: null, isLoaded: false, isRaw: state.isRaw && key === state.key });
+  if (key !== undefined) record(at ? kvctl(["history", "state", "--at", at.revision], key) : kvctl(["get"], key));
+}
+
+/** Bring the panel up to date. The value is read only if it has changed, since it may be large. */
+export async function read(at = null, signal = undefined) {
+  const [{ key, kv: known, isLoaded }, number] = [state, ++newestRead];
+  if (key === undefined || (at && isLoaded)) return;
+  const get = async (keysOnly) => (await range(key, "", { at, keysOnly, signal })).kvs[0] ?? null;
+  const isSame = known && (await get(true))?.mod_revision === known.mod_revision;
+  const kv = isSame ? known : await get(false);
+  const [ttl, lease, change] = await Promise.all([
+    kv && !at ? timeToLive(key, signal) : 0,
+    kv && !at ? leaseOf(kv, signal) : null,
+    kv && !isSame ? lastChange(kv, signal) : state.change,
+  ]);
+  if (number !== newestRead) return;
+  Object.assign(state, { lease, change, expiry: ttl && Date.now() + ttl });
+  if (!isSame) display({ kv, isLoaded: true, isWhole: false });
 }
 
 function display(changes) {
@@ -60,9 +76,8 @@ function display(changes) {
 }
 
 /** Open the editor for a new key. */
-export function create(folder) {
-  editor = new Editor(null, { folder });
-  update();
+export async function create(folder) {
+  if (await mayLeave()) setEditor(new Editor(null, { folder }));
 }
 
 /** Return the change that wrote the value, or null if history is not available. */
@@ -80,17 +95,17 @@ async function leaseOf({ lease }, signal) {
   return lease === "0" ? null : call("lease/timetolive", { ID: lease }, signal);
 }
 
-/** close: closes the panel. changed: reloads the list of keys. */
+/** close: closes the panel. changed: updates the list of keys, and gets a key that was deleted. */
 export function view({ isPast, close, changed }) {
   if (editor) {
     const done = (key) => {
-      editor = null;
+      closeEditor();
       changed();
       display({ kv: null, isLoaded: false }); // an edit of the old value would conflict with the user's own save
-      if (key === state.key) attempt(load);
+      if (key === state.key) attempt(() => read());
       else location.hash = keyAddress(key);
     };
-    return editor.view(done, () => ((editor = null), update()));
+    return editor.view(done, closeEditor);
   }
   const { key, kv } = state;
   return html`
@@ -104,8 +119,11 @@ export function view({ isPast, close, changed }) {
 
 function missing(isPast) {
   if (!state.isLoaded) return loading();
-  return html`<p class="note">${isPast ? "This key did not exist at that time." : "This key does not exist."}</p>`;
+  return html`<p class="note">${isPast ? "This key did not exist at that time." : "This key does not exist."}</p>
+    <div class="buttons">${historyLink(state.key)}</div>`;
 }
+
+const historyLink = (key) => html`<a class="button" href=${address("changes", { key })}>History</a>`;
 
 function facts(kv) {
   const { change, expiry, lease } = state;
@@ -140,17 +158,19 @@ function facts(kv) {
 }
 
 function buttons(kv, isPast, changed) {
-  const edit = () => ((editor = new Editor(kv, { expiry: state.expiry })), update());
+  const edit = () => setEditor(new Editor(kv, { expiry: state.expiry }));
+  const question = html`Delete <span class="mono">${keyName(kv.key)}</span>?`;
   const confirmation = isInternal(kv.key) ? "Delete, although subscribers may depend on it" : "Delete this key";
   return html`<div class="buttons">
     ${
       isPast || !mayWrite(kv.key)
         ? nothing
         : html`<button class="primary" @click=${edit}>Edit</button>
-            ${confirmButton(kv, "Delete", confirmation, () => attempt(() => remove(kv, changed)))}`
+            ${confirmButton("Delete", question, confirmation, () => remove(kv, changed))}`
     }
-    <a class="button" href=${address("changes", { key: kv.key })}>History</a>
+    ${historyLink(kv.key)}
     <button @click=${() => download(kv)}>Download</button>
+    ${isPast || mayWrite(kv.key) ? nothing : readOnly("this key")}
     ${
       state.content.hasRaw
         ? html`<label class="check end" title="Show the value exactly as it is stored">
@@ -184,7 +204,7 @@ function contentOf({ kv: { key, value }, isRaw, isWhole }) {
   const isCut = isLong && !isWhole;
   let body;
   if (!bytes) body = html`<i>empty</i>`;
-  else if (isLong && isWhole) body = text(bytes) ?? escaped(bytes, "\n\t");
+  else if (isLong && isWhole) body = wholeText(bytes);
   else body = shown(beginning(bytes, INITIAL_BYTES), "\n\t");
   return { headers: isRaw ? [] : message.headers, body, isCut, hasRaw: formatted !== value };
 }
@@ -199,7 +219,7 @@ function download({ key, value }) {
 
 async function remove(kv, changed) {
   const { succeeded } = await compareAndSwap(kv.key, kv, { value: null });
-  await load();
+  if (succeeded) changed(kv.key);
+  await read();
   if (!succeeded) throw new Error("Not deleted. The key has changed since it was loaded; its current state is shown.");
-  changed();
 }

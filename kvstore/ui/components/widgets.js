@@ -1,19 +1,31 @@
 // Templates that several views use.
 
 import { html, nothing } from "../lit-html.js";
-import { keyName } from "../lib/format.js";
+import { keyName, moment } from "../lib/format.js";
+import { arePermissionsKnown } from "../lib/permissions.js";
+import { button } from "../lib/presses.js";
 import { attempt, keyAddress, screen, update } from "../lib/screen.js";
 
 const DEBOUNCE_MS = 200;
 
 let searchTimer = 0;
 
-export const loading = () => html`<p class="note">Loading …</p>`;
+export function loading() {
+  const hasFailed = screen.poll?.error || screen.problems.length;
+  return html`<p class="note">${hasFailed ? "This could not be read." : "Loading …"}</p>`;
+}
+
+/** Marks data that does not refresh itself. */
+export const asOf = (at, refresh) => html`As of ${moment(at)}. ${button("Refresh", refresh)}`;
+
+/** Stands in place of the buttons that the user may not use. */
+export const readOnly = (what) =>
+  arePermissionsKnown() ? html`<span class="note">You have no permission to change ${what}.</span>` : nothing;
 
 export const empty = (content) => html`<p class="empty">${screen.search ? "Nothing matches the search." : content}</p>`;
 
 export const showMore = (load, note = "") =>
-  html`<p><button @click=${() => attempt(load)}>Show more</button> <span class="note">${note}</span></p>`;
+  html`<p>${button("Show more", () => load())} <span class="note">${note}</span></p>`;
 
 /** True if one of the texts contains what the user has typed into the search field. */
 export const matches = (...texts) =>
@@ -72,15 +84,4 @@ export function tabs(label, options) {
   const link = ([text, href, isSelected]) =>
     html`<a class="button" href=${href} aria-current=${isSelected ? "true" : nothing}>${text}</a>`;
   return html`<nav class="tabs" aria-label=${label}>${options.map(link)}</nav>`;
-}
-
-/** A button for a destructive action, which needs a second click. `id` must be unique within the view. */
-export function confirmButton(id, label, confirmation, action) {
-  const select = (pending) => {
-    screen.confirming = pending;
-    update();
-  };
-  if (screen.confirming !== id) return html`<button @click=${() => select(id)}>${label}</button>`;
-  return html`<button class="danger" @click=${() => (select(null), action())}>${confirmation}</button>
-    <button @click=${() => select(null)}>Cancel</button>`;
 }

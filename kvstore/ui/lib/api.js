@@ -8,6 +8,7 @@ const NO_USER = "etcdserver: user name is empty";
 const TOKEN_REFUSED = "kvstore: the token was refused"; // that of a proxy with single sign-on
 const TIMEOUT_MS = 30_000;
 const DEADLINE_EXCEEDED = 4;
+const UNAVAILABLE = 14;
 const UNAUTHENTICATED = 16;
 const INCONCLUSIVE = [1, 2, 4, 13, 14]; // cancelled, unknown, deadline exceeded, internal, unavailable
 
@@ -24,19 +25,37 @@ export class ApiError extends Error {
 }
 
 /** True if a write that failed with this error may still have been applied, as after a timeout. */
-export function isOutcomeUnknown(error) {
-  return error instanceof ApiError ? INCONCLUSIVE.includes(error.code ?? 2) : error instanceof TypeError;
-}
+export const isOutcomeUnknown = (error) => error instanceof ApiError && INCONCLUSIVE.includes(error.code ?? 2);
 
-/** Call a unary RPC and return its response. */
-export async function call(path, request = {}, signal = undefined, headers = {}) {
+/** True if the member could not be reached, or could not reach the others. */
+export const isOutage = (error) => error instanceof ApiError && error.code === UNAVAILABLE;
+
+/** Await a step of a request. The browser reports a broken connection as a TypeError, as it does a fault of ours. */
+const overNetwork = (promise) =>
+  promise.catch((error) => {
+    throw error instanceof TypeError ? new ApiError({ message: "This member is unreachable.", code: UNAVAILABLE }) : error;
+  });
+
+/** Return the body of the response to a request. */
+async function fetchText(url, options, signal) {
   const timeout = AbortSignal.timeout(TIMEOUT_MS);
   try {
-    return await (await post(path, request, signal ? AbortSignal.any([signal, timeout]) : timeout, headers)).json();
+    const response = await send(url, { ...options, signal: signal ? AbortSignal.any([signal, timeout]) : timeout });
+    return await overNetwork(response.text());
   } catch (error) {
     throw timeout.aborted ? new ApiError({ message: "This member did not respond.", code: DEADLINE_EXCEEDED }) : error;
   }
 }
+
+/** Call a unary RPC and return its response. */
+export async function call(path, request = {}, signal = undefined, headers = {}) {
+  return JSON.parse(await fetchText(`../v3/${path}`, posting(request, headers), signal));
+}
+
+export const readMetrics = (signal) => fetchText("../metrics", {}, signal);
+
+/** Return the store's revision. This fails unless the member can serve current data. */
+export const currentRevision = async (signal) => (await call("kv/txn", {}, signal)).header.revision;
 
 /** Return the items in `field` of all pages of a list that is sorted by name. */
 export async function callPages(path, field, signal) {
@@ -50,7 +69,7 @@ export async function callPages(path, field, signal) {
 
 /** Call a streaming RPC and yield each response. */
 export async function* stream(path, request, signal) {
-  const response = await post(path, request, signal);
+  const response = await send(`../v3/${path}`, { ...posting(request), signal });
   let rest = "";
   for await (const piece of chunks(response.body.pipeThrough(new TextDecoderStream()))) {
     const lines = (rest + piece).split("\n");
@@ -70,10 +89,6 @@ export async function logIn(name, password) {
   session.token = "";
   const { token } = await call("auth/authenticate", { name, password });
   Object.assign(session, { user: name, token, mustLogIn: false });
-}
-
-export function logOut() {
-  Object.assign(session, { user: "", token: "", mustLogIn: false });
 }
 
 let access = null; // the promise of the ranges that the user may read and write
@@ -134,12 +149,17 @@ export function keyValue(kv) {
   return { version: "0", lease: "0", ...kv, key: fromBase64(kv.key), value: fromBase64(kv.value) };
 }
 
-async function post(path, request, signal, extraHeaders = {}) {
-  const headers = { "content-type": "application/json", ...extraHeaders };
-  if (session.token) headers.authorization = session.token;
-  const response = await fetch(`../v3/${path}`, { method: "POST", headers, body: JSON.stringify(request), signal });
+const posting = (request, headers = {}) => ({
+  method: "POST",
+  headers: { "content-type": "application/json", ...headers },
+  body: JSON.stringify(request),
+});
+
+async function send(url, options) {
+  const headers = { ...options.headers, ...(session.token && { authorization: session.token }) };
+  const response = await overNetwork(fetch(url, { ...options, headers }));
   if (response.ok) return response;
-  const body = await response.text();
+  const body = await overNetwork(response.text());
   let error;
   try {
     const found = JSON.parse(body);
@@ -147,13 +167,18 @@ async function post(path, request, signal, extraHeaders = {}) {
   } catch {
     error = new ApiError({ message: body.trim() || response.statusText });
   }
+  throw noted(error);
+}
+
+/** Show the login form if that is what the error asks for. */
+function noted(error) {
   if (error.code === UNAUTHENTICATED || error.message === NO_USER) session.mustLogIn = true;
   if (session.mustLogIn) session.refusal = error.message.startsWith(TOKEN_REFUSED) ? error.message : "";
-  throw error;
+  return error;
 }
 
 function resultOf(document) {
-  if (document.error) throw new ApiError(document.error);
+  if (document.error) throw noted(new ApiError(document.error));
   return document.result;
 }
 
@@ -161,7 +186,8 @@ async function* chunks(readable) {
   // Not every browser can iterate over a ReadableStream.
   const reader = readable.getReader();
   try {
-    for (let next = await reader.read(); !next.done; next = await reader.read()) yield next.value;
+    const read = () => overNetwork(reader.read());
+    for (let next = await read(); !next.done; next = await read()) yield next.value;
   } finally {
     reader.cancel().catch(() => {});
   }

@@ -12,9 +12,17 @@ const AGES = [
 ];
 const MOMENT = /^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?)(Z|[+-]\d\d:\d\d)?)?$/;
 
-/** Display bytes as text. Invisible characters and invalid UTF-8 become escapes, except the characters in `plain`. */
+const UNSEEN_SPACES = /(^ +| +$| {2,})/;
+
+/**
+ * Display bytes as text. Invisible characters, invalid UTF-8, and spaces that could be overlooked become escapes.
+ * plain: the characters that stay as they are. Spaces stay unless it is empty, as it is for a name.
+ */
 export function shown(bytes, plain = "") {
-  return parts(bytes, plain).map(([piece, isEscape]) =>
+  const spaces = (run) => [["\\x20".repeat(run.length), true]];
+  const runs = plain ? [bytes] : bytes.split(UNSEEN_SPACES);
+  const pieces = runs.flatMap((run, at) => (at % 2 ? spaces(run) : parts(run, plain)));
+  return pieces.map(([piece, isEscape]) =>
     isEscape ? html`<span class="escape" title="Invisible character or binary data">${piece}</span>` : piece,
   );
 }
@@ -76,18 +84,18 @@ export function interval(duration) {
   return name === "days" ? plural(number, "day") : `${number} ${name}`;
 }
 
+/** Format seconds in up to two units, as "40 s" or "1 h 56 min". */
 export function span(seconds) {
-  const [, unit, name] = AGES.find(([most]) => seconds < most);
-  return `${Math.floor(seconds / unit)} ${name}`;
+  const at = AGES.findIndex(([most]) => seconds < most);
+  const [[, unit, name], [, smaller, smallerName] = []] = [AGES[at], AGES[at - 1]];
+  const rest = Math.floor((seconds % unit) / smaller);
+  return `${Math.floor(seconds / unit)} ${name}${rest ? ` ${rest} ${smallerName}` : ""}`;
 }
 
 /** Format milliseconds with about three digits, as "12 ms", "1.25 s" or "3 h 5 min". */
 export function duration(length) {
   if (length < 1000) return `${Math.round(length)} ms`;
-  if (length < 60_000) return `${(length / 1000).toFixed(length < 10_000 ? 2 : 1)} s`;
-  const [, unit] = AGES.find(([most]) => length < most * 1000);
-  const rest = (length / 1000) % unit;
-  return `${span(length / 1000)}${rest < 1 ? "" : ` ${span(rest)}`}`;
+  return length < 60_000 ? `${(length / 1000).toFixed(length < 10_000 ? 2 : 1)} s` : span(length / 1000);
 }
 
 /** Display a time as "5 min ago" or "in 2 h", with the exact time as its tooltip. */

@@ -62,8 +62,18 @@ export function formatArguments(payload) {
   return parts.slice(0, 2).filter(Boolean).join(", ");
 }
 
-/** Replace the escapes of non-ASCII characters with their bytes. */
+/** Return JSON with its non-ASCII characters in place of their escapes. Other bytes stay as they are. */
+export function withoutEscapes(source) {
+  try {
+    JSON.parse(source);
+    return readable(source);
+  } catch {
+    return source;
+  }
+}
+
 const readable = (token) =>
-  token.replace(/\\\\|(?:\\u(?!00[0-7])[0-9a-f]{4})+/gi, (all) =>
-    all === "\\\\" ? all : utf8(JSON.parse(`"${all}"`)),
-  );
+  token.replace(/\\\\|(?:\\u(?!00[0-7])[0-9a-f]{4})+/gi, (all) => {
+    const characters = JSON.parse(`"${all}"`);
+    return all === "\\\\" || !characters.isWellFormed() ? all : utf8(characters);
+  });

@@ -1,13 +1,15 @@
 // What all views share: redrawing, error display, polling, and the URLs of views.
 
+import { isOutage, session } from "./api.js";
+
 const PROBLEMS_MAX = 5;
 const STALE_MS = 10_000;
+const REST = 20; // a slow read is repeated only after this many times as long
 
 export const screen = {
-  problems: [], // the errors that are shown above the view until the user dismisses them
+  problems: [], // {text, isOutage}: the errors that are shown until the user's next action, or in another view
   poll: null, // {since, at, error} while the view polls: when it began, when it last succeeded, and its last error
   search: "", // the text in the view's search field
-  confirming: null, // the ID of the button that awaits confirmation
 };
 
 let draw = () => {};
@@ -39,8 +41,8 @@ export function reveal(selector) {
 /** Return the text that explains an error to the user. */
 export function messageOf(error) {
   if (!(error instanceof TypeError)) return error.message;
-  console.warn(error); // fetch() throws TypeError if it cannot connect
-  return "This member is unreachable.";
+  console.error(error);
+  return `The web UI has a fault: ${error.message}`;
 }
 
 /** Run `work` and return its result. If it fails, show the error and return undefined. */
@@ -49,18 +51,21 @@ export async function attempt(work) {
     return await work();
   } catch (error) {
     if (error.name === "AbortError") return undefined;
-    screen.problems = [...new Set([...screen.problems, messageOf(error)])].slice(-PROBLEMS_MAX);
+    const problem = { text: messageOf(error), isOutage: isOutage(error) };
+    screen.problems = [...screen.problems.filter(({ text }) => text !== problem.text), problem].slice(-PROBLEMS_MAX);
     return undefined;
   } finally {
     update();
   }
 }
 
-/** The bulk actions that this tab is carrying out. The browser asks before it closes the tab, which would stop them. */
-export const unfinished = new Set();
-addEventListener("beforeunload", (event) => unfinished.size && event.preventDefault());
+/** Return when a read that began at this time, and has just ended, may be repeated. */
+export const restUntil = (began) => Date.now() + REST * (Date.now() - began);
 
-/** Run `work` repeatedly until the signal aborts. Polling is suspended while the tab is hidden. */
+/**
+ * Run `work` repeatedly until the signal aborts. Each view reads through this, so it says when it is out of date, and
+ * recovers by itself. Polling is suspended while the tab is hidden, and while the user must log in.
+ */
 export async function every(milliseconds, signal, work) {
   if (signal.aborted) return;
   const poll = (screen.poll = { since: Date.now(), at: null, error: "" });
@@ -68,8 +73,11 @@ export async function every(milliseconds, signal, work) {
   while (!signal.aborted) {
     if (document.hidden) await new Promise((done) => addEventListener("visibilitychange", done, { once: true }));
     try {
-      await work();
-      Object.assign(poll, { at: Date.now(), error: "" });
+      if (!session.mustLogIn) {
+        await work();
+        if (poll.error) screen.problems = screen.problems.filter((problem) => !problem.isOutage);
+        Object.assign(poll, { at: Date.now(), error: "" });
+      }
     } catch (error) {
       if (error.name !== "AbortError") poll.error = messageOf(error);
     }

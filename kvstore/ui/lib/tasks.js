@@ -1,7 +1,8 @@
 // Reads lists of tasks, and derives what the views say about a task.
 
-import { ApiError, call } from "./api.js";
+import { call } from "./api.js";
 import { fromBase64, utf8 } from "./bytes.js";
+import { withoutEscapes } from "./json.js";
 import { groupOf } from "./reserved.js";
 
 export const NOT_FOUND = 5;
@@ -21,10 +22,8 @@ export const unless = (codes, value) => (error) => {
   throw error;
 };
 
-export const refusal = (message) => new ApiError({ message, code: FAILED_PRECONDITION });
-
-export const statusOf = async (id) =>
-  (await call("tasks/get", { id, is_exact: true }).catch(unless([NOT_FOUND], {}))).status;
+/** Decode a payload or a result. Python writes non-ASCII text in JSON as escapes, which nobody can read. */
+export const valueOf = (base64) => withoutEscapes(fromBase64(base64));
 
 /** Return the milliseconds for which the last attempt, or a whole run, has taken or is taking, or null if unknown. */
 export function durationOf(status) {

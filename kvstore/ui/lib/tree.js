@@ -1,7 +1,7 @@
 // Reads the keys as a tree split at "/", one level at a time. The contents of large folders are skipped, not read.
 
 import { call, range, readableParts } from "./api.js";
-import { prefixEnd, toBase64 } from "./bytes.js";
+import { array, prefixEnd, toBase64, utf8, wanted } from "./bytes.js";
 
 const PAGE = 100;
 const SCAN = 10_000; // the most keys in one request
@@ -62,20 +62,21 @@ export async function countFolders(rows, at, signal) {
   for (const [row, keys] of counts) row.count = String(keys);
 }
 
-/** Find the keys below a folder that contain a text. Yields {found, looked} after each request. */
-export async function* search(folder, wanted, at, signal) {
+/** Find the keys below a folder that contain a text in any case, or its escapes. Yields {found, looked} for each page. */
+export async function* search(folder, typed, at, signal) {
   const end = prefixEnd(folder);
-  const small = lower(wanted);
+  const [small, bytes] = [lower(utf8(typed)), wanted(typed)];
+  const isMatch = (name) => name.includes(bytes) || lower(name).includes(small);
   let looked = 0;
   for (let from = folder, more = true; more;) {
     const response = await range(from, end, { at, limit: SCAN, keysOnly: true, signal });
     const keys = response.kvs.map(({ key }) => key);
     looked += keys.length;
-    yield { found: keys.filter((key) => lower(key.slice(folder.length)).includes(small)), looked };
+    yield { found: keys.filter((key) => isMatch(key.slice(folder.length))), looked };
     more = response.more;
     from = `${keys.at(-1)}\0`;
   }
 }
 
-/** Lower-case ASCII letters only, because the other characters are UTF-8 bytes. */
-const lower = (bytes) => bytes.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
+const decoder = new TextDecoder();
+const lower = (bytes) => (/[\x80-\xff]/.test(bytes) ? decoder.decode(array(bytes)) : bytes).toLowerCase();

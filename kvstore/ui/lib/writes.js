@@ -1,34 +1,45 @@
 // All writes of the web UI. The footer shows the kvctl command of a write only after the write has succeeded.
 
-import { call, isOutcomeUnknown, keyValue } from "./api.js";
+import { call, isOutage, isOutcomeUnknown, keyValue } from "./api.js";
 import { toBase64 } from "./bytes.js";
 import { kvctlPut, kvctlTxn, record } from "./commands.js";
 import { id } from "./format.js";
-import { attempt } from "./screen.js";
 
-let unconfirmed = null; // {text, key}: the last write and its idempotency key, until the member has responded
+const PAUSES_MS = [100, 1000, 2000]; // before each repetition; together they outlast an election
 
-/** Send a write. If its response is lost, the user's retry reuses the idempotency key, so it is applied once. */
-export async function write(path, request) {
-  const text = JSON.stringify([path, request]);
-  if (unconfirmed?.text !== text) unconfirmed = { text, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
-  try {
-    const response = await call(path, request, undefined, { "idempotency-key": unconfirmed.key });
-    unconfirmed = null;
-    return response;
-  } catch (error) {
-    if (!isOutcomeUnknown(error)) unconfirmed = null;
-    throw error;
+let unconfirmed = null; // {text, key}: the last write whose outcome is unknown, and its idempotency key
+
+/** The error of a write that may have been applied. */
+export class Unconfirmed extends Error {
+  constructor(cause) {
+    super(`The change was not confirmed, and may have been made. It is safe to repeat. ${cause.message}`);
   }
 }
 
-/** Send a write and then reload the view's data. A failure is shown to the user. */
-export function perform(path, request, command, reload) {
-  return attempt(async () => {
-    await write(path, request);
-    record(command);
-    await reload();
-  });
+/** Send a write. It is repeated during a short outage, and by the user after a long one, but applied only once. */
+export async function write(path, request) {
+  const text = JSON.stringify([path, request]);
+  const key = unconfirmed?.text === text ? unconfirmed.key : crypto.getRandomValues(new Uint32Array(4)).join("-");
+  unconfirmed = null;
+  for (let tries = 0; ; tries++) {
+    try {
+      return await call(path, request, undefined, { "idempotency-key": key });
+    } catch (error) {
+      if (!isOutcomeUnknown(error)) throw error;
+      if (!isOutage(error) || tries === PAUSES_MS.length) {
+        unconfirmed = { text, key };
+        throw new Unconfirmed(error);
+      }
+    }
+    await new Promise((done) => setTimeout(done, PAUSES_MS[tries]));
+  }
+}
+
+/** Send a write and then reload the view's data. */
+export async function perform(path, request, command, reload) {
+  await write(path, request);
+  record(command);
+  await reload();
 }
 
 /**
@@ -36,7 +47,7 @@ export function perform(path, request, command, reload) {
  * base: the key as the user last saw it, or null if it did not exist.
  * change: {value, lease, ttl}. An undefined field stays unchanged. A null value deletes the key, the lease "0"
  *   detaches it from its lease, and a TTL of 0 milliseconds makes it permanent.
- * Returns {succeeded, current}. After a conflict, `current` is the key as it is now, or null if it does not exist.
+ * Returns {succeeded, revision, current}. After a conflict, `current` is the key as it is now, or null if it is gone.
  */
 export async function compareAndSwap(key, base, { value, lease = base ? undefined : "0", ttl = base ? undefined : 0 }) {
   const name = toBase64(key);
@@ -47,10 +58,10 @@ export async function compareAndSwap(key, base, { value, lease = base ? undefine
     success: [operation],
     failure: [{ request_range: { key: name } }],
   };
-  const { succeeded = false, responses } = await write("keys/txn", request);
+  const { header, succeeded = false, responses } = await write("keys/txn", request);
   if (succeeded) record(command);
   const [current] = responses[0].response_range?.kvs ?? [];
-  return { succeeded, current: current ? keyValue(current) : null };
+  return { succeeded, revision: header.revision, current: current ? keyValue(current) : null };
 }
 
 /** Return an operation of a transaction, and the equivalent command. */

@@ -1,17 +1,18 @@
 // The Changes view: every change between two points in time, or the diff between them. An open-ended list is live.
 
 import { html, nothing } from "../lit-html.js";
-import { call, keyValue, stream } from "../lib/api.js";
+import { currentRevision, keyValue, stream } from "../lib/api.js";
 import { escaped, wanted } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, id, interval, milliseconds, relativeTime, shown } from "../lib/format.js";
 import { encodeRange, rangesOf, readChanges, readDifferences, spansInternal } from "../lib/history.js";
+import { button } from "../lib/presses.js";
 import { isInternal, topicOf } from "../lib/reserved.js";
-import { address, attempt, every, staleness, update } from "../lib/screen.js";
+import { address, every, staleness, update } from "../lib/screen.js";
 import { preview } from "../components/content.js";
 import { Difference } from "../components/difference.js";
 import { Timeline } from "../components/timeline.js";
-import { badge, empty, keyLink, loading, showMore, table, tabs } from "../components/widgets.js";
+import { asOf, badge, empty, keyLink, loading, showMore, table, tabs } from "../components/widgets.js";
 
 const PAGE = 100;
 const LIVE_ROWS_MAX = 500;
@@ -39,7 +40,8 @@ export async function open(query, signal) {
   for (const name of ["in", "key", "from", "to", "show", "internal"]) opened[name] = query[name];
   opened.in ??= "";
   recordCommand();
-  await Promise.all([from.show(opened.from ?? null, signal), to.show(opened.to ?? null, signal), reload()]);
+  reload();
+  await Promise.all([from.show(opened.from ?? null, signal), to.show(opened.to ?? null, signal)]);
 }
 
 function visit(parameters) {
@@ -58,16 +60,24 @@ function recordCommand() {
   record(kvctl(["history", ...subcommand, ...options], ...(isAll ? [] : [key ?? prefix])));
 }
 
-async function reload() {
+function reload() {
   reading.abort();
   if (leaving.aborted) return;
   reading = new AbortController();
   const { signal } = reading;
   Object.assign(list, { rows: [], more: false, isDone: false, isLive: false, isPaused: false });
   update();
-  const newest = await nextPage();
-  Object.assign(list, { isDone: true, isLive: !isDiff() && !opened.to });
-  if (list.isLive) follow(newest, signal);
+  let follow = null;
+  every(POLL_MS, signal, async () => {
+    // This also detects a hung member, whose stream would only look idle.
+    const revision = await currentRevision(signal);
+    if (!list.isDone) {
+      const newest = await nextPage();
+      Object.assign(list, { isDone: true, isLive: !isDiff() && !opened.to, readAt: Date.now() });
+      if (list.isLive) follow = follower(newest ?? revision, signal);
+    }
+    follow?.();
+  });
 }
 
 const nextPage = () => (isDiff() ? nextDifferences(reading.signal) : nextChanges(reading.signal));
@@ -99,8 +109,11 @@ async function nextDifferences(signal) {
   list.more = more;
 }
 
-/** Add live changes. One stream covers all keys and is filtered here, because a browser has only six connections. */
-function follow(newest, signal) {
+/**
+ * Return a function that keeps a stream of live changes open, and throws its errors. One stream covers all keys and is
+ * filtered here, because a browser has only six connections.
+ */
+function follower(newest, signal) {
   let next = BigInt(newest) + 1n;
   const hidesInternal = canHideInternal() && !opened.internal;
   const read = async () => {
@@ -119,15 +132,14 @@ function follow(newest, signal) {
     }
   };
   let [following, failure] = [null, null];
-  every(POLL_MS, signal, async () => {
+  return () => {
     const error = failure;
     failure = null;
     following ??= read()
       .catch((found) => (failure = found))
       .finally(() => (following = null));
     if (error) throw error;
-    await call("cluster/features", {}, signal); // detects a hung member, whose stream would only look idle
-  });
+  };
 }
 
 function changeOf({ event, time, user, member, request_id: request, sub = 0, ttl_changes: ttlChanges = [] }) {
@@ -160,10 +172,11 @@ export function view() {
           aria-label="Key prefix"
           placeholder="Filter by key prefix"
           spellcheck="false"
-          .value=${escaped(opened.key ?? opened.in)}
+          value=${escaped(opened.key ?? opened.in)}
         />
       </form>
       ${canHideInternal() ? internalSwitch() : nothing} ${list.isLive && !staleness() ? liveButton() : nothing}
+      ${list.isDone && isDiff() && !opened.to ? html`<span class="note">${asOf(list.readAt, reload)}</span>` : nothing}
     </div>
     ${rows()} ${ending()}
   `;
@@ -184,7 +197,7 @@ function internalSwitch() {
 
 /** A paused list drops new changes, so resuming reloads it. */
 function liveButton() {
-  if (list.isPaused) return html`<button @click=${() => attempt(reload)}>Resume</button>`;
+  if (list.isPaused) return button("Resume", reload);
   return html`<button title="Pause live updates" @click=${() => ((list.isPaused = true), update())}>
     <span class="dot">●</span> Live
   </button>`;

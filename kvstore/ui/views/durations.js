@@ -1,15 +1,17 @@
 // The Durations view: how long the tasks of each name take now, and how long they took earlier.
 
 import { html, nothing } from "../lit-html.js";
-import { call } from "../lib/api.js";
+import { call, currentRevision } from "../lib/api.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, duration, moment, shownText } from "../lib/format.js";
-import { address, attempt, update } from "../lib/screen.js";
+import { button } from "../lib/presses.js";
+import { address, attempt, every, update } from "../lib/screen.js";
 import { durationOf } from "../lib/tasks.js";
 import { badge, empty, loading, matches, searchField, showMore, table } from "../components/widgets.js";
 
 const PAGE = 50; // each name takes a request for each period
+const POLL_MS = 3000;
 const SAMPLE = 30;
 const MINUTE = 60_000;
 const PERIODS = [
@@ -30,9 +32,14 @@ let state = null;
 /** The samples are read once, because they are too many for a poll. */
 export async function open(_, signal) {
   record(kvctl(["task", "list", "-w", "table", "--state", "completed"]));
-  const own = (state = { names: null, rows: new Map(), now: Date.now(), signal, isReading: false });
-  ({ names: own.names = [], more: own.isCut } = await call("tasks/names", {}, signal));
-  await read(own);
+  state = null;
+  await every(POLL_MS, signal, () => (state ? currentRevision(signal) : refresh(signal)));
+}
+
+async function refresh(signal) {
+  const { names = [], more: isCut } = await call("tasks/names", {}, signal);
+  state = { names, isCut, rows: new Map(), now: Date.now(), signal, isReading: false };
+  attempt(read); // the poll does not wait for it, because many samples are no hung member
 }
 
 const unread = ({ names, rows }) => names.filter((name) => !rows.has(name) && matches(name));
@@ -65,7 +72,7 @@ async function sample(name, [, oldest, newest], { now, signal }) {
 }
 
 export function view() {
-  if (!state?.names) return loading();
+  if (!state) return loading();
   const rows = [...state.rows.values()].filter(({ name }) => matches(name));
   rows.sort((a, b) => (b.ratio ?? 0) - (a.ratio ?? 0));
   const left = unread(state).length;
@@ -73,7 +80,7 @@ export function view() {
     <div class="bar">
       <h1>Durations by task name</h1>
       ${searchField("Search by name", read)}
-      <button ?disabled=${state.isReading} @click=${() => attempt(() => open({}, state.signal))}>Refresh</button>
+      ${button("Refresh", () => refresh(state.signal))}
     </div>
     <p class="note">
       These are samples, taken at ${moment(state.now)}. Each figure is the median of the last ${SAMPLE} completed tasks

@@ -1,47 +1,78 @@
 // The Keys view: the keys as a tree, now or at a past revision, and the value of the selected key.
+// The list is read again when the store's revision has changed, unless it is a search.
 
 import { html, nothing } from "../lit-html.js";
-import { session } from "../lib/api.js";
-import { wanted } from "../lib/bytes.js";
+import { call, currentRevision, session } from "../lib/api.js";
+import { prefixEnd, toBase64, wanted } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
-import { count, keyName } from "../lib/format.js";
+import { ask } from "../lib/dialog.js";
+import { count, keyName, plural } from "../lib/format.js";
 import { rangesOf } from "../lib/history.js";
-import { mayWriteUnder } from "../lib/permissions.js";
-import { address, attempt, update } from "../lib/screen.js";
+import { mayWriteAll, mayWriteUnder } from "../lib/permissions.js";
+import { button } from "../lib/presses.js";
+import { isInternal } from "../lib/reserved.js";
+import { address, attempt, every, parsed, restUntil, update } from "../lib/screen.js";
 import { countFolders, readLevel, search } from "../lib/tree.js";
+import { write } from "../lib/writes.js";
 import { Timeline } from "../components/timeline.js";
 import * as value from "../components/value.js";
-import { empty, loading, showMore } from "../components/widgets.js";
+import { asOf, empty, loading, readOnly, showMore } from "../components/widgets.js";
 
 const FOUND_MAX = 500;
 const DEBOUNCE_MS = 200;
+const POLL_MS = 2000;
+const LIVE_MS = 10_000; // a list that rests for longer says how old it is
 
 export const title = "Keys";
 
 const timeline = new Timeline("As of", (revision) => visit({ at: revision ?? undefined }));
 const opened = {}; // the URL parameters, as bytes: {in: folder, key, at}
-const list = { rows: [], next: null, begins: "", looked: null, isDone: false };
-let reading = new AbortController(); // aborts the requests that fill the list
+let list = null;
 let timer = 0;
 
 const point = () => (opened.at ? { revision: opened.at } : null);
 
 export async function open(query, signal) {
-  const isOtherKey = query.key !== opened.key; // otherwise the user has returned to the view or reloaded it
-  const isSameList = isOtherKey && list.isDone && (query.in ?? "") === opened.in && query.at === opened.at;
-  signal.addEventListener("abort", () => reading.abort());
+  const isOtherList = !list || (query.in ?? "") !== opened.in || query.at !== opened.at;
+  const { hash } = location;
+  signal.addEventListener("abort", () => {
+    if (location.hash !== hash) value.closeEditor();
+    if (parsed(location.hash)[0] === "keys") return; // the list stays while the user opens its keys
+    clearTimeout(timer);
+    list.reading.abort();
+    list = null;
+  });
   Object.assign(opened, { in: query.in ?? "", key: query.key, at: query.at });
-  const jobs = [timeline.show(query.at ?? null, signal)];
-  if (!isSameList) {
+  if (isOtherList) {
+    clearTimeout(timer);
     document.querySelector("[role=search]")?.reset();
-    jobs.push(readFrom(""));
+    newList({});
+    recordList();
   }
-  await Promise.all([...jobs, value.open(query.key, point(), signal)]);
+  value.open(query.key, point());
+  await every(POLL_MS, signal, () =>
+    Promise.all([timeline.show(query.at ?? null, signal), value.read(point(), signal), keepCurrent(signal)]),
+  );
 }
 
-/** Reload the list after a write, and leave the write's command in the footer. */
-function refresh() {
-  return attempt(() => readFrom(list.begins, false));
+/** filter: {begins}, a prefix of the names, or {part}, the text of a search. */
+function newList(filter) {
+  list?.reading.abort();
+  list = { begins: "", part: "", ...filter, rows: [], next: null, looked: 0, isDone: false };
+  Object.assign(list, { revision: null, readAt: Date.now(), dueAt: 0, reading: new AbortController(), work: null });
+  update();
+}
+
+async function keepCurrent(signal) {
+  const revision = await currentRevision(signal);
+  if (signal.aborted || list.part || (opened.at && list.isDone) || Date.now() < list.dueAt) return;
+  if (revision !== list.revision) await readRows(list.rows.length, revision);
+}
+
+/** Update the list after a write. A search keeps its results. */
+function changed(deleted) {
+  list.rows = list.rows.filter(({ path, isFolder }) => isFolder || path !== deleted);
+  if (!list.part) attempt(() => readRows(list.rows.length));
 }
 
 function visit(parameters) {
@@ -61,63 +92,84 @@ function recordList() {
   );
 }
 
-/** Reload the list with the names that have the prefix `begins`. */
-async function readFrom(begins, isRecorded = true) {
-  reading.abort();
-  reading = new AbortController();
-  Object.assign(list, { rows: [], next: null, begins, looked: null });
-  if (isRecorded) recordList();
-  await readOn();
+/** Read at least `length` rows, after any read that is under way. from: where to continue the rows that are shown. */
+function readRows(length, revision = null, from = undefined) {
+  const [own, folder, at] = [list, opened.in, point()];
+  const { signal } = own.reading;
+  const read = async () => {
+    const began = Date.now();
+    const counts = new Map(own.rows.map((row) => [row.path, row.count]));
+    const rows = from ? own.rows.filter(({ path }) => path < from) : [];
+    let next = from;
+    do next = await readLevel({ folder, begins: own.begins, from: next, at, signal }, (row) => rows.push(row));
+    while (next !== null && rows.length < length);
+    // Counting takes longer, so the last counts stay meanwhile. They are optional.
+    Object.assign(own, { rows: rows.map((row) => ({ ...row, count: counts.get(row.path) ?? null })), next, isDone: true });
+    update();
+    await countFolders(rows, at, signal).catch(() => {});
+    Object.assign(own, { rows, revision, readAt: began, dueAt: restUntil(began) });
+    update();
+  };
+  return (own.work = own.work?.then(read, read) ?? read());
 }
 
-async function readOn() {
-  const { signal } = reading;
-  const { begins, rows } = list;
-  list.isDone = false;
-  update();
-  const level = { folder: opened.in, begins, from: list.next ?? undefined, at: point(), signal };
-  list.next = await readLevel(level, (row) => {
-    rows.push(row);
-    update();
-  });
-  list.isDone = true;
-  update();
-  await countFolders(rows, point(), signal).catch(() => {}); // the counts are optional
-  update();
+async function filter(begins) {
+  newList({ begins });
+  recordList();
+  await readRows(0);
 }
 
 async function searchInside(part) {
-  reading.abort();
-  reading = new AbortController();
-  const rows = [];
-  Object.assign(list, { rows, next: null, looked: 0, isDone: false });
-  update();
-  for await (const { found, looked } of search(opened.in, part, point(), reading.signal)) {
-    rows.push(...found.slice(0, FOUND_MAX - rows.length).map((path) => ({ path, isFolder: false, count: null })));
-    list.looked = looked;
-    update();
-    if (rows.length === FOUND_MAX) break;
+  newList({ part });
+  const own = list;
+  try {
+    for await (const { found, looked } of search(opened.in, part, point(), own.reading.signal)) {
+      const room = FOUND_MAX - own.rows.length;
+      own.rows.push(...found.slice(0, room).map((path) => ({ path, isFolder: false, count: null })));
+      own.looked = looked;
+      update();
+      if (own.rows.length === FOUND_MAX) break;
+    }
+  } finally {
+    own.isDone = true;
   }
-  list.isDone = true;
-  update();
 }
 
 function onSearch(event) {
   clearTimeout(timer);
   const begins = wanted(event.target.value);
-  timer = setTimeout(() => attempt(() => readFrom(begins)), DEBOUNCE_MS);
+  timer = setTimeout(() => attempt(() => filter(begins)), DEBOUNCE_MS);
 }
 
 function onSearchInside(event) {
   event.preventDefault();
   clearTimeout(timer);
-  const part = wanted(new FormData(event.target).get("search"));
-  attempt(() => (part ? searchInside(part) : readFrom("")));
+  const part = new FormData(event.target).get("search");
+  attempt(() => (part ? searchInside(part) : filter("")));
 }
 
-function newKeyButton() {
-  if (!mayWriteUnder("")) return nothing; // the user may type a key of another folder
-  return html`<button ?disabled=${Boolean(opened.at)} @click=${() => value.create(opened.in)}>New key</button>`;
+function buttons() {
+  if (opened.at) return nothing;
+  if (!mayWriteUnder("")) return readOnly("keys"); // the user may type a key of another folder
+  const { in: folder } = opened;
+  // Beside a filter or an open key, the button would seem to apply only to what they show.
+  const isWhole = list.rows.length && !list.begins && !list.part && !value.isOpen();
+  const mayDelete = isWhole && folder.endsWith("/") && !isInternal(folder) && mayWriteAll(folder);
+  return html`<button @click=${() => value.create(folder)}>New key</button>
+    ${mayDelete ? button("Delete folder …", () => deleteFolder(folder)) : nothing}`;
+}
+
+/** Delete the keys that the user has confirmed, or nothing if the folder has gained one since they were counted. */
+async function deleteFolder(folder) {
+  const keys = { key: toBase64(folder), range_end: toBase64(prefixEnd(folder)) };
+  const { header, count: total = 0 } = await call("kv/range", { ...keys, count_only: true });
+  const question = html`Delete all keys in <span class="mono">${keyName(folder)}</span> and in its folders?`;
+  if (!(await ask(question, `Delete ${plural(total, "key")}`))) return;
+  const isOld = { ...keys, target: "CREATE", result: "LESS", create_revision: String(BigInt(header.revision) + 1n) };
+  const { succeeded } = await write("kv/txn", { compare: [isOld], success: [{ request_delete_range: keys }] });
+  if (succeeded) record(kvctl(["del", "--prefix"], folder));
+  if (list) await Promise.all([readRows(0), value.read(point())]);
+  if (!succeeded) throw new Error("Nothing was deleted, because the folder has gained a key since they were counted.");
 }
 
 export function view() {
@@ -134,7 +186,7 @@ export function view() {
           @input=${onSearch}
         />
       </form>
-      ${newKeyButton()}
+      ${buttons()}
     </div>
     <div class="split ${value.isOpen() ? "open" : ""}">
       <section aria-label="Keys">
@@ -146,7 +198,7 @@ export function view() {
       ${
         value.isOpen()
           ? html`<section class="panel" aria-label="Value">
-              ${value.view({ isPast: Boolean(opened.at), close: () => visit({ key: undefined }), changed: refresh })}
+              ${value.view({ isPast: Boolean(opened.at), close: () => visit({ key: undefined }), changed })}
             </section>`
           : nothing
       }
@@ -179,21 +231,20 @@ function row({ path, isFolder, count: keys }) {
   </li>`;
 }
 
-function stop() {
-  reading.abort();
-  list.isDone = true;
-  update();
-}
-
 function ending() {
-  const { isDone, looked, next, rows } = list;
-  if (!isDone && looked === null) return loading();
-  if (!isDone) return html`<p class="note">Searched ${count(looked)} keys … <button @click=${stop}>Stop</button></p>`;
-  if (next !== null) return showMore(readOn);
-  if (looked !== null) {
-    const first = rows.length === FOUND_MAX ? "First " : "";
-    return html`<p class="note">${first}${count(rows.length)} found in ${count(looked)} keys</p>`;
+  const { begins, dueAt, isDone, looked, next, part, readAt, reading, rows } = list;
+  if (part && !isDone) {
+    return html`<p class="note">Searched ${count(looked)} keys … <button @click=${() => reading.abort()}>Stop</button></p>`;
   }
-  if (rows.length) return nothing;
-  return empty(`${opened.in || list.begins ? "No matching keys" : "No keys"}${opened.at ? " at that time" : ""}.`);
+  if (part) {
+    const found = `${rows.length === FOUND_MAX ? "First " : ""}${count(rows.length)} found in ${count(looked)} keys.`;
+    return html`<p class="note">${found} ${opened.at ? nothing : asOf(readAt, () => searchInside(part))}</p>`;
+  }
+  if (!isDone) return loading();
+  const isResting = !opened.at && dueAt > readAt + LIVE_MS;
+  return [
+    next === null ? nothing : showMore(() => readRows(0, null, next)),
+    isResting ? html`<p class="note">${asOf(readAt, () => readRows(rows.length))}</p>` : nothing,
+    rows.length ? nothing : empty(`${opened.in || begins ? "No matching keys" : "No keys"}${opened.at ? " at that time" : ""}.`),
+  ];
 }

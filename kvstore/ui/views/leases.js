@@ -6,18 +6,10 @@ import { fromBase64 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, id, idOf, plural, span } from "../lib/format.js";
 import { mayWrite } from "../lib/permissions.js";
+import { confirmButton, pressed } from "../lib/presses.js";
 import { address, every } from "../lib/screen.js";
 import { perform } from "../lib/writes.js";
-import {
-  confirmButton,
-  empty,
-  keyLink,
-  loading,
-  matches,
-  searchField,
-  showMore,
-  table,
-} from "../components/widgets.js";
+import { empty, keyLink, loading, matches, readOnly, searchField, showMore, table } from "../components/widgets.js";
 
 const PAGE = 25; // each lease needs its own request
 const POLL_MS = 3000;
@@ -63,17 +55,16 @@ export function view() {
 }
 
 function grantForm() {
-  return html`<form class="inline" @submit=${grant}>
+  return html`<form class="inline" @submit=${pressed(grant)}>
     <label for="ttl">TTL in seconds</label>
     <input id="ttl" name="ttl" type="number" min="1" max="9000000000" required />
     <button>Grant lease</button>
   </form>`;
 }
 
-function grant(event) {
-  event.preventDefault();
-  const { value: TTL } = event.target.elements.ttl;
-  return perform("lease/grant", { TTL }, kvctl(["lease", "grant", TTL]), read);
+function grant(form) {
+  const { value: TTL } = form.elements.ttl;
+  return perform("lease/grant", { TTL }, kvctl(["lease", "grant", TTL]), () => (form.reset(), read()));
 }
 
 function cells([ID, { TTL: left = "0", grantedTTL: granted = "0", keys = [] }]) {
@@ -87,6 +78,8 @@ function cells([ID, { TTL: left = "0", grantedTTL: granted = "0", keys = [] }]) 
     span(Number(granted)),
     html`${keys.length ? keys.slice(0, KEYS_MAX).map((key) => html`<div>${keyLink(fromBase64(key))}</div>`) : "–"}
     ${keys.length > KEYS_MAX ? html`<small>and ${count(keys.length - KEYS_MAX)} more</small>` : nothing}`,
-    keys.every((key) => mayWrite(fromBase64(key))) ? confirmButton(ID, "Revoke", confirmation, revoke) : nothing,
+    keys.every((key) => mayWrite(fromBase64(key)))
+      ? confirmButton("Revoke", `Revoke the lease ${name}?`, confirmation, revoke)
+      : readOnly("its keys"),
   ];
 }

@@ -1,6 +1,7 @@
 // The Metrics view: this member's throughput, latency and resource use, polled from /metrics while the view is open.
 
 import { html, svg } from "../lit-html.js";
+import { readMetrics } from "../lib/api.js";
 import { record } from "../lib/commands.js";
 import { every } from "../lib/screen.js";
 import { count, size } from "../lib/format.js";
@@ -21,7 +22,7 @@ const LINE = new RegExp(
 );
 
 const isRead = (labels) => /type="(Range|ReadonlyTxn)"/.test(labels);
-const isWrite = (labels) => /type="(Put|Txn|DeleteRange)"/.test(labels);
+const isWrite = (labels) => /type="(Put|Txn|DeleteRange|Keys|Task|Ack|LeaseGrant|LeaseRevoke)"/.test(labels);
 
 /** of: computes a value from two consecutive samples, or null if there were no events between them. */
 const PLOTS = [
@@ -45,10 +46,8 @@ export async function open(_, signal) {
   if (last) points.forEach((values) => values.push(null)); // a gap, so that an old value is not shown as current
   last = null; // do not compute a rate across the time in which the view was closed
   await every(POLL_MS, signal, async () => {
-    const response = await fetch("../metrics", { signal });
-    if (response.status === 404) throw new Error("This port does not serve /metrics. See --enable-client-metrics.");
-    if (!response.ok) throw new Error(`/metrics: ${response.statusText}`);
-    const sample = { at: performance.now() / 1000, lines: parsed(await response.text()) };
+    const lines = parsed(await readMetrics(signal));
+    const sample = { at: performance.now() / 1000, lines };
     if (last) add(new Step(last, sample));
     last = sample;
   });

@@ -2,18 +2,19 @@
 
 import { html, nothing } from "../lit-html.js";
 import { call } from "../lib/api.js";
-import { escaped, fromBase64, toBase64, unescaped, utf8 } from "../lib/bytes.js";
+import { escaped, fromBase64, toBase64, utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { count, interval, keyName, shownText, size } from "../lib/format.js";
 import { mayAdminister } from "../lib/permissions.js";
-import { address, attempt, every } from "../lib/screen.js";
+import { confirmButton, pressed } from "../lib/presses.js";
+import { address, every } from "../lib/screen.js";
 import { perform } from "../lib/writes.js";
-import { badge, confirmButton, empty, loading, matches, searchField, table } from "../components/widgets.js";
+import { badge, empty, loading, matches, readOnly, searchField, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
 const NEARLY_FULL = 0.8; // as in the alert
 const MIB = 1024 * 1024;
-const PREFIX_COLUMNS = { Prefix: "name", Size: "", Keys: "", "": "actions" };
+const PREFIX_COLUMNS = { Prefix: "name", Size: "", Keys: "", "Refused writes": "number", "": "actions" };
 const USER_COLUMNS = { User: "name", "Requests/s": "", Watches: "", "Rate limited": "number", "": "actions" };
 const TOPIC_COLUMNS = { Topic: "name", "Maximum age": "", "Maximum size": "", "Maximum messages": "" };
 
@@ -33,7 +34,9 @@ async function read(signal) {
 
 export function view() {
   if (quotas === null) return loading();
-  const prefixes = (quotas.prefixes ?? []).filter(({ prefix }) => matches(escaped(fromBase64(prefix))));
+  const prefixes = (quotas.prefixes ?? [])
+    .map((quota, at) => ({ ...quota, refusals: quotas.refusals[at] }))
+    .filter(({ prefix }) => matches(escaped(fromBase64(prefix))));
   const users = (quotas.users ?? []).filter(({ user }) => matches(user));
   const topics = (quotas.topics ?? []).filter(({ topic }) => matches(topic));
   return html`
@@ -43,7 +46,7 @@ export function view() {
     </div>
     <div class="bar">
       <h2>Prefixes</h2>
-      ${mayAdminister() ? prefixForm() : nothing}
+      ${mayAdminister() ? prefixForm() : readOnly("quotas")}
     </div>
     ${prefixes.length ? table(PREFIX_COLUMNS, prefixes.map(prefixCells)) : empty("No prefix has a quota.")}
     <div class="bar">
@@ -54,7 +57,7 @@ export function view() {
     <p class="note">
       An empty field keeps the limit, and 0 means no limit. Finished is the MiB that the finished tasks under a prefix
       of queues may keep. Each member limits users by itself, and the usage of users
-      is that of this member.
+      is that of this member. Refused writes are counted since this member started.
     </p>
     ${topics.length ? [html`<h2 class="section">Topic limits</h2>`, table(TOPIC_COLUMNS, topics.map(topicCells))] : nothing}
   `;
@@ -72,7 +75,8 @@ function prefixCells(quota) {
       ${isCounting ? badge("counting", "active") : nothing}`,
     [usage(quota.used_bytes, quota.max_bytes, size), backlog(quota), finished(quota)],
     usage(quota.used_keys, quota.max_keys, count),
-    removeButton(`prefix ${escaped(prefix)}`, { prefix: quota.prefix ?? "" }, ["--prefix", quoted(prefix)]),
+    Number(quota.refusals) ? badge(count(quota.refusals), "bad") : "0",
+    removeButton(prefix ? keyName(prefix) : "all keys", { prefix: quota.prefix ?? "" }, ["--prefix", quoted(prefix)]),
   ];
 }
 
@@ -101,7 +105,7 @@ function userCells({ user, max_requests_per_second: rate = 0, watches, max_watch
     rate ? count(rate) : "no limit",
     usage(watches, max_watches, count),
     count(rate_limited),
-    removeButton(`user ${user}`, { user }, ["--for-user", quoted(utf8(user))]),
+    removeButton(shownText(user), { user }, ["--for-user", quoted(utf8(user))]),
   ];
 }
 
@@ -114,7 +118,7 @@ function usage(used = 0, limit = 0, show) {
 }
 
 function prefixForm() {
-  return html`<form class="inline quota" @submit=${setPrefix}>
+  return html`<form class="inline quota" @submit=${pressed(setPrefix)}>
     <input name="subject" aria-label="Prefix" placeholder="Prefix" required />
     ${limitField("mebibytes", "MiB")} ${limitField("keys", "Keys")} ${limitField("finished", "Finished")}
     <button>Set quota</button>
@@ -122,42 +126,37 @@ function prefixForm() {
 }
 
 function userForm() {
-  return html`<form class="inline quota" @submit=${setUser}>
+  return html`<form class="inline quota" @submit=${pressed(setUser)}>
     <input name="subject" aria-label="User" placeholder="User or *" required />
     ${limitField("rate", "Requests/s")} ${limitField("watches", "Watches")}
     <button>Set quota</button>
   </form>`;
 }
 
-function removeButton(id, request, options) {
+function removeButton(subject, request, options) {
   if (!mayAdminister()) return nothing;
   const remove = () => perform("quotas/remove", request, kvctl(["quota", "remove", ...options]), read);
-  return confirmButton(id, "Remove", "Remove this quota", remove);
+  return confirmButton("Remove", html`Remove the quota of <b>${subject}</b>?`, "Remove this quota", remove);
 }
 
-async function setPrefix(event) {
-  const { subject, mebibytes, keys, finished } = submitted(event);
-  const prefix = await attempt(() => unescaped(subject));
+function setPrefix(form) {
+  const { subject, mebibytes, keys, finished } = Object.fromEntries(new FormData(form));
+  const prefix = utf8(subject);
   const limits = [
     ["max_bytes", "--max-bytes", mebibytes && String(mebibytes * MIB)],
     ["max_keys", "--max-keys", keys],
     ["max_finished_bytes", "--max-finished-bytes", finished && String(finished * MIB)],
   ];
-  if (prefix !== undefined) await set("prefix", toBase64(prefix), ["--prefix", quoted(prefix)], limits);
+  return set("prefix", toBase64(prefix), ["--prefix", quoted(prefix)], limits);
 }
 
-function setUser(event) {
-  const { subject, rate, watches } = submitted(event);
+function setUser(form) {
+  const { subject, rate, watches } = Object.fromEntries(new FormData(form));
   const limits = [
     ["max_requests_per_second", "--max-rate", rate],
     ["max_watches", "--max-watches", watches],
   ];
   return set("user", subject, ["--for-user", quoted(utf8(subject))], limits);
-}
-
-function submitted(event) {
-  event.preventDefault();
-  return Object.fromEntries(new FormData(event.target));
 }
 
 /** limits: [field, flag, value] for each limit. Those whose value is empty are left as they are. */

@@ -1,15 +1,16 @@
 // The Schedules view: recurring tasks, with their next and last runs.
 
 import { html, nothing } from "../lit-html.js";
-import { callPages } from "../lib/api.js";
+import { call, callPages } from "../lib/api.js";
 import { utf8 } from "../lib/bytes.js";
-import { kvctl, record } from "../lib/commands.js";
+import { kvctl, quoted, record } from "../lib/commands.js";
 import { count, interval, shownText } from "../lib/format.js";
 import { mayChangeQueue } from "../lib/permissions.js";
+import { button, confirmButton } from "../lib/presses.js";
 import { address, every } from "../lib/screen.js";
 import { perform } from "../lib/writes.js";
 import { exactTime } from "../components/task-parts.js";
-import { badge, confirmButton, empty, loading, matches, searchField, table } from "../components/widgets.js";
+import { badge, empty, loading, matches, readOnly, searchField, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
 const COLUMNS = {
@@ -51,11 +52,9 @@ export function view() {
     }`;
 }
 
-function cells({ name, cron, every_ms: period, time_zone: zone, task = {}, paused, next_ms: next, ...runs }) {
+function cells(schedule) {
+  const { name, cron, every_ms: period, time_zone: zone, task = {}, paused, next_ms: next, ...runs } = schedule;
   const queue = task.queue ?? "default";
-  const unique = runs.qualified_name ?? name;
-  const command = kvctl(["task", "schedule", "--delete"], utf8(unique));
-  const remove = () => perform("tasks/schedule/delete", { name: unique }, command, read);
   return [
     shownText(name),
     cron ? html`<code>${shownText(cron)}</code> <small>${zone || "UTC"}</small>` : `every ${interval(Number(period))}`,
@@ -64,8 +63,26 @@ function cells({ name, cron, every_ms: period, time_zone: zone, task = {}, pause
     paused ? badge("paused", "warn") : next ? exactTime(next) : "never",
     runs.last_id ? lastRun(runs.last_id) : "–",
     html`<span title="Runs skipped because the previous task had not finished">${count(runs.skipped ?? 0)}</span>`,
-    mayChangeQueue(utf8(queue)) ? confirmButton(unique, "Delete", "Delete this schedule", remove) : nothing,
+    mayChangeQueue(utf8(queue)) ? buttons(schedule) : readOnly("it"),
   ];
+}
+
+function buttons(schedule) {
+  const name = schedule.qualified_name ?? schedule.name;
+  const remove = () => perform("tasks/schedule/delete", { name }, kvctl(["task", "schedule", "--delete"], utf8(name)), read);
+  const question = html`Delete the schedule <b><bdi>${shownText(schedule.name)}</bdi></b>?`;
+  return html`${button(schedule.paused ? "Resume" : "Pause", () => setPaused(schedule, !schedule.paused))}
+  ${confirmButton("Delete", question, "Delete this schedule", remove)}`;
+}
+
+/** The request replaces the schedule, so it is a compare-and-swap. Each run changes the timer, so that is read anew. */
+async function setPaused(shown, paused) {
+  const { schedules: found = [] } = await call("tasks/schedules", { name: shown.name });
+  const schedule = found.find(({ task }) => task?.queue === shown.task?.queue);
+  if (!schedule) throw new Error("The schedule has been deleted or moved to another queue.");
+  const queue = shown.qualified_name ? [quoted(utf8(`--queue=${shown.task.queue}`))] : [];
+  const command = kvctl(["task", "schedule", paused ? "--pause" : "--resume", ...queue], utf8(shown.name));
+  await perform("tasks/schedule", { schedule: { ...schedule, paused }, if_timer: schedule.timer }, command, read);
 }
 
 /** The ID of a scheduled task ends with "@" and the time for which it was scheduled. */

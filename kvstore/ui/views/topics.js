@@ -2,12 +2,13 @@
 // The keys of each topic are counted every 30 seconds.
 
 import { html, nothing } from "../lit-html.js";
-import { call, callPages, keyValue } from "../lib/api.js";
+import { call, callPages, currentRevision, keyValue } from "../lib/api.js";
 import { array, escaped, fromBase64, fromUtf8, prefixEnd, utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, keyName, milliseconds, moment, plural, relativeTime, shown, shownText } from "../lib/format.js";
 import { readChanges } from "../lib/history.js";
 import { mayChangeQueue } from "../lib/permissions.js";
+import { button, confirmButton } from "../lib/presses.js";
 import { GROUP_QUEUE, TOPIC_KEYS } from "../lib/reserved.js";
 import { address, every, screen } from "../lib/screen.js";
 import { Listing } from "../lib/tasks.js";
@@ -16,7 +17,7 @@ import { perform } from "../lib/writes.js";
 import { block, decode, headerList, preview } from "../components/content.js";
 import { countLink, offsetOf, pauseButton, retryAllButton } from "../components/queues.js";
 import { foldedError } from "../components/task-parts.js";
-import { badge, confirmButton, empty, loading, matches, searchField, showMore, table } from "../components/widgets.js";
+import { asOf, badge, empty, loading, matches, readOnly, searchField, showMore, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
 const PAGE = 25; // each dead letter needs its own history request
@@ -53,7 +54,7 @@ export async function open(query, signal) {
   else if (topic) record(kvctl(["history", "log", "--reverse", "--limit", String(limit), "--prefix"], prefixOf(topic)));
   else record(kvctl(["subscription", "list", "-w", "table"]));
   // A search of dead letters may read thousands, so it is not repeated by each poll.
-  await every(POLL_MS, signal, () => (name ? screen.search || readDeadLetters(signal) : read(signal)));
+  await every(POLL_MS, signal, () => (name ? (screen.search ? currentRevision : readDeadLetters) : read)(signal));
 }
 
 const prefixOf = (topic) => `${TOPIC_KEYS}${topic}/`;
@@ -94,7 +95,7 @@ async function readDeadLetters(signal) {
   const isWanted = ({ task, error }) => matches(task.id, error, escaped(fromBase64(task.payload)));
   const { tasks, more } = await new Listing(request, isWanted).fill(limit, DEAD_LETTER_REQUESTS, signal);
   const deadLetters = await Promise.all(tasks.slice(0, limit).map((task) => withMessage(task, signal)));
-  Object.assign(found, { deadLetters, more: more || tasks.length > limit });
+  Object.assign(found, { deadLetters, more: more || tasks.length > limit, readAt: Date.now() });
 }
 
 /** Look up a task's message in history, once. `message` is null if it has been pruned. */
@@ -216,6 +217,7 @@ function deadLetters() {
     <div class="bar">
       <h1>Dead letters of subscription <bdi>${shown(opened.name)}</bdi></h1>
       ${searchField("Search by key or error", readDeadLetters)}
+      ${screen.search ? html`<span class="note">${asOf(found.readAt, () => readDeadLetters())}</span>` : nothing}
       ${found.deadLetters.length ? retryAllButton(GROUP_QUEUE + fromUtf8(opened.name), readDeadLetters) : nothing}
       <a class="button" href=${address("topics")}>Back</a>
     </div>
@@ -227,8 +229,9 @@ function deadLetters() {
 function deadLetter({ id, key, revision, message, attempts, error, failedAt }) {
   const act = (path, flag) => () =>
     perform(path, { id }, kvctl(["subscription", "dead-letters", flag], opened.name, utf8(id)), readDeadLetters);
-  const buttons = html`<button class="primary" @click=${act("tasks/retry", "--retry")}>Retry</button>
-    ${confirmButton(id, "Delete", "Delete this dead letter", act("tasks/cancel", "--discard"))}`;
+  const question = html`Delete the dead letter of <span class="mono">${keyName(key)}</span>, revision ${count(revision)}?`;
+  const buttons = html`${button("Retry", act("tasks/retry", "--retry"), "primary")}
+  ${confirmButton("Delete", question, "Delete this dead letter", act("tasks/cancel", "--discard"))}`;
   return html`<section class="panel">
     <div class="bar">
       <h2>
@@ -237,7 +240,7 @@ function deadLetter({ id, key, revision, message, attempts, error, failedAt }) {
           revision ${count(revision)}, ${plural(attempts, "attempt")}, dead-lettered ${relativeTime(Number(failedAt))}
         </small>
       </h2>
-      ${mayChangeQueue(GROUP_QUEUE + opened.name) ? buttons : nothing}
+      ${mayChangeQueue(GROUP_QUEUE + opened.name) ? buttons : readOnly("it")}
     </div>
     ${foldedError(error)}
     ${

@@ -96,7 +96,7 @@ def check_buttons(browser: Browser, root: SyncClient) -> None:
         ("keys?in=theirs/&key=theirs/color", "theirs/color", ["New key"]),
         (f"runs?id={qualified('ours.orders', 'order-7')}", "ours_order", ["Cancel run", "Send signal"]),
         ("runs?id=order-7", "theirs_order", []),
-        ("schedules", "theirs_report", ["Delete"]),
+        ("schedules", "theirs_report", ["Pause", "Delete"]),
         ("tasks?queue=theirs.orders", "theirs_order", []),
         ("leases", "theirs/color", ["Grant lease", "Revoke"]),
         ("quotas", "kvstore/tasks/ours.", []),

@@ -267,6 +267,7 @@ def test_lease_can_be_revoked_and_task_can_be_cancelled(browser: Browser, client
     browser.click("td a", "greet<b>")
     browser.wait_text('[\n  "you"\n]', ".value")
     browser.click("button", "Cancel task")
+    browser.click("button", "Cancel this task")
     browser.wait_text("cancelled", ".state")
 
 
@@ -345,9 +346,6 @@ def test_rejected_action_adds_no_footer_command(browser: Browser) -> None:
     browser.click("button", "Grant lease")
     browser.wait_text("too large lease TTL", ".problem")
     assert "grant" not in all_commands(browser)
-    browser.click("header a", "Keys")
-    browser.wait_text("config/", ".rows")
-    assert "too large lease TTL" in browser.text(".problem")
     browser.click("button", "Dismiss")
     browser.wait("!document.querySelector('.problem')")
     browser.complaints.clear()  # Chromium logs each error response
@@ -584,8 +582,10 @@ def test_write_repeated_after_a_lost_response_is_applied_once(browser: Browser, 
     browser.click("header a", "Leases")
     browser.fill("[name=ttl]", "600")
     before = set(client.leases().ids)
-    browser.lose_response("lease/grant")
+    browser.lose_responses("lease/grant")
     browser.click("button", "Grant lease")
+    browser.wait_text("not confirmed", ".banner")
+    browser.restore()
     browser.click("button", "Dismiss")
     browser.click("button", "Grant lease")
     browser.wait_text("lease grant", "footer")

@@ -14,11 +14,10 @@ from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.function import make_task
 from tests.kvstore.tasks.astray_runs import submit_astray_run
-from tests.kvstore.tasks.workers import working
-from tests.kvstore.ui.support import MARKUP, OVERRIDE, column, command, go, post, texts
+from tests.kvstore.ui.support import MARKUP, OVERRIDE, column, command, go, post, texts, work_until
 from tests.support.browser import PROGRAM
 from tests.support.programs import kvctl
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
 
@@ -32,18 +31,6 @@ def client(member):
 @pytest.fixture
 def app(member):
     return App(member.target, timeout=30)
-
-
-def work_until(app, id_, state, progress=""):
-    async def reached():
-        info = await app.handle(id_).info()
-        return (info.state, info.progress) == (state, progress)
-
-    async def work():
-        async with app, working(app):
-            await until(reached, timeout=120)
-
-    asyncio.run(work())
 
 
 def facts(browser):
@@ -191,7 +178,7 @@ def test_long_journal_is_read_once_and_drawn_in_part(browser, client, app, steps
     browser.wait("document.querySelectorAll('tbody tr').length === 100")
     browser.fill("input[type=search]", "FIRST")
     wait_kinds(browser, "step")
-    assert column(browser, "Details") == [f'"{"x" * 299} … 98 KiB']
+    assert column(browser, "Details") == [f'"{"x" * 299} … Show all 98 KiB']
     afters = browser.wait(f"afters.includes({steps + 1}) && afters")
     assert [one for one in afters if one <= steps] == list(range(0, steps + 1, 1000))
 
@@ -216,7 +203,7 @@ def test_run_that_has_compensated_is_resumed_only_after_a_confirmation(browser, 
     browser.wait_text("resuming the run does not undo that", ".facts")
     assert MARKUP in browser.text("main .panel")
     browser.click("button", "Resume")
-    browser.wait_text("Resume without undoing the compensation", "main")
+    browser.wait_text("Resume without undoing the compensation", "dialog")
     assert client.tasks.get("refunded").state == "failed"
     browser.click("button", "Resume without undoing the compensation")
     wait_kinds(browser, "value", "step", "step", "dead-lettered", "resume")
@@ -266,7 +253,7 @@ def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, clien
         listing = subprocess.check_output(f"{folder}/{command(browser)}", shell=True, text=True)
     assert (listing.count("cut("), listing.count("glue(")) == (3, 0)
     browser.click("button", "Delete finished")
-    browser.wait_text("Delete 2 finished tasks", ".results")
+    browser.wait_text("Delete 2 finished tasks", "dialog")
     client.tasks.retry("b")
     browser.click("button", "Delete 2 finished tasks")
     browser.wait_text("1 could not be deleted", ".banner")
@@ -343,7 +330,7 @@ def test_confirmed_tasks_are_cancelled_if_they_still_match(browser, client):
     submit("image-2")
     go(browser, "#/tasks?name=resize&state=WAITING")
     browser.click("button", "Cancel unfinished")
-    browser.wait_text("Cancel 2 unfinished tasks", "main")
+    browser.wait_text("Cancel 2 unfinished tasks", "dialog")
     client.tasks.cancel("image-2")
     submit("image-2", delay=3600)
     submit("image-3")
@@ -439,7 +426,9 @@ def test_bulk_actions_select_astray_runs_by_the_filters(browser, client, app):
     asyncio.run(submit())
     go(browser, "#/runs?queue=strays&key=acme")
     browser.click("button", "Delete finished")
-    browser.wait_text("Delete 2 finished runs and their descendants, including 1 astray run", "main")
+    browser.wait_text("Delete 2 finished tasks", "dialog")
+    assert "includes 1 astray run" in browser.text("dialog")
+    browser.click("dialog button", "Back")
     browser.click("main .bar a", "Astray")
     browser.click("button", "Retry all")
     browser.click("button", "Retry all that match")
@@ -448,7 +437,7 @@ def test_bulk_actions_select_astray_runs_by_the_filters(browser, client, app):
     go(browser, "#/runs?queue=strays&astray=1")
     browser.wait_text("stray-bolt", "main")
     browser.click("button", "Cancel unfinished")
-    browser.wait_text("Cancel 1 unfinished run", "main")
+    browser.wait_text("Cancel 1 unfinished task", "dialog")
 
 
 def test_no_label_covers_its_value_on_a_phone(browser, client):
