@@ -31,7 +31,7 @@ from tests.workloads.base import Workload
 OMITTED = (
     "/etcdserverpb.Cluster/MemberUpdate",
     *(f"/etcdserverpb.Maintenance/{name}" for name in ("Alarm", "Defragment", "MoveLeader", "Downgrade")),
-    *(f"/kvstore.v1.Peers/{name}" for name in ("Invite", "Repair", "CorrectTime")),
+    *(f"/kvstore.v1.Peers/{name}" for name in ("Invite", "Repair", "CorrectTime", "SetAccess")),
     "/etcdserverpb.Auth/AuthDisable",
     "/kvstore.v1.Tasks/SkipPruned",
     "/kvstore.v1.History/Erase",  # it needs RocksDB

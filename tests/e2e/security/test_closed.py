@@ -62,7 +62,7 @@ class Site:
 
         async def run() -> T | Exception:
             try:
-                async with Client(url, timeout=WAIT_SECONDS, dial_timeout=1, **options) as client:
+                async with Client(url, timeout=WAIT_SECONDS, **{"dial_timeout": WAIT_SECONDS} | options) as client:
                     return await action(client)
             except errors.ClientError as error:
                 return error
@@ -152,15 +152,15 @@ def write(client: Client) -> Awaitable[Any]:
     return client.put(KEY, b"overwritten")
 
 
-def served_strangers(site: Site) -> list[str]:
-    """Return what a client without credentials achieves at m1, with or without TLS."""
-    ways = {"http": None, "https": ChannelTls(verify=False)}
-    return [
-        f"{action.__name__} by {scheme}"
-        for scheme, tls in ways.items()
-        for action in (read, write)
-        if not isinstance(site.call("stranger", f"{scheme}://{site.m1}:2379", action, tls=tls), Exception)
-    ]
+def served_strangers(site: Site, spoken: str = "") -> list[str]:
+    """Return what a client without credentials achieves at m1. It is patient only with the scheme `spoken`."""
+    served = []
+    for scheme, tls in (("http", None), ("https", ChannelTls(verify=False))):
+        options = {"tls": tls, "dial_timeout": WAIT_SECONDS if scheme == spoken else 1}
+        for action in (read, write):
+            if not isinstance(site.call("stranger", f"{scheme}://{site.m1}:2379", action, **options), Exception):
+                served.append(f"{action.__name__} by {scheme}")
+    return served
 
 
 def joined_strangers(site: Site) -> list[str]:
@@ -224,7 +224,9 @@ def test_only_an_insecure_cluster_is_open(site: Site, way: str) -> None:
             wait_for_line(member)
         assert not isinstance(site.call("user", url, lambda client: client.put(KEY, VALUE), tls=tls), Exception)
         assert site.call("user", url, read, tls=tls).kvs[0].value == VALUE
-        achieved = served_strangers(site), joined_strangers(site)
+        # With an own CA, no connection comes about without a certificate.
+        spoken = {"cluster key": "https", "insecure": "http"}.get(way, "")
+        achieved = served_strangers(site, spoken), joined_strangers(site)
 
     seen = [text for text in (KEY, VALUE) if text in packets]
     for machine in ("m2", "user"):
