@@ -1,7 +1,8 @@
 """CatchUp: sends missed events to the watchers that are behind the store (*unsynced*).
 
 In each round, every such watcher gets one *slice*: its events of a run of whole revisions. Recent events come from
-memory, and older ones from the store. A watcher that lacks nothing more becomes synced.
+memory, and older ones from the store. A watcher that lacks nothing more becomes synced. Watchers that need the same
+slice are served in a row, so that it is read and encoded once, however large it is.
 
 All responses of a member share a memory budget, `store.responses`, in which a `Meter` reserves room. If a slice finds
 no room, its stream is *starved*, and is skipped until there is some.
@@ -11,6 +12,7 @@ client that lists keys and then watches could see events that are older than its
 has missed nothing: `_may_pass_compaction` allows the read, and `_deliver` checks that it has found no compacted event.
 """
 
+from itertools import chain
 from typing import Final, final
 
 from kvstore.errors import RESPONSE_MEMORY_FULL, KvError
@@ -38,14 +40,20 @@ class CatchUp:
         self._stored_events = stored_events
         self.starved: dict[StreamState, int] = {}  # how many bytes each starved stream needs
         self.sent_events = 0  # the total over all watchers
+        self._encoded: tuple[Slice, EventResponses] | None = None  # the last slice of this round, with its responses
 
     async def run_round(self) -> bool:
         """Send one slice to each unsynced watcher whose stream has room. Returns True if more can be sent."""
         time_budget = self._store.budget()
-        for watcher in list(self._registry.unsynced):
+        by_slice: dict[object, list[Watcher]] = {}
+        for watcher in self._registry.unsynced:
+            by_slice.setdefault(self._stored_events.cache_key(watcher), []).append(watcher)
+        for watcher in chain.from_iterable(by_slice.values()):
             if not watcher.removed and not watcher.synced and self._can_send_to(watcher.stream):
                 await self._send_next_slice(watcher)
                 await time_budget.pause_if_spent()
+        self._encoded = None
+        self._stored_events.drop_large_slice_unless_needed(self._registry.unsynced)
         return any(self._can_send_to(watcher.stream) for watcher in self._registry.unsynced)
 
     def resume_starved(self) -> None:
@@ -103,8 +111,7 @@ class CatchUp:
             return
 
         if missed.revisions:
-            bytes_max = self._limits.response_bytes_max
-            responses = EventResponses(missed.revisions, watcher.variant, bytes_max, registry.header)
+            responses = self._responses_of(missed, watcher.variant)
             self.sent_events += responses.event_count
             watcher.stream.queue(watcher, responses.messages)
             watcher.stream.flush()
@@ -117,6 +124,12 @@ class CatchUp:
         watcher.next_revision = missed.last_revision + 1
         if missed.last_revision == registry.revision:
             registry.mark_synced(watcher)
+
+    def _responses_of(self, missed: Slice, variant: int) -> EventResponses:
+        if self._encoded is None or self._encoded[0] is not missed:
+            bytes_max = self._limits.response_bytes_max
+            self._encoded = (missed, EventResponses(missed.revisions, variant, bytes_max, self._registry.header))
+        return self._encoded[1]
 
     def _may_pass_compaction(self, watcher: Watcher) -> bool:
         """Whether the watcher survives a compaction. It must have opted in, and its keys' history must be complete.

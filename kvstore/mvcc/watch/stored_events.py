@@ -1,11 +1,13 @@
 """StoredEvents: serves watchers that are far behind from the store, one slice of revisions at a time.
 
-Two caches avoid repeated work:
+Three caches avoid repeated work:
 
     slices      many clients that reconnect together lack the same events, and cause only one read
+    large       one slice that is too large for those, such as a big delete, is kept while a watcher still needs it
     searches    a watcher's unfinished search is saved, so that its next slice need not prepare the search again
 """
 
+from collections.abc import Iterable
 from typing import Final, final
 
 from kvstore.mvcc import schema
@@ -27,26 +29,37 @@ class StoredEvents:
         self._store = store
         self._limits = limits
         self._cached_slices: dict[object, Slice] = {}
+        self._large_slices: dict[object, Slice] = {}  # at most one
         self._saved_searches: dict[Watcher, EventSearch] = {}
         self._saved_searches_bytes = 0
 
     async def read(self, watcher: Watcher, up_to: int, meter: Meter) -> Slice:
         """Return the watcher's next slice, up to the revision `up_to`. Only a read of the store charges `meter`."""
-        store = self._store
-        # Pruning removes previous values, as may a compaction, and an erasure removes values.
-        removals = (store.compact_revision, store.pruned, store.erased)
-        cache_key = (watcher.bounds, watcher.next_revision, watcher.variant, removals)
-        cached = self._cached_slices.get(cache_key)
+        cache_key = self.cache_key(watcher)
+        cached = self._cached_slices.get(cache_key) or self._large_slices.get(cache_key)
         if cached is not None:
             return cached
 
         missed = await self._read_from_store(watcher, up_to, meter)
-        if missed.size <= 2 * self._limits.catch_up_bytes:  # a slice with a big delete is too large to cache
-            if len(self._cached_slices) >= SLICES_MAX:
-                oldest = next(iter(self._cached_slices))
-                del self._cached_slices[oldest]
-            self._cached_slices[cache_key] = missed
+        if missed.size > 2 * self._limits.catch_up_bytes:
+            self._large_slices = {cache_key: missed}
+            return missed
+        if len(self._cached_slices) >= SLICES_MAX:
+            oldest = next(iter(self._cached_slices))
+            del self._cached_slices[oldest]
+        self._cached_slices[cache_key] = missed
         return missed
+
+    def cache_key(self, watcher: Watcher) -> object:
+        """Return a value that is equal for all watchers whose next slice is the same."""
+        store = self._store
+        # Pruning removes previous values, as may a compaction, and an erasure removes values.
+        removals = (store.compact_revision, store.pruned, store.erased)
+        return (watcher.bounds, watcher.next_revision, watcher.variant, removals)
+
+    def drop_large_slice_unless_needed(self, watchers: Iterable[Watcher]) -> None:
+        if self._large_slices and self._large_slices.keys().isdisjoint(map(self.cache_key, watchers)):
+            self._large_slices = {}
 
     async def _read_from_store(self, watcher: Watcher, up_to: int, meter: Meter) -> Slice:
         reader = SliceReader(self._store, self._limits, watcher, meter)
@@ -78,5 +91,6 @@ class StoredEvents:
 
     def clear(self) -> None:
         self._cached_slices.clear()
+        self._large_slices = {}
         self._saved_searches.clear()
         self._saved_searches_bytes = 0

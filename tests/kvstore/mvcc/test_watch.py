@@ -2,13 +2,14 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.reads.search import EventSearch, StoredEvent
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.watch import WatchLimits
+from kvstore.mvcc.watch import WatchLimits, stored_events
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.mvcc.watching import Client, Watched
@@ -263,6 +264,26 @@ async def test_events_of_a_big_delete_are_read_from_the_store(watched: Watched) 
     assert [e.kv.key for e in response.events] == [b"k%05d" % n for n in range(count)] + [b"k"]
     assert {e.kv.mod_revision for e in response.events} == {6, 7}
     assert watched.hub.unsynced_count == 0
+
+
+@pytest.mark.plain_only("it replaces a function that compiled code calls directly")
+async def test_big_delete_is_read_once_for_each_kind_of_watcher(
+    small: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.mvcc.deletes.BIG_DELETE", 10)
+    await small.put(*[(b"k%03d" % number, b"value") for number in range(200)])
+    clients = [small.client() for _ in range(10)]
+    for number, client in enumerate(clients):
+        client.create(b"k", b"l", prev_kv=number % 2 == 1)
+    readers = Mock(side_effect=stored_events.SliceReader)
+    monkeypatch.setattr(stored_events, "SliceReader", readers)
+
+    await small.apply(pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
+    await small.sync()
+    for number, client in enumerate(clients):
+        [response] = client.take()
+        assert [event.prev_kv.value for event in response.events] == [b"value" if number % 2 else b""] * 200
+    assert readers.call_count == 2
 
 
 @pytest.mark.plain_only("it replaces a function that compiled code calls directly")
