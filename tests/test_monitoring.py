@@ -137,7 +137,8 @@ SCENARIOS = {
         "LeaderChanges", {"leader_changes": lambda second: second // MINUTE, "start_time.*m3": lambda second: second}
     ),
     "NOSPACE": Scenario("NoSpace", {"alarms.*NOSPACE": 1}),
-    "CORRUPT": Scenario("Corrupt", {"alarms.*CORRUPT": 1}),
+    "CORRUPT": Scenario("Corrupt", {'alarms.*CORRUPT.*server_id="5"': 1}),
+    "no majority has the same data": Scenario("DataDisputed", {'alarms.*CORRUPT.*server_id="0"': 1}),
     "the store is nearly full": Scenario("QuotaNear", {"db_total_size_in_bytes": 1.9e9}),
     "a disk is nearly full": Scenario("DiskFills", {"disk_free.*m1": 19e9}),
     "a disk has no room for a copy of the store": Scenario("DiskFills", {"store_disk_bytes.*m1": 31e9}),
@@ -217,6 +218,10 @@ def page(tmp_path_factory: pytest.TempPathFactory, certificates: Certificates) -
                 tasks_pb2.TaskSetSubscriptionRequest(subscription=group),
             ),
             (maintenance.Alarm, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.CORRUPT)),
+            (
+                maintenance.Alarm,
+                pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.CORRUPT, memberID=5),
+            ),
             (maintenance.Alarm, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.AlarmType.NOSPACE)),
         ]
         for call, request in requests:

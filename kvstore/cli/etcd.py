@@ -22,7 +22,13 @@ from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
 from kvstore.version import ETCD_VERSION, VERSION
 
-DEFAULTS: Final = {"log-format": "json", "auto-compaction-at-quota": "false", "insecure": "true", "host-whitelist": "*"}
+DEFAULTS: Final = {
+    "log-format": "json",
+    "auto-compaction-at-quota": "false",
+    "experimental-corrupt-check-time": "0s",
+    "insecure": "true",
+    "host-whitelist": "*",
+}
 GO_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 

@@ -218,7 +218,7 @@ class ClusterCalls:
         """Return the active alarms.
 
         NOSPACE means that the quota is exhausted, and rejects writes that need more space. CORRUPT means that a
-        member's data is corrupt, and rejects all writes.
+        member's data is corrupt, and makes that member refuse clients.
         """
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
         return types.AlarmList.of(await self._calls.read(lambda e: e.maintenance.Alarm, request, timeout))

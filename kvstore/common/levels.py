@@ -62,6 +62,8 @@ EPOCHS: Final = 12
 DELETED_USERS: Final = 12
 # Also level 12: a worker needs write access to its queues, whatever the cluster's access settings say.
 WORKERS_WRITE: Final = 12
+# Also level 12: the CORRUPT alarm of a comparison stops only the member that it names.
+WRONG_COPIES: Final = 12
 
 # A member replays the log of any level, but serves only from this one on (server/members/levels/floor.py).
 FLOOR: Final = 11

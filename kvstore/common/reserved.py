@@ -26,6 +26,7 @@ QUALIFIED_ID: Final = "kvstore/id/"  # used after an ID clash, as kvstore/id/QUE
 # Marks a worker's request for a lease, which is granted even if the store is full.
 WORKER_LEASE: Final = "kvstore/worker"
 RECLAIM: Final = "kvstore/reclaim"  # marks a member's deletion of topic keys to free space
+COMPARISON: Final = "kvstore/comparison"  # marks the alarm of a comparison, which stops only the member that it names
 
 # Names of gRPC metadata
 FAILOVER: Final = "kvstore-failover"  # asks an unhealthy member to refuse the call, so that the client can try another

@@ -24,6 +24,14 @@ def free_disk_bytes(path: Path) -> int:
     return disk.f_bavail * disk.f_frsize
 
 
+def is_disk_nearly_full(path: Path) -> bool:
+    """Whether less than the reserve is free at `path`. A disk that cannot be examined counts as full."""
+    try:
+        return free_disk_bytes(path) < DISK_RESERVE_BYTES
+    except OSError:
+        return True
+
+
 def require_disk(what: str, path: Path, needed: int, *, reserve: int = DISK_RESERVE_BYTES) -> None:
     """Raise KvError (RESOURCE_EXHAUSTED) unless the disk at `path` has `needed` bytes free, plus the reserve.
 

@@ -37,8 +37,8 @@ NOSNIFF: Final = {"x-content-type-options": "nosniff"}
 
 
 def alarms(server: "KvServer") -> list[str]:
-    """Return the types of the active alarms, such as NOSPACE and CORRUPT."""
-    return list(dict.fromkeys(map(name_of, server.alarms.active)))
+    """Return the types of the alarms that affect this member, such as NOSPACE and CORRUPT."""
+    return list(dict.fromkeys(map(name_of, server.alarms.affecting)))
 
 
 @final

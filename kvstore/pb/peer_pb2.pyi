@@ -578,6 +578,7 @@ class MemberView(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
     IS_SUSPECT_FIELD_NUMBER: _builtins.int
+    IS_DISK_NEARLY_FULL_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.int
     index: _builtins.int
@@ -624,6 +625,8 @@ class MemberView(_message.Message):
     """This member cannot reach a majority of the voters, so it cannot win an election."""
     is_suspect: _builtins.bool
     """This member has found its store corrupt, or has not finished the checks of its start."""
+    is_disk_nearly_full: _builtins.bool
+    """This member may soon be unable to write its log."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberRow]: ...
     @_builtins.property
@@ -671,11 +674,12 @@ class MemberView(_message.Message):
         member: _builtins.int = ...,
         lacks_majority: _builtins.bool = ...,
         is_suspect: _builtins.bool = ...,
+        is_disk_nearly_full: _builtins.bool = ...,
         limits: _quota_pb2.ClusterLimits | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "founder", b"founder", "learner_forwards", b"learner_forwards", "limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_stopping", b"is_stopping", "is_suspect", b"is_suspect", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "limits", b"limits", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_disk_nearly_full", b"is_disk_nearly_full", "is_stopping", b"is_stopping", "is_suspect", b"is_suspect", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "limits", b"limits", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__learner_forwards: _TypeAlias = _typing.Literal["learner_forwards"]  # noqa: Y015
     _WhichOneofArgType__learner_forwards: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards"]  # noqa: Y015
@@ -1395,19 +1399,23 @@ class CheckRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WITH_TASKS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key at which to start. Empty: the first key."""
     revision: _builtins.int
     """The revision to compare at. If it is 0 or compacted, the current revision is used."""
+    with_tasks: _builtins.bool
+    """Also compare all tasks, TTLs and quotas, which takes a log entry."""
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
         revision: _builtins.int = ...,
+        with_tasks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "revision", b"revision", "with_tasks", b"with_tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1469,10 +1477,13 @@ class CheckedMember(_message.Message):
     HASH_FIELD_NUMBER: _builtins.int
     WRONG_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    TASKS_HASH_FIELD_NUMBER: _builtins.int
     hash: _builtins.int
     """The hash of all keys of this batch."""
     error: _builtins.str
     """Why the member could not be compared. Empty: it was compared."""
+    tasks_hash: _builtins.int
+    """With `with_tasks`: the hash of the tasks, TTLs and quotas, if it has responded."""
     @_builtins.property
     def member(self) -> _rpc_pb2.Member:
         """The member's id, name and URLs."""
@@ -1488,12 +1499,15 @@ class CheckedMember(_message.Message):
         hash: _builtins.int = ...,
         wrong: _abc.Iterable[_builtins.bytes] | None = ...,
         error: _builtins.str = ...,
+        tasks_hash: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tasks_hash", b"_tasks_hash", "member", b"member", "tasks_hash", b"tasks_hash"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "hash", b"hash", "member", b"member", "wrong", b"wrong"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tasks_hash", b"_tasks_hash", "error", b"error", "hash", b"hash", "member", b"member", "tasks_hash", b"tasks_hash", "wrong", b"wrong"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__tasks_hash: _TypeAlias = _typing.Literal["tasks_hash"]  # noqa: Y015
+    _WhichOneofArgType__tasks_hash: _TypeAlias = _typing.Literal["_tasks_hash", b"_tasks_hash"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tasks_hash) -> _WhichOneofReturnType__tasks_hash | None: ...
 
 Global___CheckedMember: _TypeAlias = CheckedMember  # noqa: Y015
 
@@ -1628,19 +1642,23 @@ class RepairRequest(_message.Message):
 
     MEMBER_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
     member: _builtins.int
     """Id of the member to repair."""
     reason: _builtins.str
     """A text that the member records. Default: "requested by an operator"."""
+    source: _builtins.int
+    """Id of the member to copy from, from feature level 12 on. 0: one with the majority's data."""
     def __init__(
         self,
         *,
         member: _builtins.int = ...,
         reason: _builtins.str = ...,
+        source: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member", "reason", b"reason", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

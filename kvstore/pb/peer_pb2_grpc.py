@@ -959,8 +959,8 @@ class PeersServicer:
     def Repair(self, request, context):
         """Makes a member replace its state with a copy from a healthy member. It returns before the copy is made.
         Permission: the root role.
-        Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data.
-        RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
+        Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data,
+        or if the source cannot provide a copy. RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
         """
         import grpc
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -325,8 +325,8 @@ class PeersStub:
     Repair: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RepairRequest, _peer_pb2.RepairResponse]
     """Makes a member replace its state with a copy from a healthy member. It returns before the copy is made.
     Permission: the root role.
-    Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data.
-    RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
+    Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data,
+    or if the source cannot provide a copy. RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
     """
     Time: _grpc.UnaryUnaryMultiCallable[_peer_pb2.TimeRequest, _peer_pb2.TimeResponse]
     """Returns the cluster time and the skew of each member's clock, as the responding member measures it.
@@ -391,8 +391,8 @@ class PeersAsyncStub(PeersStub):
     Repair: _aio.UnaryUnaryMultiCallable[_peer_pb2.RepairRequest, _peer_pb2.RepairResponse]  # type: ignore[assignment]
     """Makes a member replace its state with a copy from a healthy member. It returns before the copy is made.
     Permission: the root role.
-    Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data.
-    RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
+    Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data,
+    or if the source cannot provide a copy. RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
     """
     Time: _aio.UnaryUnaryMultiCallable[_peer_pb2.TimeRequest, _peer_pb2.TimeResponse]  # type: ignore[assignment]
     """Returns the cluster time and the skew of each member's clock, as the responding member measures it.
@@ -484,8 +484,8 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_peer_pb2.RepairResponse, _abc.Awaitable[_peer_pb2.RepairResponse]]:
         """Makes a member replace its state with a copy from a healthy member. It returns before the copy is made.
         Permission: the root role.
-        Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data.
-        RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
+        Errors: NOT_FOUND if there is no such member. FAILED_PRECONDITION if no majority of the members has the same data,
+        or if the source cannot provide a copy. RESOURCE_EXHAUSTED if the member lacks the disk space for the copy.
         """
 
     @_abc_1.abstractmethod

@@ -21,6 +21,9 @@ A member whose store is below the lowest feature level that it serves (server/me
 caller, except for logins, an operator's calls and serializable reads of keys. A new member is below that level until it
 has applied the cluster's first entry.
 
+A member that is isolated because its data is wrong (server/maintenance/isolation.py) diverts every caller, except for
+logins and an operator's calls other than backups. It closes its open streams too.
+
 A member that is throttled to more than a tenth of a core is busy, not unfit. One that is still catching up after a
 restart lets etcd's clients wait, and fails /readyz.
 """
@@ -41,6 +44,7 @@ from kvstore.rpc.server.base import Caller
 from kvstore.rpc.server.rate_limits import Sender
 from kvstore.server.server import KvServer
 from kvstore.services.kv import MAX_STALENESS, is_serializable
+from kvstore.state.cluster.alarms import ISOLATED
 from raft.fitness.rule import Condition, Fitness
 
 # Keys of a caller's metadata.
@@ -52,6 +56,8 @@ RANGE: Final = "/etcdserverpb.KV/Range"
 AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 
 OPERATOR_METHODS: Final = with_trait(Trait.OPERATOR)  # these calls are never diverted
+BACKUP_METHODS: Final = frozenset({"/etcdserverpb.Maintenance/Snapshot", "/kvstore.v1.Peers/Backup"})
+SERVED_IF_ISOLATED: Final = frozenset({AUTHENTICATE, *OPERATOR_METHODS}) - BACKUP_METHODS
 ENDLESS_STREAMS: Final = with_trait(Trait.ENDLESS)  # all other streams can finish without the cluster
 
 Close = Callable[[KvError], None]
@@ -72,6 +78,7 @@ class FitnessDiversion:
 
     def __init__(self, server: KvServer) -> None:
         self._server = server
+        self._is_isolated = server.alarms.is_isolated.is_set
         self._is_fit = True  # the result of the last fitness check
         # Whether this member has ever been ready and made progress. Until then, a stall counts as part of the startup.
         self._has_started = False
@@ -82,13 +89,16 @@ class FitnessDiversion:
 
     @property
     def is_on(self) -> bool:
-        """Whether any call may be refused, because this member is unfit, knows no leader or is below the floor."""
-        return not (self._is_fit and self._server.has_leader and self._server.floor.is_reached)
+        """Whether any call may be refused, because this member is unfit, isolated, leaderless or below the floor."""
+        return self._is_isolated() or not (self._is_fit and self._server.has_leader and self._server.floor.is_reached)
 
     def refusal(self, method: str, caller: Sender, request: bytes) -> KvError | None:
         """Return the error that sends this caller to another member, or None if the call is served here."""
         if not self.is_on:
             return None
+        if self._is_isolated() and method not in SERVED_IF_ISOLATED:
+            caller.hang_up()
+            return self._unavailable_error(caller, ISOLATED)
         if not self._server.floor.is_reached and not _is_served_below_floor(method, request):
             caller.hang_up()
             return GO_DIVERTED if caller.text(GO_CLIENT) else self._server.floor.refusal()
@@ -96,7 +106,7 @@ class FitnessDiversion:
         if self._is_diverted(condition, caller) and not self._is_always_served(method, caller, request):
             if condition is Condition.STALLED:
                 caller.hang_up()
-            return self._unavailable_error(caller)
+            return self._unavailable_error(caller, self._server.node.fitness.problem)
 
         is_leaderless = condition is Condition.LEADERLESS or not self._server.has_leader
         requires_leader = caller.text(REQUIRE_LEADER) == "true"  # as in etcd, any other value means waiting
@@ -115,15 +125,14 @@ class FitnessDiversion:
             return can_fail_over
         return False
 
-    def _unavailable_error(self, caller: Caller) -> KvError:
+    def _unavailable_error(self, caller: Caller, problem: str) -> KvError:
         """Return the Unavailable error that makes this caller's client try another member.
 
         It must not be "no leader", which makes etcd's clients abandon a watch instead of resuming it.
         """
         if caller.text(GO_CLIENT):  # this client retries a write only after errors with certain texts
             return GO_DIVERTED
-        server = self._server
-        return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {server.node.fitness.problem}")
+        return KvError(Code.UNAVAILABLE, f"{DIVERTED}{self._server.config.name} is {problem}")
 
     def _is_always_served(self, method: str, caller: Caller, request: bytes) -> bool:
         if method in OPERATOR_METHODS or caller.text(SELF_CALL):
@@ -161,7 +170,7 @@ class FitnessDiversion:
         self._is_fit = fitness.condition is Condition.FIT
         if fitness.makes_progress and self._server.published.is_set():  # `published` means ready for clients
             self._has_started = True
-        if not self._is_fit:
+        if not self._is_fit or self._is_isolated():
             self._close_streams()
 
     def _close_streams(self) -> None:

@@ -172,20 +172,25 @@ class PeersService(PeersServicer):
         member = self._server.peers.row(request.member)
         if member is None:
             raise MEMBER_NOT_FOUND.fresh()
-        await self._server.corruption.repair(request.member, request.reason or "requested by an operator")
+        request.reason = request.reason or "requested by an operator"
+        await self._server.corruption.repair(request)
         return pb.RepairResponse()
 
     async def Check(self, request: pb.CheckRequest, context: Any) -> pb.CheckResponse:
         """Compare the members' hashes of one part of the keys. The client continues at `next_key`."""
         await check_root(self._server, context)
-        compare_part = self._server.corruption.comparison.part
-        result = await compare_part(request.key, request.revision)
+        corruption = self._server.corruption
+        member_ids = [member.id for member in self._server.peers.table()]
+        result = await corruption.comparison.part(request.key, request.revision, members=member_ids)
+        task_hashes = await corruption.task_hashes.compare(result.hashes) if request.with_tasks else {}
 
         members = []
         for member in self._server.peers.table():
             checked = pb.CheckedMember(
                 member=member.message(), hash=result.hashes.get(member.id, 0), wrong=result.wrong.get(member.id, [])
             )
+            if member.id in task_hashes:
+                checked.tasks_hash = task_hashes[member.id]
             if member.id in result.errors:
                 checked.error = result.errors[member.id].message
             members.append(checked)

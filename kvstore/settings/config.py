@@ -123,7 +123,8 @@ class ServerConfig:
 
     # --- Corruption checks
     initial_corrupt_check: bool = False
-    corrupt_check_time: float = 0.0  # seconds; 0: never
+    corrupt_check_time: float = 86400.0  # seconds; 0: never
+    corrupt_check_time_given: bool = False
     compact_hash_check: bool = False
     compact_hash_check_time: float = 60.0  # seconds
 
@@ -267,6 +268,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         # --- Corruption checks
         initial_corrupt_check=values.boolean("experimental-initial-corrupt-check"),
         corrupt_check_time=values.seconds("experimental-corrupt-check-time"),
+        corrupt_check_time_given=values.given("experimental-corrupt-check-time"),
         compact_hash_check=values.boolean("experimental-compact-hash-check-enabled"),
         compact_hash_check_time=parsers.hash_check_interval(values),
         # --- Authentication

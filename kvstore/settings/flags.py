@@ -497,8 +497,8 @@ _CHECKS: Final = [
         "repair-from-peers",
         "bool",
         "false",
-        "If a corruption check finds a corrupt member, repair it automatically from a healthy one. Otherwise the "
-        "CORRUPT alarm stops all writes, or at startup the member exits.",
+        "If a corruption check finds a corrupt member, repair it automatically from a healthy one. Otherwise it "
+        "refuses clients until `kvctl check --repair`, or at startup it exits.",
     ),
     Setting(
         "experimental-initial-corrupt-check",
@@ -509,8 +509,9 @@ _CHECKS: Final = [
     Setting(
         "experimental-corrupt-check-time",
         "duration",
-        "0s",
-        "How often the leader compares the data of all members; 0 means never.",
+        "24h",
+        "How often the leader compares the data of all members, besides after each start; 0 means never. "
+        "0 by default in `kvstore-etcd`.",
     ),
     Setting(
         "experimental-compact-hash-check-enabled",

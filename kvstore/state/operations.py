@@ -87,7 +87,7 @@ _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "refusal": _apply_refusal,
     "lease_grant": lambda group, request, _: apply_grant(group, request),
     "lease_checkpoint": lambda group, request, term: apply_checkpoint(group, request.lease_checkpoint, term),
-    "alarm": lambda group, request, _: alarms.apply_alarm(group, request.alarm),
+    "alarm": lambda group, request, _: alarms.apply_alarm(group, request.alarm, request.request_id),
     "downgrade": lambda group, request, _: versions.apply_downgrade(group, request.downgrade),
     "cluster_version": lambda group, request, _: versions.apply_cluster_version(group, request.cluster_version),
     "feature_level": lambda group, request, _: features.apply_feature_level(group, request.feature_level),

@@ -161,6 +161,9 @@ def verdicts_of(
         about = "equal members, leases, alarms, users and roles"
         verdicts.append(verdict_of("tables", lambda: check_tables(cluster), about))
         verdicts.append(verdict_of("logs", lambda: _logs(cluster), "no member logged an unexpected error"))
+        logs = "".join(member.log_path.read_text(errors="replace") for member in cluster.members)
+        about = f"no alarm in {logs.count('compared the members')} comparisons of the members' data"
+        verdicts.append(verdict_of("comparisons", lambda: _false_alarms(logs), about))
         if is_pruned(workload):
             verdicts.append(verdict_of("retention", lambda: _pruned(cluster), "history was pruned"))
     if truth := evidence.truth:
@@ -185,6 +188,11 @@ def _pruned(cluster: Cluster) -> list[str]:
 
     wait_for(is_mostly_pruned, "half of the history is pruned")  # dead letters may have held it until the final check
     return []
+
+
+def _false_alarms(logs: str) -> list[str]:
+    """No fault changes a store, so a comparison must find nothing. An alarm counts even if it was disarmed later."""
+    return [line for line in logs.splitlines() if '"CORRUPT"' in line or "member is corrupt" in line]
 
 
 def _logs(cluster: Cluster) -> list[str]:

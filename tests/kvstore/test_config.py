@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.cli import etcd
 from kvstore.rpc.options import REQUEST_OVERHEAD_BYTES
 from kvstore.settings.compatible import COMPATIBLE
 from kvstore.settings.config import ServerConfig, TlsFiles, resolve
@@ -59,7 +60,7 @@ def test_every_setting_has_a_default_that_is_accepted() -> None:
     }
     # These fields depend on whether a setting was given explicitly.
     found = replace(resolve(given, {}), initial_cluster_given=False, vote_after=0.0, learner_forwards=False)
-    assert found == ServerConfig()
+    assert replace(found, corrupt_check_time_given=False) == ServerConfig()
 
 
 def test_initial_cluster_is_sorted_and_a_member_may_have_two_urls() -> None:
@@ -315,3 +316,10 @@ def test_a_listen_url_that_a_wildcard_covers_is_not_bound_again() -> None:
     urls = "http://[::]:1,http://0.0.0.0:1,http://[::1]:1,http://[::1]:2,unix://a"
     found = resolve({"listen-metrics-urls": urls}, {}).listen_metrics_urls
     assert found == ("http://0.0.0.0:1", "http://[::1]:2", "unix://a")
+
+
+def test_members_are_compared_daily_except_under_kvstore_etcd() -> None:
+    default = resolve({}, {})
+    assert (default.corrupt_check_time, default.corrupt_check_time_given) == (24 * 3600, False)
+    assert etcd.settings([], {}).corrupt_check_time == 0
+    assert etcd.settings(["--corrupt-check-time=1m"], {}).corrupt_check_time == 60

@@ -13,6 +13,7 @@ from kvstore.errors import Code, KvError
 from kvstore.member.exits import explain
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import HistoryBudget
+from kvstore.pb.peer_pb2 import RepairRequest
 from raft.errors import StorageError
 from tests.kvstore.server.live import Live
 from tests.support.waiting import until
@@ -55,7 +56,7 @@ async def test_member_with_a_nearly_full_disk_refuses_maintenance_but_accepts_wr
         with pytest.raises(KvError, match="not enough disk space to defragment"):
             await member.server.defragmenter.run()
         with pytest.raises(KvError, match="not enough disk space to repair this member"):
-            await member.server.corruption.repair(member.id, "a test")
+            await member.server.corruption.repair(RepairRequest(member=member.id))
         await member.kv.Put(pb.PutRequest(key=b"it serves"))
 
 

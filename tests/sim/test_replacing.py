@@ -7,58 +7,21 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvstore.client import Client
-from kvstore.client.errors import ClientError
 from kvstore.errors import KvError
 from kvstore.gateway.metrics.cluster import raft_metrics
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.server.data.repair import is_suspected, mark
 from raft.messages import AppendEntries
-from raft.testing.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.tcp import Tcp
 from tests.sim.member.world import World
-from tests.sim.scripted_cluster import simulate, start, until
+from tests.sim.scripted_cluster import join, restart, simulate, start, stop, until, voters
 from tests.support.seed import seeds
 from tests.support.steady_load import LOGIN, add_users, steady_load
 
 pytestmark = pytest.mark.slow
 
 RANDOM_SEEDS = [first + number for first in seeds("REPLACING_SEED") for number in range(12)]
-
-
-async def join(world: World, login: dict[str, str] | None = None, **settings: object) -> Member:
-    """Start a member with the defaults of --join, and wait as `kvctl endpoint health` does."""
-    member = world.make_member(len(world.by_name) + 1, joins=world.members)
-    defaults = {"join": tuple(other.url for other in world.members), "vote_after": 10.0, "learner_forwards": True}
-    member.config = replace(member.config, **defaults | settings)
-    world.join(member)
-    async with asyncio.timeout(30), Client(member.address, **login or {}) as client:
-        while True:
-            try:
-                await client.get("load/health")
-                return member
-            except ClientError:
-                await asyncio.sleep(0.1)
-
-
-async def stop(world: World, *members: Member) -> float:
-    """Stop the members at once, without the world restarting them. Return how many seconds that took."""
-    began = world.loop.now
-    for member in members:
-        world.members.remove(member)
-        member.stop()
-    await until(lambda: all(member.process is None for member in members))
-    return (world.loop.now - began) / SECOND
-
-
-async def restart(world: World, *members: Member) -> None:
-    world.members += members
-    await start(list(members))
-
-
-def voters(world: World) -> set[Member]:
-    newest = max(world.members, key=lambda member: member.server.store.applied_index)
-    return {world.by_name[voter.name] for voter in newest.server.peers.voters()}
 
 
 async def put(world: World) -> int:
@@ -415,25 +378,6 @@ def test_member_that_stays_unreachable_is_removed() -> None:
         assert leader.server.cluster.removed() == [lost.id]
 
     simulate(script, settings={"remove_after": 2})
-
-
-def test_lost_learner_does_not_hide_which_voter_is_corrupt() -> None:
-    async def script(world: World) -> None:
-        leader, good, corrupt = await start(world.members)
-        await stop(world, await join(world))
-        hashes = corrupt.server.corruption._store_hashes
-        hash_locally = hashes._hash_locally
-
-        async def hash_wrongly(revision: int) -> object:
-            response = await hash_locally(revision)
-            response.hash ^= 1
-            return response
-
-        hashes._hash_locally = hash_wrongly
-        assert await leader.spawn(leader.server.corruption._store_hashes.find_corrupt_members()) == {corrupt.id}
-        await good.spawn(good.server.corruption._store_hashes.check_at_start())
-
-    simulate(script)
 
 
 @pytest.mark.long

@@ -24,11 +24,19 @@ groups:
           action: "Delete unneeded keys, run `kvctl compact`, then `kvctl alarm disarm`."
           runbook: docs/operations/troubleshooting.md#nospace-the-quota-is-reached
 
-      - alert: KvstoreCorrupt
-        expr: max by (namespace, job, server_id) (etcd_debugging_server_alarms{job=~"kvstore.*", alarm_type="CORRUPT"}) == 1
+      - alert: KvstoreDataDisputed
+        expr: max by (namespace, job) (etcd_debugging_server_alarms{job=~"kvstore.*", alarm_type="CORRUPT", server_id="0"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} rejects all writes: the data of member {{ $labels.server_id }} is corrupt"
+          summary: "The members of {{ $labels.job }} have different data, and no majority agrees"
+          action: "Start the members that are down. If none is, run `kvctl check`, and name the good member with `kvctl check --repair --from NAME`."
+          runbook: docs/operations/troubleshooting.md#no-majority-agrees
+
+      - alert: KvstoreCorrupt
+        expr: max by (namespace, job, server_id) (etcd_debugging_server_alarms{job=~"kvstore.*", alarm_type="CORRUPT", server_id!="0"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The data of member {{ $labels.server_id }} of {{ $labels.job }} is corrupt"
           action: "Run `kvctl check` to find the corrupt member, and `kvctl check --repair` to repair it."
           runbook: docs/operations/troubleshooting.md#a-member-is-corrupt
 

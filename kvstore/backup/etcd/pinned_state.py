@@ -13,7 +13,7 @@ from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.leases import read_leases
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.lease_pb2 import Lease
-from kvstore.state.cluster.alarms import read_alarms
+from kvstore.state.cluster.alarms import cluster_wide_alarms
 from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.cluster.versions import long as major_minor_patch
 from kvstore.state.cluster.versions import read_versions
@@ -47,7 +47,7 @@ class PinnedState:
         # The cluster.
         self._members = cluster.members()
         self._removed_ids = cluster.removed()
-        self._alarms = read_alarms(store)
+        self._alarms = cluster_wide_alarms(store)
         self.storage_version = _storage_version(store)
 
         # The features in use that etcd lacks.

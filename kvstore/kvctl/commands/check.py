@@ -11,7 +11,7 @@ from zlib import crc32
 
 import typer
 
-from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, escaped, quote, say
 from kvstore.kvctl.session import NoFields, Session
 from kvstore.kvctl.tables import show_table
@@ -25,6 +25,10 @@ REPAIR_SECONDS: Final = 600.0  # long, because the healthy members are compared 
 PART_SECONDS: Final = 60.0  # the timeout for comparing one part of the keys
 WRONG_KEYS_SHOWN: Final = 10
 TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "alarm", "error")
+_NO_MEMBER: Final = 0  # in an alarm, if the corrupt member is unknown
+_CHOOSE: Final = (
+    "compare `kvctl get --consistency=s` of each member, then run `kvctl check --repair --from GOOD_MEMBER`"
+)
 
 
 @dataclass(slots=True)
@@ -40,6 +44,7 @@ class _MemberReport:
     hash: int = 0  # the combined hash of all parts that have been compared so far
     revision: int = 0
     compact_revision: int = 0
+    tasks_hash: int | None = None
     findings: dict[str, Any] = field(default_factory=dict)
 
     @property
@@ -53,6 +58,13 @@ class _MemberReport:
         # An alarm counts only if the member responded. Otherwise the member may already be down for a repair, which
         # must not be started twice.
         return "alarm" in self.findings and self.was_compared
+
+    @property
+    def was_fully_compared(self) -> bool:
+        return self.was_compared and self.tasks_hash is not None
+
+    def agrees_with(self, other: "_MemberReport") -> bool:
+        return (self.hash, self.tasks_hash) == (other.hash, other.tasks_hash)
 
     def add_hash(self, part_hash: int) -> None:
         self.hash = crc32(part_hash.to_bytes(4, "big"), self.hash)
@@ -72,36 +84,47 @@ class _MemberReport:
 async def check(
     session: NoFields,
     repair: Annotated[bool, typer.Option("--repair", help="Repair each corrupt member from a healthy one.")] = False,
+    source: Annotated[
+        str, typer.Option("--from", metavar="NAME", help="With --repair: the member whose data is right.")
+    ] = "",
 ) -> None:
     """Compare the keys of all members at one revision, and print the members and first keys that differ.
 
-    The majority is taken to be correct. Members keep serving, and each uses up to half a core for the check. The exit
-    code is 1 if members differ or could not be compared. For load tests, see `kvctl check perf` and `check datascale`.
+    Data is correct if a majority of the voters and a majority of all members have it. Members keep serving, and each
+    uses up to half a core for the check. The exit code is 1 if members differ or could not be compared. For load tests,
+    see `kvctl check perf` and `check datascale`.
 
     A member with a CORRUPT alarm also counts as corrupt, because the periodic check compares more than keys.
 
     With --repair, a corrupt member stops serving until it has copied a healthy member's data, and its alarm is cleared.
+    Without a majority, name the good member with --from. Each such call repairs one member that differs from it.
 
     Examples:
 
     kvctl check -w table
 
     kvctl check --repair
+
+    kvctl check --repair --from m1
     """
-    reports, disputed_keys = await _compare_members(session.client)
-    for alarm in (await session.client.alarms()).alarms:
-        if alarm.type == "CORRUPT" and alarm.member_id in reports:
-            reports[alarm.member_id].findings["alarm"] = alarm.type
+    if source and not repair:
+        raise usage("--from needs --repair")
+    reports, disputed_keys = await _compare_members(session.client, with_tasks=bool(source))
+    alarmed = {alarm.member_id for alarm in (await session.client.alarms()).alarms if alarm.type == "CORRUPT"}
+    for member_id in alarmed & reports.keys():
+        reports[member_id].findings["alarm"] = "CORRUPT"
+    if source:
+        _print_members(session, [report.row() for report in reports.values()])
+        await _repair_one_from(session.client, source, reports)
+        return
+
     corrupt_ids = [member_id for member_id, report in reports.items() if report.is_corrupt]
     if repair:
         await _repair(session.client, corrupt_ids)
     _print_members(session, [report.row() for report in reports.values()])
 
     if disputed_keys:
-        raise Failure(
-            f"the members' data differs, and no majority agrees on {_cell_text(disputed_keys)}: "
-            "compare `kvctl get --consistency=s` of each member, and keep the one that is right"
-        )
+        raise Failure(f"the members' data differs, and no majority agrees on {_cell_text(disputed_keys)}: {_CHOOSE}")
     if corrupt_ids:
         if repair:
             say("the corrupt members are being repaired; `kvctl check` shows when the repair is done")
@@ -109,8 +132,30 @@ async def check(
         raise Failure("the members' data differs: `kvctl check --repair` repairs the corrupt members")
     if not all(report.was_compared for report in reports.values()):
         raise Failure("not every member could be compared")
+    if _NO_MEMBER in alarmed:
+        raise Failure(f"the keys agree, but the last periodic check found no majority, perhaps on tasks: {_CHOOSE}")
     if session.is_for_people:
         say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, TTLs and quotas")
+
+
+async def _repair_one_from(client: "Client", name: str, reports: dict[int, _MemberReport]) -> None:
+    """Repair one member that differs from the named one. Repairing several at once could cost the quorum."""
+    matches = [member_id for member_id, report in reports.items() if name in (report.name, f"{member_id:x}")]
+    if len(matches) != 1:
+        raise Failure(f"{name} does not name exactly one member; see `kvctl member list`")
+    source = reports[matches[0]]
+    compared = {member_id: report for member_id, report in reports.items() if report.was_fully_compared}
+    if not source.was_fully_compared:
+        raise Failure(f"{name} could not be compared")
+
+    differing = [member_id for member_id, report in compared.items() if not report.agrees_with(source)]
+    if differing:
+        await _repair(client, differing[:1], source=matches[0])
+        say(f"{reports[differing[0]].name} is being repaired; repeat this when it serves again, until all agree")
+    elif len(compared) < len(reports):
+        raise Failure("not every member could be compared")
+    else:
+        say(f"all members agree with {name}")
 
 
 def _print_members(session: Session, rows: Iterable[dict[str, Any]]) -> None:
@@ -136,11 +181,11 @@ def _labelled_line(row: dict[str, str]) -> str:
     return ", ".join(f"{title}: {text}" for title, text in row.items())
 
 
-async def _compare_members(client: "Client") -> tuple[dict[int, _MemberReport], list[bytes]]:
+async def _compare_members(client: "Client", with_tasks: bool) -> tuple[dict[int, _MemberReport], list[bytes]]:
     """Return the reports by member ID, and the keys on which no majority agrees."""
     reports: dict[int, _MemberReport] = {}
     disputed_keys: list[bytes] = []
-    async for part in _request_parts(client):
+    async for part in _request_parts(client, with_tasks):
         disputed_keys += part.disputed
         for result in part.members:
             name = result.member.name or f"{result.member.ID:x}"
@@ -148,6 +193,8 @@ async def _compare_members(client: "Client") -> tuple[dict[int, _MemberReport], 
             report.add_hash(result.hash)
             report.revision = part.revision
             report.compact_revision = part.compact_revision
+            if result.HasField("tasks_hash"):
+                report.tasks_hash = result.tasks_hash
             if result.wrong:
                 report.add_wrong_keys(result.wrong)
             if result.error:
@@ -155,12 +202,12 @@ async def _compare_members(client: "Client") -> tuple[dict[int, _MemberReport], 
     return reports, disputed_keys
 
 
-async def _request_parts(client: "Client") -> "AsyncIterator[CheckResponse]":
+async def _request_parts(client: "Client", with_tasks: bool) -> "AsyncIterator[CheckResponse]":
     """Yield the result of each part, and show the progress. All parts are compared at the revision of the first."""
     from kvstore.pb.peer_pb2 import CheckRequest
     from kvstore.pb.peer_pb2_grpc import PeersStub
 
-    request = CheckRequest()  # from the first key, at the current revision
+    request = CheckRequest(with_tasks=with_tasks)  # from the first key, at the current revision
     while True:
         part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, PART_SECONDS)
         yield part
@@ -177,14 +224,13 @@ def _show_progress(text: str) -> None:
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
-async def _repair(client: "Client", members: list[int]) -> None:
+async def _repair(client: "Client", members: list[int], source: int = 0) -> None:
     from kvstore.pb.peer_pb2 import RepairRequest
     from kvstore.pb.peer_pb2_grpc import PeersStub
 
     for member in members:
-        await client._calls.repeat(
-            lambda endpoint: PeersStub(endpoint.channel).Repair, RepairRequest(member=member), REPAIR_SECONDS
-        )
+        request = RepairRequest(member=member, source=source)
+        await client._calls.repeat(lambda endpoint: PeersStub(endpoint.channel).Repair, request, REPAIR_SECONDS)
 
 
 def _cell_text(value: Any) -> str:

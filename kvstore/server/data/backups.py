@@ -23,6 +23,7 @@ from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import StoreError
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.replica import Replica, try_linearizable
+from kvstore.state.cluster.alarms import ISOLATED, isolated_members
 from kvstore.version import VERSION
 
 log = structlog.get_logger(__name__)
@@ -144,6 +145,8 @@ class Backups:
     @asynccontextmanager
     async def frozen_copy(self, **labels: Any) -> AsyncIterator[_FrozenCopy]:
         """Yield a frozen copy of the current state, with `labels` in its header. Raises KvError, BackupError."""
+        if self._replica.member_id in isolated_members(self._replica.store):
+            raise BackupError(f"this member is {ISOLATED}")
         with self._slot() as release_slot:
             frozen = await self._take(labels)
             guard = asyncio.create_task(frozen.guard())

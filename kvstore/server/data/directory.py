@@ -244,7 +244,13 @@ def _open_log_on_disk(config: ServerConfig, path: Path) -> SegmentedStorage:
 async def _open_healthy(config: ServerConfig, opener: Opener, channel_factory: ChannelFactory) -> OpenMember:
     """Open the directory. If its state is corrupt, first replace it by another member's."""
     identity = PeerIdentity(opener.identity.cluster_id, opener.identity.member_id, opener.identity.instance)
-    repair = Repair(config=config, identity=identity, options=opener.store_options, channel_factory=channel_factory)
+    repair = Repair(
+        config=config,
+        identity=identity,
+        options=opener.store_options,
+        channel_factory=channel_factory,
+        first_log_index=opener.first_log_index,
+    )
     if config.repair_from_peers and is_suspected(config.data_dir) and not is_marked_corrupt(config.data_dir):
         await repair.settle_suspicion()
     if is_marked_corrupt(config.data_dir):

@@ -9,7 +9,7 @@ different history. The log is then reset to the snapshot.
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -101,6 +101,11 @@ class Opener:
             lock=self.lock,
             bootstraps_with_features=(self.path / FEATURES_FILE).exists(),
         )
+
+    def first_log_index(self) -> int:
+        with closing(self.open_log(self.path / LOG_DIRECTORY)) as storage:
+            storage.load()
+            return storage.first_index
 
     async def _write_first_rows(self, storage: SegmentedStorage, store: MvccStore, cluster: ClusterTable) -> Loaded:
         """Record the first members durably in the log and the store. Returns what loading the new log would."""

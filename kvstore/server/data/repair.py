@@ -8,13 +8,17 @@ Only the state is replaced. The log, term and vote are kept, because a member th
 leader that lacks acknowledged writes. The copy has every entry that was committed when it was requested. So if the kept
 log ends before the copy or conflicts with it, the start can safely reset that log (log_and_store.py).
 
-The correct state is the one that a majority of the voters has, and at least two members. While it is unknown, nothing
-is replaced. A store that cannot be read is no copy that could be lost, so a sole voter's state may replace it.
+The correct state is the one that a majority of the voters and a majority of all members have. Learners alone are not
+enough, since several may have copied one wrong member. Nor are the voters, since any restart can move a vote. While the
+correct state is unknown, nothing is replaced, unless an operator names the source. A store that cannot be read is no
+copy that could be lost, so the state of a majority of the voters may replace it.
+
+A named source may have no quorum while this member is down. Its copy need only reach the beginning of the kept log.
 """
 
 import asyncio
 import json
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,20 +54,24 @@ _CURRENT_REVISION: Final = 0  # as the revision of a HashKV request
 NO_MAJORITY: Final = KvError(
     Code.FAILED_PRECONDITION,
     "etcdserver: no majority of the members has the same data, so the correct state is unknown; start the members that "
-    "are down, or compare their data manually",
+    "are down, or name the good member with `kvctl check --repair --from NAME`",
+)
+SUSPECTED: Final = KvError(
+    Code.UNAVAILABLE, "kvstore: this member is starting, or has failed to read its store and needs --repair-from-peers"
 )
 
 
 # The marker files
 
 
-def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = True) -> None:
+def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = True, source: int = 0) -> None:
     """Mark the state in this data directory as corrupt, and record the members that can provide a copy.
 
-    If `is_decided` is false, the repair waits for a start with --repair-from-peers.
+    If `is_decided` is false, the repair waits for a start with --repair-from-peers. `source` is the member that an
+    operator has named, if any.
     """
     urls = [url for member in members for url in member.peer_urls]
-    text = json.dumps({"reason": reason, "peer_urls": urls}) + "\n"
+    text = json.dumps({"reason": reason, "peer_urls": urls, "source": source}) + "\n"
     replace_durably(path / (DAMAGED if is_decided else SUSPECT), text)
 
 
@@ -79,6 +87,11 @@ def is_repaired(path: Path) -> bool:
     return (path / REPAIRED).exists()
 
 
+def named_source(path: Path) -> int:
+    """Return the member that an operator has named as the source of the completed repair, or 0."""
+    return int(json.loads((path / REPAIRED).read_bytes()).get("source", 0))
+
+
 def finish_repair(path: Path) -> None:
     """Record that the repaired state matches the peers', which completes the repair."""
     (path / REPAIRED).unlink()
@@ -88,13 +101,21 @@ def finish_repair(path: Path) -> None:
 # Finding the healthy members
 
 
-def is_correct_group(agreeing: Collection[int], voters: Collection[int]) -> bool:
-    """Whether the data on which these members agree counts as correct.
+def is_correct_group(agreeing: Collection[int], members: list[Member]) -> bool:
+    """Whether the data on which these members agree counts as correct. `members` has all members of the cluster."""
+    return all(
+        sum(member in agreeing for member in electorate) > len(electorate) // 2
+        for electorate in (_voter_ids(members), [member.id for member in members])
+    )
 
-    A sole voter needs a witness, or a repair might overwrite the only good copy with its data.
-    """
-    is_majority = sum(voter in agreeing for voter in voters) > len(voters) // 2
-    return is_majority and len(agreeing) > 1
+
+def correct_group(hashes: Mapping[int, object], members: list[Member]) -> set[int]:
+    """Return the members whose hash counts as correct. There may be none."""
+    for value in hashes.values():
+        agreeing = {member for member in hashes if hashes[member] == value}
+        if is_correct_group(agreeing, members):
+            return agreeing
+    return set()
 
 
 async def majority_with_same_hash(ask: Ask, members: list[Member], own_id: int) -> list[int]:
@@ -102,17 +123,14 @@ async def majority_with_same_hash(ask: Ask, members: list[Member], own_id: int) 
 
     `ask` calls an RPC of another member.
     """
-    voters = _voter_ids(members)
-    # Learners matter only as the witnesses of a sole voter, and one that hangs would delay the repair.
-    witnesses = [member.id for member in members if member.is_learner] if len(voters) == 1 else []
-    hashes = await _hashes_at_one_revision(ask, [member for member in voters + witnesses if member != own_id])
-
-    groups: dict[tuple[int, int], list[int]] = {}  # the members, by (hash, compact revision)
-    for member, response in hashes.items():
-        groups.setdefault((response.hash, response.compact_revision), []).append(member)
-    for group in groups.values():
-        if is_correct_group(group, voters):
-            return group
+    others = sorted([member for member in members if member.id != own_id], key=lambda member: member.is_learner)
+    hashes: dict[int, HashKVResponse] = {}
+    # The learners are queried only if they are needed, since one that hangs would delay the repair.
+    for are_learners in (False, True):
+        await _add_hashes(ask, [member.id for member in others if member.is_learner == are_learners], hashes)
+        scoped = {member: (response.hash, response.compact_revision) for member, response in hashes.items()}
+        if correct := correct_group(scoped, members):
+            return [member.id for member in others if member.id in correct]
     raise NO_MAJORITY.fresh()
 
 
@@ -120,23 +138,17 @@ def _voter_ids(members: list[Member]) -> list[int]:
     return [member.id for member in members if not member.is_learner]
 
 
-async def _hashes_at_one_revision(ask: Ask, members: list[int]) -> dict[int, HashKVResponse]:
-    """Return the hash of each member that responds. The first one to respond determines the revision."""
-    hashes: dict[int, HashKVResponse] = {}
-    revision = _CURRENT_REVISION
-    for member in members:
-        response = await _query_hash(ask, member, _CURRENT_REVISION)
-        if not isinstance(response, KvError):
-            hashes[member] = response
-            revision = response.hash_revision
-            break
-
-    rest = [member for member in members if member not in hashes]
-    responses = await asyncio.gather(*[_query_hash(ask, member, revision) for member in rest])
-    for member, response in zip(rest, responses, strict=True):
-        if not isinstance(response, KvError):
-            hashes[member] = response
-    return hashes
+async def _add_hashes(ask: Ask, members: list[int], hashes: dict[int, HashKVResponse]) -> None:
+    """Add the hash of each member that responds. The first of all hashes determines the revision."""
+    waiting = list(members)
+    while waiting:
+        revision = next((response.hash_revision for response in hashes.values()), _CURRENT_REVISION)
+        batch = waiting if hashes else waiting[:1]
+        waiting = waiting[len(batch) :]
+        responses = await asyncio.gather(*[_query_hash(ask, member, revision) for member in batch])
+        for member, response in zip(batch, responses, strict=True):
+            if not isinstance(response, KvError):
+                hashes[member] = response
 
 
 async def _query_hash(ask: Ask, member: int, revision: int) -> HashKVResponse | KvError:
@@ -156,6 +168,7 @@ class Repair:
     identity: PeerIdentity
     options: StoreOptions
     channel_factory: ChannelFactory
+    first_log_index: Callable[[], int]  # reads the kept log
 
     async def settle_suspicion(self) -> None:
         """Act on a read that failed in an earlier process. A store that is readable now does not wait for a repair."""
@@ -174,13 +187,13 @@ class Repair:
         path = self.config.data_dir
         marker = json.loads((path / DAMAGED).read_bytes())
         log.warning("repairing this member from its peers before serving", reason=marker["reason"])
-        while not await self._try_repair(marker["peer_urls"]):  # noqa: ASYNC110
+        while not await self._try_repair(marker["peer_urls"], marker.get("source", 0)):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
         (path / SUSPECT).unlink(missing_ok=True)
         (path / DAMAGED).replace(path / REPAIRED)
         await in_thread(lambda: sync_directory(path))
 
-    async def _try_repair(self, urls: list[str]) -> bool:
+    async def _try_repair(self, urls: list[str], source: int = 0) -> bool:
         # The member list in the corrupt state cannot be trusted, so get one from the peers.
         reported = await query_member_list(self.config, self.identity.cluster_id, self.channel_factory, urls)
         if reported is None:
@@ -191,6 +204,8 @@ class Repair:
         url_by_member = await reachable_urls(others, self.channel_factory)
         channels = MemberChannels(self.identity, self.channel_factory, url_by_member.get)
         try:
+            if source:
+                return await self._copy_state(channels.ask, [source], index=self.first_log_index())
             sources = await self._find_sources(channels.ask, reported.members)
             return await self._copy_state(channels.ask, sources)
         except KvError as error:
@@ -202,10 +217,12 @@ class Repair:
     async def _find_sources(self, ask: Ask, members: list[Member]) -> list[int]:
         """Return the members whose state may replace this member's. Raises NO_MAJORITY."""
         own_id = self.identity.node_id
-        voters = _voter_ids(members)
-        if len(voters) == 1 and own_id not in voters and not await self._is_store_readable():
-            return list(await _hashes_at_one_revision(ask, voters))  # empty if the voter is corrupt too
-        return await majority_with_same_hash(ask, members, own_id)
+        try:
+            return await majority_with_same_hash(ask, members, own_id)
+        except KvError:
+            if await self._is_store_readable():
+                raise
+        return await majority_with_same_hash(ask, [member for member in members if not member.is_learner], own_id)
 
     async def _is_store_readable(self) -> bool:
         """Read all rows. The marker file cannot tell, since the member may have served since it was written."""
@@ -219,15 +236,15 @@ class Repair:
         except StoreCorrupt:
             return False
 
-    async def _copy_state(self, ask: Ask, members: list[int]) -> bool:
-        """Replace this member's state by a copy from `members`. Returns whether that succeeded."""
+    async def _copy_state(self, ask: Ask, members: list[int], index: int = 0) -> bool:
+        """Replace this member's state by a copy from `members`, as in `fetch`. Returns whether that succeeded."""
         folders = StateFolders(self.config.data_dir)
         folders.open_current()
         writer = FolderWriter(folders, self.identity.cluster_id, self.options)
         try:
             # An interrupted repair may have left a complete copy, which would block the new copy.
             await in_thread(folders.remove_orphans)
-            meta = await fetch(ask, self.identity.node_id, members, begin_in_folder(writer))
+            meta = await fetch(ask, self.identity.node_id, members, begin_in_folder(writer), index=index)
         except (SnapshotFailed, OSError) as error:
             log.warning("could not copy the state of another member", reason=str(error))
             return False

@@ -67,8 +67,7 @@ class StateSource:
     async def _serve_open_state(self, raw: bytes) -> bytes:
         request = OpenStateRequest.FromString(raw)
         await self._wait_for_entry(request.index)
-        if self._replica.member_id in corrupt_members(self._replica.store):
-            raise FOUND_CORRUPT.fresh()
+        self._refuse_if_corrupt()
         for number, copy in list(self._open_copies.items()):
             if copy.receiver == request.member:  # it has given up its earlier attempt
                 self._close(number)
@@ -87,6 +86,10 @@ class StateSource:
         header = SnapshotHeader(reader.meta, replica.member_id, replica.node.term, reader.files)
         return OpenStateResponse(number=self._last_number, header=encode_header(header)).SerializeToString()
 
+    def _refuse_if_corrupt(self) -> None:
+        if self._replica.member_id in corrupt_members(self._replica.store):
+            raise FOUND_CORRUPT.fresh()
+
     async def _wait_for_entry(self, index: int) -> None:
         """Wait until this entry is applied, or for 0 all that are committed. Only the latter needs a quorum."""
         if not index:
@@ -104,6 +107,7 @@ class StateSource:
             self._close(request.number, succeeded=not request.failed)
             return ReadStateResponse().SerializeToString()
 
+        self._refuse_if_corrupt()  # the alarm may be newer than the frozen copy
         copy = self._open_copies.get(request.number)
         if copy is None or request.file >= len(copy.reader.files):
             raise GONE.fresh()

@@ -1,20 +1,23 @@
 """Alarms: lists the active ones, and raises new ones.
 
-`active` reflects the entries that this member has applied. Status, /health, /readyz and the metrics show that list.
+`active` reflects the entries that this member has applied. Status and the metrics show that list, and /health and
+/readyz the alarms that affect this member.
 """
 
+import asyncio
 from collections.abc import Callable
 from typing import Final, final
 
 import structlog
 
 from kvstore.common import levels
+from kvstore.common.reserved import COMPARISON
 from kvstore.errors import Code, KvError
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmType
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
-from kvstore.state.cluster.alarms import check_alarm, of_type, read_alarms
+from kvstore.state.cluster.alarms import check_alarm, isolated_members, of_type, read_alarms
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
@@ -31,11 +34,28 @@ class Alarms:
         self._raising: dict[tuple[int, int], list[Callable[[], None]]] = {}
         self._postponed: set[tuple[int, AlarmType.ValueType]] = set()  # alarms to raise at the floor
         self.active: list[AlarmMember] = read_alarms(replica.store)  # sorted by type, then by member
+        self.isolated: set[int] = set()  # the members that a comparison has found to be wrong, or 0 for unknown ones
+        self.is_isolated = asyncio.Event()  # set while this member is one of them
+        self._read_isolated()
+
+    @property
+    def affecting(self) -> list[AlarmMember]:
+        """The active alarms that make this member refuse requests."""
+        others = self.isolated - {self._replica.member_id}
+        return [alarm for alarm in self.active if alarm.alarm != AlarmType.CORRUPT or alarm.memberID not in others]
+
+    def _read_isolated(self) -> None:
+        self.isolated = isolated_members(self._replica.store)
+        if self._replica.member_id in self.isolated:
+            self.is_isolated.set()
+        else:
+            self.is_isolated.clear()
 
     def refresh(self) -> None:
         """Reread the alarms. Call it when they or the feature level may have changed."""
         before = self.active
         self.active = read_alarms(self._replica.store)
+        self._read_isolated()
         for alarm in self.active:
             if alarm not in before:
                 log.warning("alarm", type=name_of(alarm), member=f"{alarm.memberID:x}")
@@ -90,7 +110,12 @@ class Alarms:
                 callback()
 
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member, alarm=kind)
-        self._replica.propose([Proposal(Op.ALARM, request.SerializeToString(), ended)])
+        request_id = COMPARISON if kind == AlarmType.CORRUPT else ""
+        self._replica.propose([Proposal(Op.ALARM, request.SerializeToString(), ended, request_id=request_id)])
+
+    async def disarm_corrupt(self, member: int) -> None:
+        """Disarm a member's CORRUPT alarm. Raises KvError."""
+        await self.answer(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.CORRUPT))
 
 
 def name_of(alarm: AlarmMember) -> str:

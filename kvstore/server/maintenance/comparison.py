@@ -1,13 +1,13 @@
-"""Finds the keys that differ between members, and the members that are wrong, for `kvctl check` and corruption.py.
+"""Finds the keys that differ between members, and the members that are wrong, for `kvctl check` and periodic_check.py.
 
 The keys are compared in parts of a few ranges each. This member chooses the ranges of a part, and all members hash
 them. If the hashes of a range differ, all members then hash each key of that range.
 
-The data of a majority of the voters is considered correct. Without one, the corrupt member is unknown. Learners do not
-count: several may have copied one corrupt member, and replaced machines stay listed as learners.
+Data is correct if a majority of the voters and a majority of all members have it (data/repair.py). Without such data,
+the corrupt member is unknown.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final, final
@@ -15,8 +15,8 @@ from zlib import crc32
 
 from kvstore.errors import COMPACTED, KvError
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse, RangeHash
-from kvstore.server.data.repair import is_correct_group
-from kvstore.server.maintenance.range_hashes import FIRST_KEY, RangeHashes
+from kvstore.server.data.repair import correct_group
+from kvstore.server.maintenance.range_hashes import RANGES_MAX, RangeHashes
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -37,6 +37,7 @@ class Report:
     erasures: int  # like the two revisions, this must be the same on all members for their hashes to be comparable
     next_key: bytes = b""  # where the next comparison begins; empty after the last range
     hashes: dict[int, int] = field(default_factory=dict)  # by member: one hash over all the compared ranges
+    damaged: set[int] = field(default_factory=set)  # the members whose rows contradict each other
     errors: dict[int, KvError] = field(default_factory=dict)  # by member: why it could not be compared
     # The first few differing keys of each member. Keys on which no majority agrees are listed under NOBODY.
     wrong: dict[int, list[bytes]] = field(default_factory=dict)
@@ -56,23 +57,18 @@ class Comparison:
         self._peers = peers
         self._hashes = RangeHashes(replica, calls, peers)
 
-    async def run(self) -> dict[int, list[bytes]]:
-        """Compare all keys, and return the first differing keys of each member. Raises KvError."""
-        differing_keys: dict[int, list[bytes]] = {}
-        report = await self.part(FIRST_KEY, _CURRENT_REVISION)
-        while True:
-            for member, keys in report.wrong.items():
-                differing_keys.setdefault(member, []).extend(keys)
-                del differing_keys[member][WRONG_MAX:]
-            if not report.next_key:
-                return differing_keys
-            report = await self.part(report.next_key, report.revision)
+    @property
+    def last_key(self) -> bytes:
+        """Where the last part in which this member took part begins."""
+        return self._hashes.last_key
 
-    async def part(self, key: bytes, revision: int) -> Report:
-        """Compare one part of the keys: the next ranges from `key` on. Raises KvError."""
+    async def part(
+        self, key: bytes, revision: int = _CURRENT_REVISION, *, members: Collection[int], ranges_max: int = RANGES_MAX
+    ) -> Report:
+        """Compare one part of the keys with these members: the next ranges from `key` on. Raises KvError."""
         for _ in range(ATTEMPTS):
             try:
-                return await self._compare_ranges(key, revision)
+                return await self._compare_ranges(key, revision, members, ranges_max)
             except KvError as error:
                 if error != COMPACTED:
                     raise
@@ -80,20 +76,21 @@ class Comparison:
                 await self._replica.linearizable()
         raise COMPACTED.fresh()
 
-    async def _compare_ranges(self, start: bytes, revision: int) -> Report:
+    async def _compare_ranges(self, start: bytes, revision: int, members: Collection[int], ranges_max: int) -> Report:
         store = self._replica.store
         compared_revision = store.current_revision if revision == _CURRENT_REVISION else revision
         report = Report(compared_revision, store.compact_revision, store.erasures)
 
         # This member chooses where the ranges end, and the others then hash the same ranges.
-        local = await self._hashes.hash_locally(_request(report, start, ends=[]))
+        local = await self._hashes.hash_locally(_request(report, start, ends=[]), ranges_max)
         ends = [range_hash.end for range_hash in local.ranges]
         report.next_key = ends[-1]
-        responses = await self._collect_responses(_request(report, start, ends), local, report)
+        responses = await self._collect_responses(members, _request(report, start, ends), local, report)
         report.hashes = {member: _combined_hash(response) for member, response in responses.items()}
 
         for position, (low, high) in enumerate(pairwise([start, *ends])):
             hashes = {member: response.ranges[position] for member, response in responses.items()}
+            report.damaged.update(member for member, range_hash in hashes.items() if range_hash.damaged)
             if any(report.has_room_for(member) for member in self._wrong_members(hashes)):
                 await self._find_differing_keys(low, high, report)
         return report
@@ -102,7 +99,7 @@ class Comparison:
         """Compare one range key by key, and add the keys that differ to the report."""
         request = _request(report, start, [end], by_key=True)
         local = await self._hashes.hash_locally(request)
-        responses = await self._collect_responses(request, local, report)
+        responses = await self._collect_responses(report.hashes, request, local, report)
 
         key_hashes = {member: _hashes_by_key(response) for member, response in responses.items()}
         for key in _comparable_keys(responses.values()):
@@ -112,11 +109,11 @@ class Comparison:
                 report.add_differing_key(member, key)
 
     async def _collect_responses(
-        self, request: HashRangesRequest, local: HashRangesResponse, report: Report
+        self, members: Iterable[int], request: HashRangesRequest, local: HashRangesResponse, report: Report
     ) -> dict[int, HashRangesResponse]:
         """Return this member's response and those of the others, whose errors go into the report. Raises COMPACTED."""
         responses = {self._replica.member_id: local}
-        others = await self._hashes.query_others(request)
+        others = await self._hashes.query(members, request)
         for member, response in others.items():
             if isinstance(response, HashRangesResponse):
                 responses[member] = response
@@ -130,19 +127,19 @@ class Comparison:
         """Return the members whose data differs from the majority's or is internally inconsistent."""
         damaged = {member for member, range_hash in hashes.items() if range_hash.damaged}
         others = {member: range_hash.hash for member, range_hash in hashes.items() if member not in damaged}
-        return damaged | dissenting_members(others, self._peers.voters())
+        return damaged | dissenting_members(others, self._peers.table())
 
 
-def dissenting_members(hashes: dict[int, int], voters: list[Member]) -> set[int]:
-    """Return the members whose hash differs from that of a majority of the voters, or {NOBODY} if there is none."""
-    values = set(hashes.values())
-    if len(values) <= 1:
+def dissenting_members(hashes: dict[int, int], members: list[Member], damaged: Collection[int] = ()) -> set[int]:
+    """Return those in `hashes` that lack the correct data, or {NOBODY} if they differ and no data counts as correct.
+
+    `members` has all members of the cluster. The rows of the `damaged` ones contradict each other.
+    """
+    intact = {member: value for member, value in hashes.items() if member not in damaged}
+    if intact == hashes and len(set(hashes.values())) <= 1:
         return set()
-    for value in values:
-        agreeing = {member for member in hashes if hashes[member] == value}
-        if is_correct_group(agreeing, [voter.id for voter in voters]):
-            return set(hashes) - agreeing
-    return {NOBODY}
+    correct = correct_group(intact, members)
+    return hashes.keys() - correct if correct else {NOBODY}
 
 
 def _request(report: Report, start: bytes, ends: list[bytes], *, by_key: bool = False) -> HashRangesRequest:

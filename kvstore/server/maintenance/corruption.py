@@ -1,11 +1,8 @@
-"""Corruption checks: verifies that all members hold the same data, at startup and periodically on the leader.
+"""Corruption checks: acts on a member whose data differs from the others', at its start or while it serves.
 
-The members are compared by a hash of their keys (store_hashes.py) and one of their tasks (task_hashes.py). A member
-that differs from the majority gets a CORRUPT alarm. With --repair-from-peers, it restarts with a copy of a healthy
-member's state instead (data/repair.py). Without a majority the corrupt member is unknown, and the alarm names member 0.
-
-The data that a majority of the voters holds counts as correct, if at least two members have it. Learners cannot outvote
-the voters. A repaired member keeps its Raft log and its vote.
+A member that the leader finds to be wrong (periodic_check.py) gets a CORRUPT alarm, which isolates it (isolation.py).
+With --repair-from-peers, it also restarts with a copy of a healthy member's state (data/repair.py). If no data counts
+as correct, the alarm names member 0, and a repair needs the operator to name the source.
 """
 
 import asyncio
@@ -14,24 +11,28 @@ from typing import Any, Final, final
 
 import structlog
 
+from kvstore.common import levels
 from kvstore.common.room import require_disk
-from kvstore.errors import KvError
+from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import StoreCorrupt
 from kvstore.pb.peer_pb2 import RepairRequest
-from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType
-from kvstore.server.data.repair import NO_MAJORITY, finish_repair, is_repaired, majority_with_same_hash
+from kvstore.pb.rpc_pb2 import AlarmType
+from kvstore.server.data.repair import HASH_SECONDS, finish_repair, is_repaired, majority_with_same_hash, named_source
 from kvstore.server.data.repair import mark as mark_corrupt
 from kvstore.server.maintenance.alarms import Alarms
-from kvstore.server.maintenance.comparison import NOBODY, Comparison, dissenting_members
-from kvstore.server.maintenance.store_hashes import RESPONSE_SECONDS, StoreDisputed, StoreHashes
+from kvstore.server.maintenance.comparison import NOBODY, Comparison
+from kvstore.server.maintenance.isolation import run_isolation
+from kvstore.server.maintenance.periodic_check import PeriodicCheck
+from kvstore.server.maintenance.store_hashes import StoreDisputed, StoreHashes
 from kvstore.server.maintenance.task_hashes import TaskHashes
 from kvstore.server.members.leader_calls import REPAIR, LeaderCalls
+from kvstore.server.members.member_views import query_members
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.alarms import corrupt_members
 
 log = structlog.get_logger(__name__)
 
-KEY_BYTES: Final = 100  # keys are truncated to this length in the log
 RETRY_SECONDS: Final = 1.0
 
 
@@ -47,32 +48,41 @@ class CorruptionMonitor:
         self.task_hashes = TaskHashes(replica, calls, peers)
         self.comparison = Comparison(replica, calls, peers)  # finds the individual keys that differ
         self._store_hashes = StoreHashes(replica, calls, peers)
-        self._compared_compact_revision = 0
+        self.periodic = PeriodicCheck(replica, peers, alarms, self.comparison, self.task_hashes, self._on_corrupt)
         self.damaged = asyncio.Event()  # set when this member must stop, and restart with another member's state
         calls.methods[REPAIR] = self._serve_repair
 
     async def start(self, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
         """Start the checks that the settings ask for. Raises StoreCorrupt when this member must not serve."""
         config = self._replica.config
+        spawn(run_isolation(self._replica, self._peers, self._alarms))
         was_repaired = is_repaired(config.data_dir)
-        if config.initial_corrupt_check or was_repaired:
+        # The copy that an operator has chosen may be outvoted until the other members are repaired too.
+        is_chosen = was_repaired and named_source(config.data_dir)
+        if (config.initial_corrupt_check or was_repaired) and not is_chosen:
             await self._check_at_start(may_repair=config.repair_from_peers and not was_repaired)
 
         if was_repaired:
-            log.info("this member is repaired: its state matches its peers")
+            log.info("this member is repaired")
             finish_repair(config.data_dir)
             spawn(self._disarm())
+        if config.corrupt_check_time or config.compact_hash_check:
+            spawn(self.periodic.run())
 
-        if config.corrupt_check_time:
-            spawn(self._compare_periodically(config.corrupt_check_time, is_due=lambda: True))
-        if config.compact_hash_check:
-            spawn(self._compare_periodically(config.compact_hash_check_time, is_due=self._was_compacted))
+    @property
+    def _alarms_isolate(self) -> bool:
+        """Whether an alarm stops only the member that it names. Otherwise it stops all writes."""
+        return self._replica.store.feature_level >= levels.WRONG_COPIES
 
     async def _check_at_start(self, may_repair: bool) -> None:
         try:
             await self._store_hashes.check_at_start()
+        except StoreDisputed:
+            if not self._alarms_isolate:
+                raise
+            await self._on_corrupt(NOBODY)
         except StoreCorrupt as error:
-            if not may_repair or isinstance(error, StoreDisputed):
+            if not may_repair:
                 raise
             self._stop_for_repair(str(error))
             await asyncio.get_running_loop().create_future()  # block until this member stops, so it never serves
@@ -81,83 +91,39 @@ class CorruptionMonitor:
         """Answer an encoded HashKVRequest as this member would for a peer. Raises KvError."""
         return await self._store_hashes.serve_hash_kv(request)
 
-    # While the member serves
-
-    async def _compare_periodically(self, seconds: float, is_due: Callable[[], bool]) -> None:
-        """While this member is the leader, compare all members every `seconds`."""
-        while True:
-            await asyncio.sleep(seconds)
-            if self._replica.leads and is_due():
-                await self.compare()
-
-    def _was_compacted(self) -> bool:
-        """Whether the store was compacted since the last comparison."""
-        return self._replica.store.compact_revision > self._compared_compact_revision
-
-    async def compare(self) -> None:
-        """Compare all members. Each that differs from the majority is repaired, or else gets an alarm."""
-        self._compared_compact_revision = self._replica.store.compact_revision
-        try:
-            corrupt = await self._store_hashes.find_corrupt_members()
-        except KvError as error:
-            log.info("could not compare the members", reason=error.message)
+    async def _on_corrupt(self, member: int) -> None:
+        if member == NOBODY:
+            log.error("the members' data differs, and no majority agrees; run `kvctl check`")
+            await self._raise_alarm(NOBODY)
             return
 
-        task_hashes = await self.task_hashes.compare()
-        corrupt |= dissenting_members(task_hashes, self._peers.voters())
-        if not corrupt:
-            return
-        if self._replica.config.repair_from_peers:
-            await self._repair_members(sorted(corrupt))
-        else:
-            await self._raise_alarms(sorted(corrupt))
-
-    async def _raise_alarms(self, members: list[int]) -> None:
-        for member in members:
-            log.error("member is corrupt", member=self._name(member))
-            self._alarms.raise_alarm(AlarmType.CORRUPT, member)
-        await self._log_differing_keys()  # last, because the alarms must not wait for this slow search
-
-    async def _repair_members(self, members: list[int]) -> None:
-        for member in members:
-            log.error("member is corrupt", member=self._name(member))
-        await self._log_differing_keys()  # first, because a repair destroys the evidence
-
-        for member in members:
-            if member == NOBODY:
-                self._alarm_unrepairable(member, NO_MAJORITY)
-                continue
+        name = self._peers.name_of(member)
+        log.error("member is corrupt", member=name)
+        may_repair = self._replica.config.repair_from_peers
+        if self._alarms_isolate or not may_repair:
+            await self._raise_alarm(member)
+        if may_repair:
             try:
-                await self.repair(member, "a corruption check found it corrupt")
+                await self.repair(RepairRequest(member=member, reason="a corruption check found it corrupt"))
             except KvError as error:
-                self._alarm_unrepairable(member, error)
+                log.error("member cannot be repaired", member=name, reason=error.message)
+                await self._raise_alarm(member)
 
-    def _alarm_unrepairable(self, member: int, error: KvError) -> None:
-        log.error("member cannot be repaired", member=self._name(member), reason=error.message)
-        self._alarms.raise_alarm(AlarmType.CORRUPT, member)
-
-    async def _log_differing_keys(self) -> None:
-        try:
-            differing_keys = await self.comparison.run()
-        except KvError as error:
-            log.warning("could not determine which keys differ", reason=error.message)
-            return
-        for member, keys in sorted(differing_keys.items()):
-            first = [_printable(key[:KEY_BYTES]) for key in keys]
-            log.error("keys differ", member=self._name(member), first_keys=first)
-
-    def _name(self, member: int) -> str:
-        return "unknown" if member == NOBODY else self._peers.name_of(member)
+    async def _raise_alarm(self, member: int) -> None:
+        is_done = asyncio.Event()
+        self._alarms.raise_alarm(AlarmType.CORRUPT, member, is_done.set)
+        await is_done.wait()
 
     # Repair
 
-    async def repair(self, member: int, reason: str) -> None:
+    async def repair(self, request: RepairRequest) -> None:
         """Tell a member to replace its state with a copy from a healthy member (data/repair.py). Raises KvError."""
-        request = RepairRequest(member=member, reason=reason).SerializeToString()
-        if member == self._replica.member_id:
-            await self._serve_repair(request)
+        if request.source and self._replica.store.feature_level < levels.WRONG_COPIES:  # 0.7 would ignore the source
+            raise KvError(Code.FAILED_PRECONDITION, "kvstore: naming a source needs `kvctl feature-level --raise`")
+        if request.member == self._replica.member_id:
+            await self._serve_repair(request.SerializeToString())
         else:
-            await self._calls.ask(member, REPAIR, request, RESPONSE_SECONDS)
+            await self._calls.ask(request.member, REPAIR, request.SerializeToString(), HASH_SECONDS)
 
     async def _serve_repair(self, raw: bytes) -> bytes:
         """Serve the RPC Repair: mark this member's state as corrupt, so that it restarts with a healthy copy.
@@ -170,28 +136,37 @@ class CorruptionMonitor:
             # Check for disk space first. The copy is stored next to the old state, and the member is down meanwhile.
             engine = self._replica.store.engine
             require_disk("repair this member", engine.path, engine.size_bytes())
-            # This call raises unless a majority has the same data. Its result is not used, because the repair chooses
-            # the members to copy from when it starts.
-            await majority_with_same_hash(self._calls.ask, self._peers.table(), self._replica.member_id)
-            self._stop_for_repair(request.reason)
+            if request.source:
+                await self._check_source(request.source)
+            else:
+                # This raises unless a majority has the same data. The repair chooses its sources when it starts.
+                await majority_with_same_hash(self._calls.ask, self._peers.table(), self._replica.member_id)
+            self._stop_for_repair(request.reason, request.source)
         return b""
 
-    def _stop_for_repair(self, reason: str) -> None:
-        mark_corrupt(self._replica.config.data_dir, reason, self._peers.table())
+    async def _check_source(self, source: int) -> None:
+        """Raise KvError unless this member can copy the state of the member that an operator has named."""
+        if source == self._replica.member_id or self._peers.row(source) is None:
+            problem = "is not another member"
+        elif source in corrupt_members(self._replica.store):
+            problem = "has a CORRUPT alarm; if its data is right all the same, run `kvctl alarm disarm` first"
+        elif (view := (await query_members(self._calls, self._peers, [source]))[source]) is None:
+            problem = "does not respond"
+        elif view.is_suspect:
+            problem = "is starting, or has failed to read its store"
+        else:
+            return
+        raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the source {self._peers.name_of(source)} {problem}")
+
+    def _stop_for_repair(self, reason: str, source: int = 0) -> None:
+        mark_corrupt(self._replica.config.data_dir, reason, self._peers.table(), source=source)
         self.damaged.set()
 
     async def _disarm(self) -> None:
         """Disarm this member's CORRUPT alarm after its repair."""
-        own = AlarmMember(memberID=self._replica.member_id, alarm=AlarmType.CORRUPT)
-        request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=own.memberID, alarm=own.alarm)
-        while own in self._alarms.active:
+        while self._replica.member_id in corrupt_members(self._replica.store):
             try:
-                await self._alarms.answer(request)
+                await self._alarms.disarm_corrupt(self._replica.member_id)
             except KvError as error:
                 log.warning("could not disarm this member's alarm yet", reason=error.message)
                 await asyncio.sleep(RETRY_SECONDS)
-
-
-def _printable(key: bytes) -> str:
-    """Return the key as Python writes bytes, without the b'' around it."""
-    return ascii(key)[len("b'") : -len("'")]

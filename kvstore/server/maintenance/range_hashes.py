@@ -9,6 +9,7 @@ No hashes are stored: they are computed on request, using at most half a core.
 """
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import aclosing
 from typing import Final, final
 
@@ -17,6 +18,7 @@ from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.range_hash import hash_keys, hash_ranges
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse
+from kvstore.server.data.repair import SUSPECTED
 from kvstore.server.members.leader_calls import HASH_RANGES, LeaderCalls, query
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -26,6 +28,8 @@ ENDS_BYTES_MAX: Final = 1 << 20  # maximum total size of the range end keys in o
 KEYS_MAX: Final = 10_000  # maximum number of keys hashed individually in one range
 KEYS_BYTES_MAX: Final = 1 << 20
 RESPONSE_SECONDS: Final = 60.0
+# A range never ends within a key's history, however long that is. So others get this many times our own time on top.
+SLOWER_MAX: Final = 4
 # Calls to a member that has just restarted fail for up to 1.2 s, until the channel's reconnect backoff ends.
 RECONNECT_ATTEMPTS: Final = 12
 RECONNECT_PAUSE_SECONDS: Final = 0.25
@@ -40,13 +44,17 @@ class RangeHashes:
         self._calls = calls
         self._peers = peers
         self._hashing = asyncio.Lock()  # only one hash is computed at a time
+        self.last_key = FIRST_KEY  # where the ranges that were hashed last begin
+        self._local_seconds = 0.0  # how long they took
         calls.methods[HASH_RANGES] = self._serve_hash_ranges
 
     # The other members' hashes
 
-    async def query_others(self, request: HashRangesRequest) -> dict[int, HashRangesResponse | KvError]:
-        """Return the response or the error of every other member."""
-        members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
+    async def query(
+        self, members: Iterable[int], request: HashRangesRequest
+    ) -> dict[int, HashRangesResponse | KvError]:
+        """Return the response or the error of each of these members, except this one."""
+        members = sorted(set(members) - {self._replica.member_id})
         # Wait for a reconnect only on the first request. Otherwise a member that is down would delay every request.
         is_first = request.key == FIRST_KEY and not request.by_key
         query_member = self._query_until_connected if is_first else self._query_member
@@ -63,7 +71,8 @@ class RangeHashes:
 
     async def _query_member(self, member: int, request: HashRangesRequest) -> HashRangesResponse | KvError:
         raw = request.SerializeToString()
-        response = await query(self._calls.ask, member, HASH_RANGES, raw, RESPONSE_SECONDS, HashRangesResponse)
+        timeout = RESPONSE_SECONDS + SLOWER_MAX * self._local_seconds
+        response = await query(self._calls.ask, member, HASH_RANGES, raw, timeout, HashRangesResponse)
         if isinstance(response, KvError):
             return response
         if not request.by_key and len(response.ranges) != len(request.ends):
@@ -80,15 +89,22 @@ class RangeHashes:
             await self._replica.linearizable()  # catch up with the caller, which has applied more entries
         return (await self.hash_locally(request)).SerializeToString()
 
-    async def hash_locally(self, request: HashRangesRequest) -> HashRangesResponse:
+    async def hash_locally(self, request: HashRangesRequest, ranges_max: int = RANGES_MAX) -> HashRangesResponse:
+        """`ranges_max` limits the number of ranges that this member chooses. Raises KvError."""
+        if self._peers.is_suspect:  # a read that failed would fail again, and end the process after each start
+            raise SUSPECTED.fresh()
         async with self._hashing:
+            began_at = self._replica.now()
             with await comparable_view(self._replica.store) as view:
                 if view.erasures != request.erasures:
                     # An erasure changes past values as a compaction does, so the hashes are not comparable.
                     raise COMPACTED.fresh()
                 if request.by_key:
                     return await _hash_each_key(view, request)
-                return await _hash_each_range(view, request)
+                response = await _hash_each_range(view, request, ranges_max)
+            self.last_key = request.key
+            self._local_seconds = self._replica.now() - began_at
+            return response
 
 
 async def _hash_each_key(view: ReadView, request: HashRangesRequest) -> HashRangesResponse:
@@ -107,7 +123,7 @@ async def _hash_each_key(view: ReadView, request: HashRangesRequest) -> HashRang
     return response
 
 
-async def _hash_each_range(view: ReadView, request: HashRangesRequest) -> HashRangesResponse:
+async def _hash_each_range(view: ReadView, request: HashRangesRequest, ranges_max: int) -> HashRangesResponse:
     """Hash the requested ranges. If the request names no ends, this member chooses the ranges."""
     response = HashRangesResponse()
     size = 0
@@ -116,7 +132,7 @@ async def _hash_each_range(view: ReadView, request: HashRangesRequest) -> HashRa
         async for range_hash in ranges:
             response.ranges.add(end=range_hash.end, hash=range_hash.hash, damaged=range_hash.damaged)
             size += len(range_hash.end)
-            is_full = len(response.ranges) >= RANGES_MAX or size >= ENDS_BYTES_MAX
+            is_full = len(response.ranges) >= ranges_max or size >= ENDS_BYTES_MAX
             if is_full and not ends:
                 break
     return response

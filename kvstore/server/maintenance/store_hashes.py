@@ -1,7 +1,7 @@
-"""Compares the members by one hash over all of their keys, which each member computes for the RPC HashKV.
+"""The check at a member's start, by one hash over all keys, which each member computes for the RPC HashKV.
 
 Only hashes with the same revision, compact revision and number of erasures are compared; a member that differs in one
-of these is left out. The majority's data is considered correct.
+of these is left out.
 
 Before a member hashes, it checks that its own rows are consistent. If they are not, it responds with the error CORRUPT.
 """
@@ -27,14 +27,13 @@ from kvstore.state.cluster.members import Member
 
 log = structlog.get_logger(__name__)
 
-RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its data
 START_SECONDS: Final = 60.0  # timeout for peers' responses at startup; the member does not serve meanwhile
 _CURRENT_REVISION: Final = 0  # as the revision to hash
 
 _CORRUPT_ADVICE: Final = "Start it with --repair-from-peers: it will copy its peers' data and keep its own log"
 _DISPUTED_ADVICE: Final = (
-    "No majority of at least two members agrees, so this may be the only correct copy. Start the members that are "
-    "down, or start this one without the initial corruption check and run `kvctl check`"
+    "No majority of the members agrees, so this may be the only correct copy. Start the members that are down, or "
+    "start this one without the initial corruption check and run `kvctl check`"
 )
 
 
@@ -53,27 +52,6 @@ class StoreHashes:
 
     # Comparing
 
-    async def find_corrupt_members(self) -> set[int]:
-        """Return the members that are inconsistent or differ from the majority.
-
-        Raises KvError if the revision is compacted before this member has hashed it.
-        """
-        own_id = self._replica.member_id
-        revision = self._replica.store.current_revision
-        try:
-            own = await self._hash_locally(revision)
-        except KvError as error:
-            if error != CORRUPT:
-                raise
-            # Without a hash of this member there is nothing to compare, but others may be inconsistent too.
-            return {own_id} | _inconsistent_members(await self._query_others(revision, RESPONSE_SECONDS))
-
-        responses = await self._query_others(revision, RESPONSE_SECONDS)
-        hashes = _comparable_hashes(own, responses) | {own_id: own.hash}
-        corrupt = _inconsistent_members(responses) | dissenting_members(hashes, self._peers.voters())
-        log.info("compared the members", revision=revision, members=len(hashes), corrupt=len(corrupt))
-        return corrupt
-
     async def check_at_start(self) -> None:
         """Compare this member with the peers that respond in time. Raises StoreCorrupt if it must not serve."""
         try:
@@ -81,11 +59,11 @@ class StoreHashes:
         except KvError as error:
             raise self._corruption_error("its rows are inconsistent") from error
 
-        responses = await self._query_others(own.hash_revision, START_SECONDS)
+        responses = await self._query_others(own.hash_revision)
         hashes = _comparable_hashes(own, responses)
         log.info("compared the store with other members", revision=own.hash_revision, members=len(hashes))
         own_id = self._replica.member_id
-        corrupt = dissenting_members(hashes | {own_id: own.hash}, await self._newest_voters(list(hashes)))
+        corrupt = dissenting_members(hashes | {own_id: own.hash}, await self._newest_members(list(hashes)))
         dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
         difference = f"at revision {own.hash_revision} it differs from that of {', '.join(sorted(dissenters))}"
         if own_id in corrupt:
@@ -93,12 +71,12 @@ class StoreHashes:
         if NOBODY in corrupt:
             raise StoreDisputed(self._describe(difference, _DISPUTED_ADVICE))
 
-    async def _newest_voters(self, members: list[int]) -> list[Member]:
-        """Return the voters that the most advanced member knows. This member's stop may have moved its vote."""
+    async def _newest_members(self, members: list[int]) -> list[Member]:
+        """Return the members that the most advanced member knows. This member's stop may have moved its vote."""
         views = await query_members(self._calls, self._peers, members)
         known = [self._peers.view(), *(view for view in views.values() if view is not None)]
         newest = max(known, key=lambda view: view.index)
-        return [Member.of(row.member) for row in newest.members if not row.member.isLearner]
+        return [Member.of(row.member) for row in newest.members]
 
     def _corruption_error(self, what: str) -> StoreCorrupt:
         return StoreCorrupt(self._describe(what, _CORRUPT_ADVICE))
@@ -134,15 +112,11 @@ class StoreHashes:
                     erasures=view.erasures,
                 )
 
-    async def _query_others(self, revision: int, timeout: float) -> dict[int, MemberHash | KvError]:
+    async def _query_others(self, revision: int) -> dict[int, MemberHash | KvError]:
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         request = HashKVRequest(revision=revision).SerializeToString()
-        queries = [query(self._calls.ask, member, HASH_KV, request, timeout, MemberHash) for member in members]
+        queries = [query(self._calls.ask, member, HASH_KV, request, START_SECONDS, MemberHash) for member in members]
         return dict(zip(members, await asyncio.gather(*queries), strict=True))
-
-
-def _inconsistent_members(responses: dict[int, MemberHash | KvError]) -> set[int]:
-    return {member for member, response in responses.items() if response == CORRUPT}
 
 
 def _comparable_hashes(own: MemberHash, responses: dict[int, MemberHash | KvError]) -> dict[int, int]:

@@ -2,17 +2,14 @@
 
 Tasks have no revisions, so a revision cannot name the moment at which all members hash. Instead the comparing member
 proposes a *mark*, a log entry with a random id, and each member hashes its state immediately after that entry.
-
-If an election or a shutdown interrupts the comparison, that is logged at the level `info`, and otherwise as a warning.
 """
 
 import asyncio
 import secrets
+from collections.abc import Collection
 from struct import Struct
 from typing import Final, final
 from zlib import crc32
-
-import structlog
 
 from kvstore.errors import TIMEOUT, KvError
 from kvstore.mvcc import schema
@@ -20,10 +17,8 @@ from kvstore.mvcc.store import ReadView
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksMark
 from kvstore.server.members.leader_calls import HASH_TASKS, LeaderCalls
 from kvstore.server.members.peers import Peers
-from kvstore.server.replica import INTERRUPTIONS, Replica
+from kvstore.server.replica import Replica
 from kvstore.state.command import Op
-
-log = structlog.get_logger(__name__)
 
 RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its tasks
 _CHUNK: Final = 128
@@ -32,7 +27,7 @@ _HASH: Final = Struct(">I")
 
 
 async def hash_tasks(view: ReadView) -> int:
-    budget = view.budget()
+    budget = view.background_budget()
     checksum = 0
     for kind in (schema.TASK, schema.RECEIPT, schema.QUOTA, schema.TTL, schema.DEADLINE):
         scan = view.scan(kind, schema.after(kind))
@@ -57,6 +52,9 @@ class TaskHashes:
         """Start hashing the state, because the entry with this mark has just been applied."""
         for task in self._hashing.values():
             task.cancel()
+        self._hashing = {}
+        if self._peers.is_suspect:  # it is replaying its log, or a read may end the process as it did before
+            return
         view = self._replica.store.view()
         hashing = asyncio.get_running_loop().create_task(hash_tasks(view))
         hashing.add_done_callback(lambda _: view.close())  # runs even if the task is cancelled before it starts
@@ -76,20 +74,13 @@ class TaskHashes:
             raise TIMEOUT.fresh()
         return hashing.result()
 
-    async def compare(self) -> dict[int, int]:
-        """Return the hash of each responding member, including this one, or {} if there are no tasks or no quorum."""
-        if self._replica.store.format < schema.FORMAT_TASKS:
-            return {}
+    async def compare(self, members: Collection[int]) -> dict[int, int]:
+        """Return the hash of this member, and of each of these members that responds. Raises KvError."""
         mark = secrets.randbits(64)
-        try:
-            await self._replica.propose_one(Op.TASK, TaskCommand(mark=TasksMark(id=mark)).SerializeToString())
-            own = await self.own(mark)
-        except KvError as error:
-            report = log.info if error in INTERRUPTIONS else log.warning
-            report("could not compare the tasks of the members", reason=error.message)
-            return {}
+        await self._replica.propose_one(Op.TASK, TaskCommand(mark=TasksMark(id=mark)).SerializeToString())
+        own = await self.own(mark)
 
-        members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
+        members = sorted(set(members) - {self._replica.member_id})
         hashes = await asyncio.gather(*[self._ask(member, mark) for member in members])
         by_member = dict(zip(members, hashes, strict=True)) | {self._replica.member_id: own}
         return {member: value for member, value in by_member.items() if value is not None}

@@ -47,6 +47,7 @@ class ObservedMember:
     zone: str = ""  # its failure domain; members of one zone may fail together
     match_index: int  # the index of the last entry of the leader's log that the member has stored and applied
     is_suspect: bool = False  # whether its data may be corrupt
+    is_disk_nearly_full: bool = False
     vote_after: float = 0.0  # seconds that a learner must keep up to be promoted; 0: no automatic promotion
     serves_as_learner: bool = False  # whether the member would still serve its clients as a learner
     priority: int = 0  # its --leader-priority
@@ -114,7 +115,8 @@ class Autopilot:
         unreachable_since = {}
         for member in members:
             if member.is_connected:
-                if member.match_index >= self._previous_last_index and not member.is_suspect:
+                is_unsound = member.is_suspect or member.is_disk_nearly_full
+                if member.match_index >= self._previous_last_index and not is_unsound:
                     keeping_up_since[member.id] = self.keeping_up_since.get(member.id, now)
             elif not member.is_reached_by_any:
                 unreachable_since[member.id] = self._unreachable_since.get(member.id, now)
@@ -223,9 +225,9 @@ class Autopilot:
     def _why_not_ready(self, now: float, last_index: int, learner: ObservedMember) -> str:
         """Return why the learner cannot become a voter now, or "" if it can."""
         if not learner.is_connected:
-            if learner.is_reached_by_any:
-                return f"stays a learner: {CUT_OFF}"
-            return "stays a learner" + _what_to_do(learner)
+            return "stays a learner" + (f": {CUT_OFF}" if learner.is_reached_by_any else _what_to_do(learner))
+        if learner.is_disk_nearly_full:
+            return "stays a learner: its disk is nearly full"
         if not learner.vote_after:
             return f"stays a learner until `kvctl member promote {learner.id:x}`: automatic promotion is off for it"
         if learner.is_suspect:

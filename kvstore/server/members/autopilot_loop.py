@@ -122,6 +122,7 @@ class AutopilotLoop:
             zone=peers.views.zone_of(member.id),
             match_index=match_index,
             is_suspect=is_suspect(self._replica, member.id, view),
+            is_disk_nearly_full=view.is_disk_nearly_full,
             vote_after=view.vote_after_ms / 1000,
             serves_as_learner=view.learner_forwards,
             priority=view.leader_priority,

@@ -21,6 +21,7 @@ from kvstore.server.members.leader_calls import LOOK, LeaderCalls, query
 from kvstore.server.members.levels.floor import Floor
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.alarms import ISOLATED, isolated_members
 from kvstore.state.cluster.members import Member
 from kvstore.version import VERSION
 
@@ -123,6 +124,7 @@ class Overview:
         now = replica.now()
         source = self._waiting_room.overloaded_by
         raft = replica.node.status()
+        is_isolated = replica.member_id in isolated_members(replica.store)
         return Standing(
             member=replica.member_id,
             version=VERSION,
@@ -136,7 +138,7 @@ class Overview:
             ],
             next=[NextStep(member=plan.member, text=plan.text) for plan in self._autopilot.plans],
             shipping=self._shipping(),
-            unfit=replica.node.fitness.problem or self._floor.problem,
+            unfit=ISOLATED if is_isolated else replica.node.fitness.problem or self._floor.problem,
             overload=None if source is None else Overload(**source._asdict()),
             last_term=raft.last_term,
             last_index=raft.last_index,

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, final
 import structlog
 
 from kvstore.common import levels
+from kvstore.common.room import is_disk_nearly_full
 from kvstore.errors import NO_LEADER
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import MemberPublish
@@ -202,6 +203,7 @@ class Peers:
             leader_priority=config.leader_priority,
             is_stopping=self.is_stopping,
             is_suspect=self.is_suspect,
+            is_disk_nearly_full=is_disk_nearly_full(config.data_dir),
             lacks_majority=not self.reaches_majority(),
             chosen_term=self.views.chosen_term,
         )

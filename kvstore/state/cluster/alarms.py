@@ -1,17 +1,21 @@
 """Alarms in the state, and which requests apply refuses while they are active.
 
-    c alarm/ TYPE MEMBER -> ""
+    c alarm/ TYPE MEMBER -> "", or "isolates"
 
 The member that finds a problem raises the alarm, and it stays active until it is disarmed by member and type.
 It is part of the state, so all members refuse the same requests: with NOSPACE those that need space, with CORRUPT all
 that change keys or leases. As in etcd, reads are still served, so that an operator can look at the data.
+
+A CORRUPT alarm that a comparison has raised only *isolates*: apply refuses nothing, and the member that it names
+refuses its own clients (server/maintenance/isolation.py). If it names no member, it stops nothing.
 """
 
 from struct import Struct
 from typing import Final, Protocol
 
 from kvstore import errors
-from kvstore.common.reserved import WORKER_LEASE
+from kvstore.common import levels
+from kvstore.common.reserved import COMPARISON, WORKER_LEASE
 from kvstore.common.transactions import AnyTxn
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -21,14 +25,18 @@ from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmResponse, AlarmTy
 from kvstore.state.space_cost import task_cost, txn_cost
 from kvstore.state.txn.txn import AppliedResult
 
-Raised = frozenset[int]  # the types of all active alarms
+Raised = frozenset[int]  # the types of the active alarms that refuse requests
 
 # etcd has no such error. It does not validate alarm requests, and an invalid request crashes all etcd members.
 UNKNOWN_ALARM: Final = KvError(Code.INVALID_ARGUMENT, "etcdserver: unknown alarm type or action")
 
+# Why an isolated member refuses clients. It follows "member NAME is".
+ISOLATED: Final = "corrupt: its data differs from that of the majority; run `kvctl check --repair`"
+
 _ROWS: Final = schema.CLUSTER + b"alarm/"
 _ROWS_END: Final = schema.CLUSTER + b"alarm0"  # "0" is the byte after "/"
 _ROW: Final = Struct(">iQ")  # the alarm's type and the member's id
+_ISOLATES: Final = b"isolates"
 
 _REFUSED_IF_CORRUPT: Final = frozenset(
     (
@@ -55,17 +63,31 @@ class Rows(Protocol):
 
 def read_alarms(rows: Rows) -> list[AlarmMember]:
     """All active alarms, by type and then by member."""
-    pairs = [_ROW.unpack_from(row, len(_ROWS)) for row, _ in rows.cluster_rows(_ROWS, _ROWS_END)]
-    return [AlarmMember(memberID=member, alarm=kind) for kind, member in pairs]
+    return [_alarm_of(row) for row, _ in rows.cluster_rows(_ROWS, _ROWS_END)]
+
+
+def cluster_wide_alarms(rows: Rows) -> list[AlarmMember]:
+    """The active alarms that make all members refuse requests."""
+    return [_alarm_of(row) for row, value in rows.cluster_rows(_ROWS, _ROWS_END) if value != _ISOLATES]
+
+
+def isolated_members(rows: Rows) -> set[int]:
+    """The members that a comparison has found to be wrong. The id 0 means that it could not tell which are."""
+    return {_alarm_of(row).memberID for row, value in rows.cluster_rows(_ROWS, _ROWS_END) if value == _ISOLATES}
+
+
+def _alarm_of(row: bytes) -> AlarmMember:
+    kind, member = _ROW.unpack_from(row, len(_ROWS))
+    return AlarmMember(memberID=member, alarm=kind)
 
 
 def alarm_row(alarm: AlarmMember) -> bytes:
-    """The key of the alarm's row. The value is empty."""
+    """The key of the alarm's row."""
     return _ROWS + _ROW.pack(alarm.alarm, alarm.memberID)
 
 
 def raised(rows: Rows) -> Raised:
-    return frozenset([alarm.alarm for alarm in read_alarms(rows)])
+    return frozenset([alarm.alarm for alarm in cluster_wide_alarms(rows)])
 
 
 def of_type(alarms: list[AlarmMember], kind: int) -> list[AlarmMember]:
@@ -83,17 +105,18 @@ def check_alarm(request: AlarmRequest) -> None:
         raise UNKNOWN_ALARM.fresh()
 
 
-def apply_alarm(group: WriteGroup, request: AlarmRequest) -> AppliedResult:
+def apply_alarm(group: WriteGroup, request: AlarmRequest, request_id: str) -> AppliedResult:
     """Apply an alarm request. The result's body is an AlarmResponse without its header."""
     check_alarm(request)
     if request.action == AlarmRequest.GET:
         alarms = of_type(read_alarms(group), request.alarm)
     else:
-        alarms = _change_alarm(group, request)
+        isolates = request_id == COMPARISON and group.feature_level >= levels.WRONG_COPIES
+        alarms = _change_alarm(group, request, isolates)
     return AppliedResult(group.current_revision, AlarmResponse(alarms=alarms).SerializeToString())
 
 
-def _change_alarm(group: WriteGroup, request: AlarmRequest) -> list[AlarmMember]:
+def _change_alarm(group: WriteGroup, request: AlarmRequest, isolates: bool) -> list[AlarmMember]:
     """Raise or disarm an alarm. Returns the alarms to list in the response."""
     if request.alarm == AlarmType.NONE:
         return []
@@ -103,7 +126,7 @@ def _change_alarm(group: WriteGroup, request: AlarmRequest) -> list[AlarmMember]
 
     if request.action == AlarmRequest.ACTIVATE:
         if not is_active:
-            group.put_cluster_row(row, b"")
+            group.put_cluster_row(row, _ISOLATES if isolates else b"")
         return [alarm]
     if is_active:
         group.delete_cluster_row(row)

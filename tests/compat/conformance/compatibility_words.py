@@ -46,6 +46,7 @@ DIFFERENT_RPCS = {
 }
 
 CHECKPOINT = "Lease checkpoints also survive a restart."
+CORRUPT_CHECKS = "The default is `24h`, and only a corrupt member stops serving. `kvstore-etcd` uses etcd's default."
 UNIX_PEERS = "unixs:// is not supported. A member with a unix:// URL can only be added to a cluster that has one."
 OTHER_DATA = (
     "A member refuses to start if it was bootstrapped with another token or peer URL, and the listed members belong to "
@@ -58,6 +59,8 @@ DIFFERENT_SETTINGS = {
         "Flags and environment variables override the file. `kvstore-etcd` uses only the file, as etcd does."
     ),
     "cors": "Off by default (etcd: `*`). Pages of other origins need to be listed to use /v3/.",
+    "corrupt-check-time": CORRUPT_CHECKS,
+    "experimental-corrupt-check-time": CORRUPT_CHECKS,
     "data-dir": "The default is `<name>.kvstore`. `kvstore-etcd` uses etcd's default.",
     "discovery-srv": (
         "All members agree on the discovered records before they bootstrap. If there are TLS records, only those "

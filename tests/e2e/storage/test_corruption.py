@@ -16,7 +16,7 @@ from kvstore.pb import peer_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import CheckRequest, CheckResponse
 from kvstore.pb.tasks_pb2 import Task, TaskGetRequest, TaskSubmitRequest
-from tests.e2e.calls import alarms, disarm, maintenance, refusal
+from tests.e2e.calls import alarms, maintenance, refusal
 from tests.e2e.command_line import kvctl
 from tests.e2e.startup_failures import flip_bits_of_tables
 from tests.support.cluster import READY, Cluster, Member
@@ -114,22 +114,32 @@ def test_corrupt_member_fails_its_initial_check_and_exits(tmp_path: Path, kind: 
         assert alarms(cluster.members[0]) == []
 
 
-def test_member_that_is_not_outvoted_at_its_start_exits_and_keeps_its_store(tmp_path: Path) -> None:
-    with Cluster(2, tmp_path) as cluster:
+@pytest.mark.parametrize("kind", ["el", "q"])
+def test_without_a_majority_nothing_stops_and_the_operator_names_the_good_member(tmp_path: Path, kind: str) -> None:
+    with Cluster(2, tmp_path, flags=["--corrupt-check-time=300ms", "--repair-from-peers"]) as cluster:
         filled(cluster)
         damaged, healthy = cluster.members
-        for member in cluster.members:
-            cluster.kv(member).Range(pb.RangeRequest(key=b"k0"), timeout=5)  # waits until it has all keys
+        submission = TaskSubmitRequest(tasks=[Task(id="a", payload=b"right")])
+        tasks_pb2_grpc.TasksStub(damaged.channel).Submit(submission, timeout=10)
         assert damaged.stop() == 0
-        flip(damaged, "el")
+        flip(damaged, kind)
         damaged.start()
         damaged.wait_ready()
         assert healthy.stop() == 0
-        healthy.arguments += ["--feature-gates=InitialCorruptCheck=true", "--repair-from-peers"]
+        healthy.arguments += ["--feature-gates=InitialCorruptCheck=true"]
         healthy.start()
-        assert healthy.wait_exit() == 1
-        assert "this may be the only correct copy" in healthy.log()
-        assert not (healthy.data_dir / "damaged").exists()
+        healthy.wait_ready()
+        wait_for(lambda: alarms(healthy) == [(0, pb.AlarmType.CORRUPT)], "the alarm")
+        for member in cluster.members:
+            cluster.kv(member).Put(pb.PutRequest(key=b"x"), timeout=10)
+        found = kvctl(cluster, "check", "--repair")
+        assert (found.returncode, b"--repair --from" in found.stderr) == (1, True), found
+
+        wait_for(lambda: kvctl(cluster, "check", "--repair", "--from", healthy.name).returncode == 0, "a repair begins")
+        wait_for(lambda: damaged.log().count(READY) == 2, "it serves again", 60)
+        wait_for(lambda: alarms(healthy) == [], "the alarm is cleared")
+        with SyncClient(damaged.client_url, timeout=30) as client:
+            assert (client.get("k0").value, client.tasks.get("a").payload) == (b"right", b"right")
 
 
 def test_a_corrupt_task_raises_the_alarm_and_kvctl_check_repairs_it(tmp_path: Path) -> None:
@@ -168,28 +178,26 @@ def test_the_leader_detects_the_corrupt_member(tmp_path: Path, kind: str) -> Non
         damaged.wait_ready()
         expected = [(damaged.member_id, pb.AlarmType.CORRUPT)]
         wait_for(lambda: alarms(leader) == expected, "the alarm")
-        for member in cluster.members:
-            kv = cluster.kv(member)
-            wait_for(lambda kv=kv: refusal(kv.Put, pb.PutRequest(key=b"x")), "a refusal")
-            assert refusal(kv.Put, pb.PutRequest(key=b"x")) == "etcdserver: corrupt cluster"
-            assert refusal(kv.DeleteRange, pb.DeleteRangeRequest(key=b"x")) == "etcdserver: corrupt cluster"
-            grant = rpc_pb2_grpc.LeaseStub(member.channel).LeaseGrant
-            assert refusal(grant, pb.LeaseGrantRequest(TTL=9)) == "etcdserver: corrupt cluster"
-            assert kv.Range(pb.RangeRequest(key=b"k1"), timeout=5).count == 1
+        kv = cluster.kv(damaged)
+        stale = pb.RangeRequest(key=b"k0", serializable=True)
+        wait_for(lambda: "is corrupt: its data differs" in (refusal(kv.Range, stale) or ""), "a refusal")
         with pytest.raises(urllib.error.HTTPError) as unhealthy:
-            urllib.request.urlopen(f"{leader.client_url}/health", timeout=5)
+            urllib.request.urlopen(f"{damaged.client_url}/health", timeout=5)
         assert json.loads(unhealthy.value.read()) == {"health": "false", "reason": "ALARM CORRUPT"}
         with pytest.raises(urllib.error.HTTPError) as unready:
-            urllib.request.urlopen(f"{leader.client_url}/readyz", timeout=5)
+            urllib.request.urlopen(f"{damaged.client_url}/readyz", timeout=5)
         assert b"[-]data_corruption failed: alarm activated: CORRUPT" in unready.value.read()
-        # Repair: remove the corrupt member and disarm its alarm, and writes resume.
+        with pytest.raises(urllib.error.HTTPError, match="503"):
+            urllib.request.urlopen(f"{damaged.client_url}/v3/kv/range", b'{"key": "azA="}', timeout=5)
+
+        assert urllib.request.urlopen(f"{leader.client_url}/readyz", timeout=5).read() == b"ok\n"
+        with SyncClient([damaged.client_url, leader.client_url], timeout=30) as client:
+            client.put("x", "the others serve")
+            assert client.get("k0").value == b"right"
+
         damaged.kill()
         wait_for(lambda: removed(leader, expected[0][0]), f"{damaged.name} is removed")
-        disarm(leader)
-        cluster.kv(leader).Put(pb.PutRequest(key=b"after"), timeout=5)
-        assert alarms(leader) == []
-        hash_kv = maintenance(leader).HashKV(pb.HashKVRequest(), timeout=5)
-        assert hash_kv.hash_revision == 22
+        wait_for(lambda: alarms(leader) == [], "the alarm of the removed member is cleared")
 
 
 def wrong(cluster: Cluster) -> dict[str, list[bytes]]:
@@ -206,7 +214,7 @@ def wrong(cluster: Cluster) -> dict[str, list[bytes]]:
 
 
 def test_kvctl_check_reports_the_corrupt_member_and_keys_and_repairs_them(tmp_path: Path) -> None:
-    with Cluster(3, tmp_path) as cluster:
+    with Cluster(3, tmp_path, flags=["--corrupt-check-time=0"]) as cluster:
         filled(cluster)
         damaged = cluster.members[1]
         assert damaged.stop() == 0

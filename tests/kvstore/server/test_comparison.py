@@ -14,6 +14,7 @@ from kvstore.server.members.leader_calls import HASH_RANGES
 from tests.kvstore.state.support import State
 
 DAMAGED = 2
+ALL = (1, 2, 3)
 
 
 class Members:
@@ -22,9 +23,11 @@ class Members:
     def __init__(self, states: dict[int, State]) -> None:
         self.failures = 0
         self._calls: dict[int, Any] = {member: SimpleNamespace(methods={}, ask=self._ask) for member in states}
-        voters = [SimpleNamespace(id=member) for member in states]
-        peers: Any = SimpleNamespace(table=lambda: voters, voters=lambda: voters)
-        replicas: Any = {member: SimpleNamespace(member_id=member, store=one.store) for member, one in states.items()}
+        voters = [SimpleNamespace(id=member, is_learner=False) for member in states]
+        peers: Any = SimpleNamespace(table=lambda: voters, is_suspect=False)
+        replicas: Any = {
+            member: SimpleNamespace(member_id=member, store=one.store, now=float) for member, one in states.items()
+        }
         self.first, *_ = [Comparison(replicas[member], self._calls[member], peers) for member in states]
 
     async def _ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
@@ -47,25 +50,32 @@ async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 async def test_comparison_retries_until_a_restarted_member_is_connected(members: Members) -> None:
     members.failures = 6
-    found = await members.first.part(b"", 0)
+    found = await members.first.part(b"", members=ALL)
     assert (found.wrong, found.errors) == ({DAMAGED: [b"k"]}, {})
 
 
 async def test_unreachable_member_is_reported_and_retried_only_for_the_first_key_range(members: Members) -> None:
     members.failures = 1000
-    assert (await members.first.part(b"", 0)).errors == {DAMAGED: TIMEOUT_CONNECTION_LOST}
+    assert (await members.first.part(b"", members=ALL)).errors == {DAMAGED: TIMEOUT_CONNECTION_LOST}
     members.failures = 1000
-    assert (await members.first.part(b"k", 0)).errors == {DAMAGED: TIMEOUT_CONNECTION_LOST}
+    assert (await members.first.part(b"k", members=ALL)).errors == {DAMAGED: TIMEOUT_CONNECTION_LOST}
     assert members.failures == 999
 
 
 @pytest.mark.parametrize(
     ("data", "blamed"),
-    [("XYYx", {1, 4}), ("XYYxx", {1, 4, 5}), ("XY-xx", {NOBODY}), ("Xy", {NOBODY}), ("Xyy", {NOBODY}), ("Xxy", {3})],
+    [
+        ("XYY", {1}),
+        ("XYYy", {1}),
+        ("Xxy", {3}),
+        ("XX!", {3}),
+        *[(data, {NOBODY}) for data in ("XYYx", "XYYxx", "XY-xx", "Xy", "Xyy", "X!", "!!!")],
+    ],
 )
-def test_learners_do_not_outvote_voters(data: str, blamed: set[int]) -> None:
-    """Each letter is one member's data. Capitals are voters, and a dash is a voter that is down."""
-    members = dict(enumerate(data, start=1))
-    voters: Any = [SimpleNamespace(id=member) for member, letter in members.items() if not letter.islower()]
-    hashes = {member: ord(letter.lower()) for member, letter in members.items() if letter != "-"}
-    assert dissenting_members(hashes, voters) == blamed
+def test_correct_data_needs_a_majority_of_the_voters_and_of_all_members(data: str, blamed: set[int]) -> None:
+    """Each letter is one member's data. Capitals are voters. So are "-", which is down, and "!", which is damaged."""
+    letters = dict(enumerate(data, start=1))
+    members: Any = [SimpleNamespace(id=member, is_learner=letter.islower()) for member, letter in letters.items()]
+    hashes = {member: ord(letter.lower()) for member, letter in letters.items() if letter != "-"}
+    damaged = [member for member, letter in letters.items() if letter == "!"]
+    assert dissenting_members(hashes, members, damaged) == blamed

@@ -53,9 +53,10 @@ async def test_erased_value_is_in_no_file_or_response_and_other_data_is_intact(t
             plan = await client.erase_history("s/", prefix=True, dry_run=True)
             assert (plan.values, plan.first_keys, plan.first_kept) == (5, (b"s/large", b"s/small"), (b"s/large",))
             assert (await client.erasures()).erasures == ()
-            comparing = asyncio.create_task(leader.server.corruption.compare())
+            comparing = asyncio.create_task(leader.server.corruption.periodic.compare())
             record = (await client.erase_history("s/", prefix=True)).erasure
-            assert await leader.server.corruption.comparison.run() == {}
+            report = await leader.server.corruption.comparison.part(b"", members=[one.id for one in live.running])
+            assert (report.wrong, report.errors) == ({}, {})
             await comparing
             await finished(live.running)
 

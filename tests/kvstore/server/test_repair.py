@@ -37,6 +37,7 @@ async def sources(side: Side, voters: list[int], hashes: dict[int, int | None]) 
         identity=SimpleNamespace(node_id=OWN),
         options=side.store.options,
         channel_factory=None,
+        first_log_index=None,
     )
     members = [Member(id=member, peer_urls=(), is_learner=member not in voters) for member in [*hashes, OWN]]
     try:
@@ -58,9 +59,13 @@ async def sources(side: Side, voters: list[int], hashes: dict[int, int | None]) 
         ([OWN], {1: 7, 2: 7}, []),
         ([1, 2, OWN], {1: 7, 2: 7}, [1, 2]),
         ([1, 2, OWN], {1: 7, 2: None, 3: 7}, []),
+        ([1, 2, OWN], {1: 7, 2: 7, 3: 8}, []),
+        ([1, 2, OWN], {1: 7, 2: 7, 3: 7}, [1, 2, 3]),
     ],
 )
-async def test_readable_store_yields_only_to_a_majority_of_at_least_two(side, voters, hashes, expected) -> None:
+async def test_readable_store_yields_only_to_a_majority_of_the_voters_and_of_all(
+    side, voters, hashes, expected
+) -> None:
     assert await sources(side, voters, hashes) == expected
 
 

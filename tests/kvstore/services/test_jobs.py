@@ -5,14 +5,11 @@ import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
-from structlog.testing import capture_logs
 
 from kvstore.client import Client
-from kvstore.errors import LEADER_CHANGED, TIMEOUT, KvError
-from kvstore.mvcc import schema
+from kvstore.errors import TIMEOUT, KvError
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.maintenance import task_hashes
 from kvstore.server.maintenance.task_hashes import TaskHashes
@@ -47,7 +44,7 @@ async def test_newer_task_hash_request_cancels_the_older_one(tmp_path: Path, mon
 
     monkeypatch.setattr(task_hashes, "hash_tasks", slow)
     async with RunningMember(tmp_path / "state") as member:
-        hashes = TaskHashes(member.server, SimpleNamespace(methods={}), None)  # type: ignore[arg-type]
+        hashes = TaskHashes(member.server, SimpleNamespace(methods={}), SimpleNamespace(is_suspect=False))  # type: ignore[arg-type]
         hashes.marked(1)
         waiting = asyncio.create_task(hashes.own(1))
         await asyncio.sleep(0)
@@ -57,16 +54,6 @@ async def test_newer_task_hash_request_cancels_the_older_one(tmp_path: Path, mon
                 await old
         go_on.set()
         assert await hashes.own(2) == 7
-
-
-@pytest.mark.parametrize(("error", "level"), [(TIMEOUT, "warning"), (LEADER_CHANGED, "info")])
-async def test_failed_comparison_of_tasks_warns_unless_it_was_interrupted(error: KvError, level: str) -> None:
-    store = SimpleNamespace(format=schema.FORMAT_TASKS)
-    replica = SimpleNamespace(store=store, propose_one=AsyncMock(side_effect=error.fresh()))
-    hashes = TaskHashes(replica, SimpleNamespace(methods={}), None)  # type: ignore[arg-type]
-    with capture_logs() as logged:
-        assert await hashes.compare() == {}
-    assert [line["log_level"] for line in logged] == [level]
 
 
 async def test_member_runs_jobs_after_installing_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

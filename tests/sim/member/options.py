@@ -85,6 +85,9 @@ def draw(seed: int, kinds: frozenset[str] = frozenset()) -> Options:
             "vote_after": rng.choice([0.0, 0.5, 2.0]),
             "replace_after": rng.choice([0.0, 0.1]),
             "learner_forwards": rng.chance(0.5),
+            # A comparison that finds a difference logs an error, which fails the run.
+            "corrupt_check_time": SimRng(seed, "comparisons").choice([0.3, 1.0, 3.0, 86400.0]),
+            "corrupt_check_time_given": True,
             "quota_backend_bytes": 1 << 20 if "full_store" in kinds else 0,
         },
         starts_at_level_0=rng.chance(0.3),

@@ -1,8 +1,9 @@
 """On the leader, finds out whether the cluster may be made to depend on a member. No vote moves by itself without this.
 
-A member is *sound* if it stores and applies a fresh log entry within two seconds, is not stopping, and is under no
-suspicion of corruption. Only a fresh entry shows this. A member that is copying a snapshot, or whose disk hangs, may
-have nearly all of the log, and in an idle cluster all of it. Under load, no member has the leader's very last entry.
+A member is *sound* if it stores and applies a fresh log entry within two seconds, is not stopping, has room on its
+disk, and is under no suspicion of corruption. A member that is copying a snapshot, or whose disk hangs, may have nearly
+all of the log, and in an idle cluster all of it. Under load, no member has the leader's very last entry. So only a
+fresh entry shows progress, although it may still fit into the log of a full disk.
 
 A member is under suspicion if a CORRUPT alarm names it or an unknown member, or if its data directory has the file
 `suspect`. Before a voter is demoted, the voters that remain must pass the same test. `kvctl member promote`
@@ -68,6 +69,8 @@ class Soundness:
                 return "is stopping"
             if is_suspect(self._replica, member, view):
                 return "is under suspicion of corruption"
+            if view.is_disk_nearly_full:
+                return "has a nearly full disk"
             progress = self._replica.node.status().progress.get(member)
             if progress is not None and min(progress.match_index, view.index) >= fresh_index:
                 return ""

@@ -23,6 +23,13 @@ from tests.sim.member.restarts.votes import Ailment
 REPLACE_AFTER: Final = 14.0  # well above the time that gossip needs to declare a member dead
 QUOTA_BYTES: Final = 200_000
 _VOTE_AFTER: Final = 10.0  # the default
+_DIVERGENCE_ERRORS: Final = (
+    "member is corrupt",
+    "member cannot be repaired",
+    "keys differ",
+    "no majority agrees",
+    "this member refuses clients",
+)
 _RIGHT: Final = b"balance=100"
 _WRONG: Final = b"balance=999"
 
@@ -184,6 +191,7 @@ async def divergence(cluster: Cluster) -> None:
     await cluster.settle()
     diverged = cluster.rng.choice(votes.learners if votes.learners and cluster.rng.chance(0.6) else world.members)
     diverged.note("diverges")
+    world.expected_errors += _DIVERGENCE_ERRORS
     diverged.rewrite(_RIGHT, _WRONG)
     good = {member for member in world.members if member is not diverged}
 
@@ -215,6 +223,8 @@ async def _await_periodic_check(cluster: Cluster, diverged: Member) -> None:
     await cluster.expect(
         40, lambda: _alarms(cluster) or is_repaired(), "the periodic check has not found a wrong value"
     )
+    if diverged.config.repair_from_peers and diverged.id in [alarm.memberID for alarm in _alarms(cluster)]:
+        await cluster.expect(40, lambda: is_repaired() and not _alarms(cluster), "an outvoted member is not repaired")
     if _alarms(cluster):
         cluster.votes.ailments[diverged] = Ailment("a CORRUPT alarm suspects it", lambda: bool(_alarms(cluster)))
     else:
@@ -227,7 +237,8 @@ async def _restart_with_diverged_member(cluster: Cluster, diverged: Member) -> N
     member = cluster.rng.choice([diverged, *[cluster.rng.choice(votes.voters)] * 2])
     await cluster.stop(member)
     others = [one for one in cluster.well() if one.serves and _has(one.server, _RIGHT)]
-    is_outvoted = len(others) > 1 and sum(one in votes.voters for one in others) >= votes.quorum
+    has_voters = sum(one in votes.voters for one in others) >= votes.quorum
+    is_outvoted = has_voters and len(others) > len(cluster.world.members) // 2
     cluster.start(member)
     await cluster.within(SERVE_SECONDS, lambda: member.is_published or member.process is None)
     votes.stopping.remove(member)

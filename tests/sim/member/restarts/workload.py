@@ -54,7 +54,6 @@ class Script(NamedTuple):
 
 class Restarts(RawWorkload):
     name = "restarts"
-    expected_errors = ("member is corrupt", "member cannot be repaired", "keys differ")
 
     @staticmethod
     def vary(options: Options) -> Options:
@@ -72,7 +71,8 @@ class Restarts(RawWorkload):
             "quota_backend_bytes": episodes.QUOTA_BYTES if episodes.full_store in plays else 0,
             "initial_corrupt_check": rng.chance(0.8 if diverges else 0.2),
             "repair_from_peers": rng.chance(0.8),
-            "corrupt_check_time": 3.0 if diverges and rng.chance(0.45) else 0.0,
+            "corrupt_check_time": 0.0 if diverges and rng.chance(0.4) else 3.0,
+            "corrupt_check_time_given": True,
         }
         return replace(options, members=script.voters, settings=settings)
 

@@ -1,0 +1,318 @@
+"""Tests the comparison of the members' data and its consequences, with whole members on simulated time."""
+
+import asyncio
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.common import levels
+from kvstore.errors import KvError
+from kvstore.gateway.health import alarms as health_alarms
+from kvstore.mvcc import range_hash
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.peer_pb2 import ListPeersResponse, OpenStateRequest, RepairRequest
+from kvstore.server.data.repair import NO_MAJORITY, mark
+from kvstore.server.maintenance import periodic_check
+from kvstore.server.maintenance.comparison import NOBODY
+from kvstore.server.members.leader_calls import OPEN_STATE
+from raft.testing.loop import SECOND
+from tests.sim.member.link import Link
+from tests.sim.member.member import Member
+from tests.sim.member.world import World
+from tests.sim.scripted_cluster import join, restart, simulate, start, stop, until, voters
+
+RIGHT = b"balance=100"
+WRONG = b"balance=999"
+
+
+async def put(member: Member, key: bytes, value: bytes = b"") -> None:
+    await Link(member.address).call("/etcdserverpb.KV/Put", pb.PutRequest(key=key, value=value).SerializeToString(), 5)
+
+
+async def read(member: Member) -> bytes:
+    """Return the account's value in the member's own store, or the text of its refusal."""
+    request = pb.RangeRequest(key=b"account", serializable=True).SerializeToString()
+    try:
+        response = await Link(member.address).call("/etcdserverpb.KV/Range", request, 5)
+    except KvError as error:
+        return error.message.encode()
+    return pb.RangeResponse.FromString(response).kvs[0].value
+
+
+async def repair(asked: Member, member: Member, source: int = 0) -> None:
+    request = RepairRequest(member=member.id, source=source).SerializeToString()
+    await Link(asked.address).call("/kvstore.v1.Peers/Repair", request, 10)
+
+
+def has(member: Member, value: bytes) -> bool:
+    return member.is_published and value in (member.server.store.get_latest(b"account") or b"")
+
+
+def alarmed(member: Member) -> set[int]:
+    return {alarm.memberID for alarm in member.server.alarms.active}
+
+
+def rounds(world: World) -> int:
+    return sum(member.server.corruption.periodic.rounds for member in world.members if member.server)
+
+
+async def diverge(world: World, *members: Member) -> None:
+    """Write the account, and change it behind the back of these members."""
+    world.expected_errors += ["member is corrupt", "keys differ", "no majority agrees", "this member refuses clients"]
+    await put(world.members[0], b"account", RIGHT)
+    await until(lambda: all(has(member, RIGHT) for member in world.members))
+    for member in members:
+        member.rewrite(RIGHT, WRONG)
+
+
+def test_wrong_leader_is_isolated_across_a_kill_keeps_voting_and_is_repaired() -> None:
+    async def script(world: World) -> None:
+        wrong, good, other = await start(world.members)
+        await diverge(world, wrong)
+        await until(lambda: alarmed(good) == {wrong.id} and (good.leads or other.leads))
+        assert b"is corrupt: its data differs" in await read(wrong)
+        assert (health_alarms(wrong.server), health_alarms(good.server)) == (["CORRUPT"], [])
+        with pytest.raises(KvError, match="a corrupt member provides no snapshot"):
+            await wrong.server.leader_calls.answer(OPEN_STATE, OpenStateRequest(index=1).SerializeToString())
+        with pytest.raises(KvError, match="differs from that of the majority"):
+            await anext(wrong.server.backups.stream())
+        listed = ListPeersResponse.FromString(await Link(wrong.address).call("/kvstore.v1.Peers/List", b"", 5))
+        assert [peer.member.ID for peer in listed.peers if peer.standing.unfit.startswith("corrupt")] == [wrong.id]
+
+        for member in world.members:
+            member.kill(power=True)
+        wrong.start()
+        await until(lambda: wrong.serves)
+        assert b"is corrupt" in await read(wrong)
+        good.start()
+        await until(lambda: good.is_published and good.leads)
+        await put(good, b"with the vote of the wrong member")
+
+        other.start()
+        await until(lambda: other.is_published)
+        await repair(good, wrong)
+        await until(lambda: has(wrong, RIGHT) and not alarmed(wrong))
+        assert await read(wrong) == RIGHT
+
+    simulate(script)
+
+
+def test_watch_leaves_a_member_that_is_found_wrong() -> None:
+    async def script(world: World) -> None:
+        leader, wrong, _ = await start(world.members)
+        await diverge(world, wrong)
+        async with Client([wrong.address, leader.address]) as client, client.watch("later") as watch:
+            assert wrong.server.hub.watcher_count == 1
+            await until(lambda: leader.server.hub.watcher_count == 1 and wrong.server.hub.watcher_count == 0)
+            await put(leader, b"later", b"seen")
+            assert (await anext(aiter(watch))).events[0].kv.value == b"seen"
+
+    simulate(script)
+
+
+def test_two_wrong_voters_do_not_overwrite_two_good_copies_after_a_stop_has_moved_a_vote() -> None:
+    async def script(world: World) -> None:
+        wrong, good, stopped = await start(world.members)
+        standby = await join(world)
+        await stop(world, good)
+        await stop(world, stopped)
+        await restart(world, good, stopped)
+        assert {wrong, standby} < voters(world)
+        await diverge(world, wrong, standby)
+        await until(lambda: alarmed(good) == {NOBODY})
+        with pytest.raises(KvError, match=NO_MAJORITY.message[:50]):
+            await repair(good, good)
+        for member, value in ((wrong, WRONG), (standby, WRONG), (good, RIGHT), (stopped, RIGHT)):
+            await put(member, b"nothing stops")
+            assert await read(member) == value
+            assert health_alarms(member.server) == []
+
+        await repair(good, wrong, source=good.id)
+        await until(lambda: all(has(member, RIGHT) for member in world.members) and not alarmed(good), seconds=40)
+
+    simulate(script, settings={"voters_max": 3, "repair_from_peers": True, "initial_corrupt_check": True})
+
+
+def test_wrong_only_voter_serves_until_the_operator_names_its_learner() -> None:
+    async def script(world: World) -> None:
+        [voter] = await start(world.members)
+        learner = await join(world)
+        await diverge(world, voter)
+        await until(lambda: alarmed(voter) == {NOBODY})
+        await put(voter, b"nothing stops")
+        assert (await read(voter), await read(learner)) == (WRONG, RIGHT)
+        with pytest.raises(KvError, match="is not another member"):
+            await repair(voter, voter, source=voter.id)
+
+        await repair(voter, voter, source=learner.id)  # the learner has no quorum meanwhile
+        await until(lambda: has(voter, RIGHT) and not alarmed(voter), seconds=40)
+        assert voters(world) == {voter}
+
+    simulate(script, members=1, settings={"voters_max": 1, "repair_from_peers": True})
+
+
+def test_members_that_are_wrong_in_different_keys_do_not_all_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(world: World) -> None:
+        members = await start(world.members)
+        await diverge(world)
+        for member in members:
+            await put(members[0], member.name.encode(), b"right of " + member.name.encode())
+        await asyncio.sleep(1)
+        for member in members:
+            member.rewrite(b"right of " + member.name.encode(), b"wrong of " + member.name.encode())
+        await until(lambda: NOBODY in alarmed(members[0]) and rounds(world), seconds=30)
+        assert [await read(member) for member in members].count(RIGHT) == 2
+
+    monkeypatch.setattr(range_hash, "RANGE_VERSIONS", 1)
+    monkeypatch.setattr(periodic_check, "PART_RANGES", 1)
+    simulate(script)
+
+
+def test_dispute_is_settled_when_the_third_member_returns() -> None:
+    async def script(world: World) -> None:
+        leader, wrong, down = await start(world.members)
+        await diverge(world, wrong)
+        await stop(world, down)
+        await until(lambda: alarmed(leader) == {NOBODY})
+        await restart(world, down)
+        await until(lambda: alarmed(leader) == {wrong.id})
+
+    simulate(script)
+
+
+def test_rounds_follow_starts_and_the_interval_and_nothing_else() -> None:
+    async def script(world: World) -> None:
+        leader, follower, _ = await start(world.members)
+        await until(lambda: rounds(world) == 1)
+        await stop(world, follower)
+        await restart(world, follower)
+        await until(lambda: rounds(world) == 2)
+        await asyncio.sleep(25)
+        assert rounds(world) == 2
+        await until(lambda: rounds(world) == 3)
+        assert leader.leads
+
+    simulate(script, settings={"corrupt_check_time": 30.0})
+
+
+@pytest.mark.plain_only("it replaces a method")
+def test_restart_loop_and_compactions_neither_speed_up_nor_starve_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(world: World) -> None:
+        leader, looping, _ = await start(world.members)
+        for number in range(30):
+            await put(leader, b"%02d" % number)
+        comparison = leader.server.corruption.comparison
+        compare_part = comparison.part
+        parts: list[tuple[int, int]] = []
+
+        async def slow_part(*arguments: object, **options: object) -> object:
+            began = world.loop.now
+            await asyncio.sleep(0.1)
+            report = await compare_part(*arguments, **options)
+            parts.append((began, world.loop.now))
+            return report
+
+        comparison.part = slow_part
+        async with Client(leader.address) as client:
+            for _ in range(25):
+                looping.kill(power=False)
+                looping.start()
+                await asyncio.sleep(1)
+                await client.compact((await client.put("busy")).header.revision)
+        assert leader.server.corruption.periodic.rounds >= 2
+        assert not alarmed(leader)
+        for (began, ended), (next_began, _) in pairwise(parts):
+            assert next_began - ended >= periodic_check.REST * (ended - began) - SECOND // 1000
+
+    monkeypatch.setattr(range_hash, "RANGE_VERSIONS", 1)
+    simulate(script)
+
+
+@pytest.mark.plain_only("it replaces a method")
+def test_compaction_in_the_middle_of_a_part_repeats_it_and_hides_no_difference() -> None:
+    async def script(world: World) -> None:
+        leader, wrong, _ = await start(world.members)
+        await diverge(world, wrong)
+        hashes = leader.server.corruption.comparison._hashes
+        query = hashes.query
+
+        async def compact_first(*arguments: object) -> object:
+            hashes.query = query
+            async with Client(leader.address) as client:
+                await client.compact((await client.put("busy")).header.revision)
+            await asyncio.sleep(1)
+            return await query(*arguments)
+
+        hashes.query = compact_first
+        await until(lambda: rounds(world) == 1)
+        assert leader.server.store.compact_revision > 0
+        assert alarmed(leader) == {wrong.id}
+
+    simulate(script)
+
+
+def test_new_leader_continues_where_the_last_round_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(world: World) -> None:
+        leader, successor, wrong = await start(world.members)
+        for number in range(10):
+            await put(leader, b"b%d" % number)
+        await diverge(world)
+        await until(lambda: successor.server.corruption.comparison.last_key > b"b3")
+        await leader.spawn(leader.server.move_leader(successor.id))
+        wrong.rewrite(RIGHT, WRONG)  # in the first key
+        await until(lambda: successor.server.corruption.comparison.last_key > b"b9", seconds=60)
+        assert not alarmed(successor)
+        await until(lambda: alarmed(successor) == {wrong.id}, seconds=60)
+
+    monkeypatch.setattr(range_hash, "RANGE_VERSIONS", 1)
+    monkeypatch.setattr(periodic_check, "PART_RANGES", 1)
+    monkeypatch.setattr(periodic_check, "REST", 100)
+    simulate(script)
+
+
+def test_member_whose_read_has_failed_does_not_read_everything_after_its_restart() -> None:
+    async def script(world: World) -> None:
+        leader, suspect, _ = await start(world.members)
+        await diverge(world, suspect)  # a comparison that read its store would raise an alarm
+        await stop(world, suspect)
+        mark(suspect.config.data_dir, "a read has failed", leader.server.peers.table(), is_decided=False)
+        await restart(world, suspect)
+        await asyncio.sleep(60)
+        assert not alarmed(leader)
+        assert rounds(world) == 3  # after 5, 10 and 30 s
+
+    simulate(script)
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_cluster_at_the_level_of_the_last_release_keeps_its_rules(is_requested: bool) -> None:
+    async def script(world: World) -> None:
+        for member in world.members:
+            member.config = replace(member.config, corrupt_check_time_given=is_requested)
+        leader, wrong, _ = await start(world.members)
+        assert leader.server.store.feature_level == levels.FLOOR
+        await diverge(world, wrong)
+        await asyncio.sleep(10)
+        assert alarmed(leader) == ({wrong.id} if is_requested else set())
+        if is_requested:
+            with pytest.raises(KvError, match="corrupt cluster"):
+                await put(leader, b"refused")
+
+    simulate(script, starts_at_level_0=True, settings={"hold_feature_level": True})
+
+
+def test_learner_with_a_nearly_full_disk_gets_no_vote_and_peers_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(world: World) -> None:
+        [voter] = await start(world.members)
+        learner = await join(world, vote_after=1)
+        await asyncio.sleep(3)
+        listed = ListPeersResponse.FromString(await Link(voter.address).call("/kvstore.v1.Peers/List", b"", 5))
+        assert "stays a learner: its disk is nearly full" in [peer.next for peer in listed.peers]
+        await stop(world, voter)
+        await restart(world, voter)
+        assert learner not in voters(world)
+
+    monkeypatch.setattr("kvstore.common.room.free_disk_bytes", lambda path: 1 << (20 if path.name == "m2" else 40))
+    simulate(script, members=1)
