@@ -108,7 +108,7 @@ class Pages:
         async with self._scrape_lock:  # a concurrent scrape waits here, and then reuses the cached key count
             keys = await count_keys(self._server.store)
             subscriptions = await self._lag.measure() if with_names else ()
-            text = await self.metrics.exposition(keys, subscriptions, with_names=with_names)
+            text = await self.metrics.exposition(keys, subscriptions, with_names)
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
 

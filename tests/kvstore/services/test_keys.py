@@ -125,7 +125,8 @@ def test_json_gateway_supports_ttls_and_increments(address: str) -> None:
             with error:
                 return json.load(error)
 
-    assert "ttl_ms must be" in post("put", key="anNvbg==", value="LTE=", ttl=5)["message"]
+    assert "ttl_ms must be" in post("put", key="anNvbg==", value="LTE=")["message"]
+    assert "has no field 'ttl'" in post("put", key="anNvbg==", value="LTE=", ttl=5)["message"]
     post("put", key="anNvbg==", value="LTE=", ttl_ms=60_000)
     assert post("increment", key="anNvbg==")["value"] == "0"
     assert 0 < int(post("ttl", key="anNvbg==")["ttl_ms"]) <= 60_000
