@@ -136,7 +136,7 @@ class ServerConfig:
     backup_url: str = ""
     backup_log_retention: float = 72 * 3600.0  # seconds; 0: the log is not shipped
     backup_key_file: Path | None = None
-    backup_on_bootstrap: str = "warn"  # if a new cluster finds backups: "warn", "refuse" or "restore"
+    backup_on_bootstrap: str = "refuse"  # if a new cluster finds backups: "warn", "refuse" or "restore"
     repair_from_peers: bool = False
 
     # --- Leases, compaction and watches

@@ -49,7 +49,7 @@ _MEMBER: Final = [
     Setting(
         "backup-on-bootstrap",
         "choice:warn|refuse|restore",
-        "warn",
+        "refuse",
         "What a member does if it is about to bootstrap an empty cluster, and finds backups in --backup-url or "
         "--backup-dir: log an error and go on, exit, or restore the latest state.",
     ),

@@ -80,7 +80,7 @@ def backup_url(values: Values) -> str:
 def backup_on_bootstrap(values: Values) -> str:
     flag = "backup-on-bootstrap"
     has_destination = values.text("backup-url") or values.text("backup-dir")
-    if values.text(flag) != "warn" and not has_destination:
+    if values.text(flag) == "restore" and not has_destination:
         raise values.error(flag, "needs --backup-url or --backup-dir")
     return values.text(flag)
 

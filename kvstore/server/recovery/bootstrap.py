@@ -11,7 +11,7 @@ queries its peers:
 A *timeline* is the folder to which one cluster ships its log.
 
 With `refuse` or `restore`, the member exits if the destination cannot be listed, or if the folder of a file:// URL does
-not exist. In a folder without an identity it logs the error `found no backup destination`, unless `kvctl backup init`
+not exist. In a folder without an identity it logs the warning `found no backup destination`, unless `kvctl backup init`
 has prepared the folder.
 """
 
@@ -148,7 +148,7 @@ async def _check_mounted(root: Bucket, config: ServerConfig) -> None:
         return
     identity_marker = await in_daemon_thread(partial(newest_marker, root.folder))
     if not identity_marker:
-        log.error(
+        log.warning(
             "found no backup destination in this folder, so this member bootstraps an EMPTY cluster",
             folder=root.location,
             what_to_do="unless the cluster is new, stop all members, mount the share, "

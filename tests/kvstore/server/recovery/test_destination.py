@@ -55,7 +55,7 @@ def wait_for_heartbeat(folder: Path) -> None:
 
 
 def test_unmounted_share_fails_shipping_even_after_a_restart(folder: Path, tmp_path: Path) -> None:
-    settings = {"backup_url": folder.as_uri()}
+    settings = {"backup_url": folder.as_uri(), "backup_on_bootstrap": "warn"}
     with running(tmp_path / "data", **settings) as client:
         put_shipped(client, folder, "a")
     folder.rename(tmp_path / "unmounted")
@@ -86,7 +86,7 @@ def test_restored_member_refuses_the_mount_point_of_its_source(folder: Path, tmp
 @pytest.mark.parametrize("event", ["upgrade", "restore"])
 def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, tmp_path: Path, event: str) -> None:
     data_dir = tmp_path / "data"
-    settings = {"backup_url": folder.as_uri()}
+    settings = {"backup_url": folder.as_uri(), "backup_on_bootstrap": "warn"}
     with pytest.MonkeyPatch.context() as patch:
         with running(data_dir, **settings) as client:
             put_shipped(client, folder, "a")

@@ -40,7 +40,7 @@ def folder(lost: Path, tmp_path: Path) -> Path:
 def ship(data: Path, folder: Path, *keys: str, **settings: str) -> None:
     """Run a cluster that starts a new timeline, and put each key."""
     number = len(timelines(folder)) + 1
-    with running(data, backup_dir=str(folder), **settings) as client:
+    with running(data, backup_dir=str(folder), **{"backup_on_bootstrap": "warn", **settings}) as client:
         for key in keys:
             put_shipped(client, folder, key, number)
 
@@ -142,7 +142,7 @@ def test_refuse_mode_prevents_bootstrap_if_backups_exist_or_their_folder_is_miss
     folder: Path, tmp_path: Path
 ) -> None:
     def start(url: str) -> None:
-        with running(tmp_path / "data", backup_url=url, backup_on_bootstrap="refuse") as client:
+        with running(tmp_path / "data", backup_url=url) as client:
             client.put("k", "v")
 
     with pytest.raises(BootstrapError, match="is a backup of an earlier cluster"):
