@@ -3,8 +3,9 @@
     --auth-token jwt,pub-key=FILE,priv-key=FILE,sign-method=METHOD,ttl=DURATION
 
 The claims are etcd's: username, revision (of the auth table when the token was signed) and exp, which is optional in
-etcd but required here. nbf is respected, and all other claims are ignored. Only the algorithm from the settings is
-accepted, so a token cannot choose "none" or have a public key taken for an HMAC secret (RFC 8725).
+etcd but required here. nbf is respected. A token that names an epoch (state/cluster/epochs.py) is valid only in that
+one, and all other claims are ignored. Only the algorithm from the settings is accepted, so a token cannot choose "none"
+or have a public key taken for an HMAC secret (RFC 8725).
 
 With only a public key, tokens can be verified but not issued. The file of pub-key may hold several keys, so that all
 members know a new key before one of them signs with it.
@@ -34,6 +35,7 @@ class _Verified(NamedTuple):
     who: Identity
     begins: int  # the token is valid from `begins` until `ends`, both in seconds since 1970
     ends: int
+    epoch: int | None  # None if the token names none
 
 
 @final
@@ -52,14 +54,16 @@ class JwtTokens:
     def __repr__(self) -> str:
         return f"JwtTokens({self._method})"
 
-    def issue(self, who: Identity, now: float) -> str:
+    def issue(self, who: Identity, now: float, epoch: int = 0) -> str:
         """Return a signed token. `now` is in seconds since 1970. Raises KvError."""
         if self._sign_key is None:
             raise VERIFY_ONLY.fresh()
         claims = {"username": who.user, "revision": who.revision, "exp": int(now + self._ttl)}
+        if epoch:
+            claims["epoch"] = f"{epoch:x}"
         return jwt.encode(claims, self._sign_key, algorithm=self._method)
 
-    def check(self, token: str, now: float) -> Identity | None:
+    def check(self, token: str, now: float, epoch: int = 0) -> Identity | None:
         """Return the identity that the token proves, or None if the token is not valid."""
         verified = self._cache.get(token)
         if verified is None:
@@ -70,7 +74,7 @@ class JwtTokens:
                 self._cache.clear()
             self._cache[token] = verified
 
-        if verified.begins <= now < verified.ends:
+        if verified.begins <= now < verified.ends and verified.epoch in (None, epoch):
             return verified.who
         return None
 
@@ -90,7 +94,7 @@ class JwtTokens:
         ends = integer_claim(claims.get("exp"))
         if begins is None or ends is None:
             return None
-        return _Verified(Identity(username, revision), begins, ends)
+        return _Verified(Identity(username, revision), begins, ends, _epoch_claim(claims.get("epoch")))
 
     def _signed_claims(self, token: str) -> Any:
         """Return the token's parsed payload, or None if none of the keys has signed it."""
@@ -108,6 +112,11 @@ class JwtTokens:
             raise ValueError(f"the private key does not fit {self._method}: {error}") from None
         if self._verify(token) is None:
             raise ValueError("the public key does not match the private key")
+
+
+def _epoch_claim(claim: object) -> int | None:
+    """The claim is text in hex, since a JSON number cannot hold 64 bits. Anything else is some other program's."""
+    return int(claim, 16) if isinstance(claim, str) and re.fullmatch(r"[0-9a-f]{1,16}", claim) else None
 
 
 def integer_claim(claim: object) -> int | None:

@@ -77,7 +77,8 @@ class Authenticator:
         await self._propose(Authenticate(user=identity.user), identity.revision)
         signer = keys.tokens
         now_seconds = self._replica.agreed_time() / 1e9
-        return await self._passwords.run(lambda: signer.issue(identity, now_seconds))  # slow, so in a thread
+        epoch = self._replica.store.epoch.id
+        return await self._passwords.run(lambda: signer.issue(identity, now_seconds, epoch))  # slow, so in a thread
 
     async def _propose(self, login: Authenticate, auth_revision: int) -> None:
         await self._replica.propose_one(Op.AUTHENTICATE, login.SerializeToString(), auth_revision=auth_revision)

@@ -125,7 +125,9 @@ class Callers:
             return Identity(verified.user, table.revision)
 
         if self._jwt_keys is not None:
-            return self._jwt_keys.tokens.check(token, self._replica.agreed_time() / _NS_PER_SECOND)
+            return self._jwt_keys.tokens.check(
+                token, self._replica.agreed_time() / _NS_PER_SECOND, self._store.epoch.id
+            )
         return self._identify_simple_token(token, table)
 
     def _identify_simple_token(self, token: str, table: AuthTable) -> Identity | None:
