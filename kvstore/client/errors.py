@@ -14,7 +14,9 @@
       +- Overloaded
       |    +- NoSpace, RateLimited
       +- Unavailable
-      |    +- NotConnected, DeadlineExceeded, NoMajority
+      |    +- DeadlineExceeded, NoMajority
+      |    +- NotConnected
+      |         +- UnrelatedCluster
       +- QuotaExceeded, ResponseDropped, DataLoss, WatchCanceled, SessionExpired, NotLeader
 
 After a failed write, check `outcome_unknown`. If it is True, the request was sent and may have been applied, and the
@@ -252,6 +254,10 @@ class Unavailable(ClientError):
 
 class NotConnected(Unavailable):
     """The client could not connect to any member in time, so the request was never sent."""
+
+
+class UnrelatedCluster(NotConnected):
+    """The server's cluster shares no ancestor with the one that the client first reached, so nothing was sent."""
 
 
 class DeadlineExceeded(Unavailable):

@@ -49,6 +49,7 @@ class FeaturesRequest(_message.Message):
     NEEDED_LEVEL_FIELD_NUMBER: _builtins.int
     ONLY_CHECK_FIELD_NUMBER: _builtins.int
     LINEARIZABLE_FIELD_NUMBER: _builtins.int
+    LOCAL_FIELD_NUMBER: _builtins.int
     needed_level: _builtins.int
     """The feature level that the caller's next request needs. If the cluster is below it, the member checks that it can
     be raised. 0: none.
@@ -57,16 +58,19 @@ class FeaturesRequest(_message.Message):
     """Ignored. The result of the check is in `usable_level`."""
     linearizable: _builtins.bool
     """Respond only after a read round, which shows that this member makes progress. Like /readyz, this needs no login."""
+    local: _builtins.bool
+    """Respond at once, even if this member has not caught up since its start. `level` may then be too low."""
     def __init__(
         self,
         *,
         needed_level: _builtins.int = ...,
         only_check: _builtins.bool = ...,
         linearizable: _builtins.bool = ...,
+        local: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["linearizable", b"linearizable", "needed_level", b"needed_level", "only_check", b"only_check"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["linearizable", b"linearizable", "local", b"local", "needed_level", b"needed_level", "only_check", b"only_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -102,6 +106,8 @@ class FeaturesResponse(_message.Message):
     MAX_TXN_OPS_FIELD_NUMBER: _builtins.int
     MAX_REQUEST_BYTES_FIELD_NUMBER: _builtins.int
     USABLE_LEVEL_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     """The cluster's feature level."""
     log_time_ms: _builtins.int
@@ -114,6 +120,10 @@ class FeaturesResponse(_message.Message):
     """This member's --max-request-bytes."""
     usable_level: _builtins.int
     """With `needed_level`: a level that all members support and that none holds back. Do not cache it."""
+    origin: _builtins.int
+    """Shared by a cluster and all that are restored from it, but by no other. 0: this member has no data yet."""
+    epoch: _builtins.int
+    """Random, and new after each restore. 0: the cluster is below feature level 12, or does not serve yet."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(
@@ -126,10 +136,12 @@ class FeaturesResponse(_message.Message):
         max_txn_ops: _builtins.int = ...,
         max_request_bytes: _builtins.int = ...,
         usable_level: _builtins.int = ...,
+        origin: _builtins.int = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "level", b"level", "log_time_ms", b"log_time_ms", "max_request_bytes", b"max_request_bytes", "max_txn_ops", b"max_txn_ops", "retention_ms", b"retention_ms", "usable_level", b"usable_level"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "header", b"header", "level", b"level", "log_time_ms", b"log_time_ms", "max_request_bytes", b"max_request_bytes", "max_txn_ops", b"max_txn_ops", "origin", b"origin", "retention_ms", b"retention_ms", "usable_level", b"usable_level"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,6 +20,7 @@ from kvstore.pb.peer_pb2_grpc import PeersServicer
 from kvstore.pb.rpc_pb2 import ResponseHeader, SnapshotResponse
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.maintenance.comparison import NOBODY
+from kvstore.server.members.levels.level_request import is_blank
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import user_of
@@ -86,7 +87,8 @@ class PeersService(PeersServicer):
     async def Features(self, request: pb.FeaturesRequest, context: Any) -> pb.FeaturesResponse:
         """Report the feature level and the limits. If the client needs a higher level, check that it can be raised."""
         server = self._server
-        await server.features.catch_up()
+        if not request.local:
+            await server.features.catch_up()
         if request.linearizable:
             await server.linearizable()
 
@@ -95,6 +97,8 @@ class PeersService(PeersServicer):
             header=server.header_message(revision=0),
             level=server.store.feature_level,
             usable_level=usable_level,
+            origin=0 if is_blank(server.store) else server.cluster.origin,
+            epoch=server.store.epoch.id,
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS,
             max_txn_ops=server.config.max_txn_ops,

@@ -52,6 +52,7 @@ def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgre
     leases = tables.load_leases(source, writer)
     tables.load_tasks(source, writer)
     tables.load_feature_level(meta, writer)
+    tables.load_origin(meta, writer)
     tables.load_worker_permission_rule(meta, writer)
     tables.load_quotas(meta, writer)
     tables.load_retention(meta, writer, compact_revision)

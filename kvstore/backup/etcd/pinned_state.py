@@ -42,6 +42,7 @@ class PinnedState:
         self._quotas = encode_quotas(store.quotas)
         self._limits = store.get(store_schema.LIMITS)
         self._feature_level = store.feature_level
+        self._origin = store.epoch.origin
         self._history = store.history.SerializeToString(deterministic=True)
 
         # The cluster.
@@ -113,6 +114,8 @@ class PinnedState:
             meta[etcd_schema.STORAGE_VERSION] = self.storage_version.encode()
         if self._needs_feature_level():
             meta[etcd_schema.FEATURE_LEVEL] = etcd_schema.pack_u64(self._feature_level)
+        if self._origin:
+            meta[etcd_schema.ORIGIN] = etcd_schema.pack_u64(self._origin)
         if self._quotas:
             meta[etcd_schema.QUOTAS] = self._quotas
         if self._auth.workers_need_write:

@@ -26,7 +26,7 @@ from math import ceil
 from typing import TYPE_CHECKING, Final, Generic, final
 
 from kvstore.client.calls.context import on_rate_limit
-from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint, LoginTimeout
+from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint, SetupTimeout
 from kvstore.client.calls.endpoints import EndpointPool, cancellations
 from kvstore.client.calls.hedge import POLL_SECONDS, Hedge, hedge_delay
 from kvstore.client.calls.in_flight import give_up_place
@@ -43,6 +43,7 @@ from kvstore.client.errors import (
     NotConnected,
     RateLimited,
     Unavailable,
+    UnrelatedCluster,
 )
 
 if TYPE_CHECKING:
@@ -251,14 +252,17 @@ class Call(Generic[Q, R]):
         """Avoid an endpoint that cannot serve the call, and restart `dial_timeout` if the connection itself works."""
         if isinstance(error, Unavailable):
             self._last_outage = error
-            endpoint.link.level = 0  # a proxy keeps its connection while the cluster behind it is replaced
+            # A proxy keeps its connection while the cluster behind it is replaced.
+            endpoint.link.level = 0
+            if not isinstance(error, DeadlineExceeded | NotConnected):
+                self._connection(endpoint).link.origin = 0
         if isinstance(error, Unavailable) or is_refused_by_learner(error, self._pool):
             self._pool.failed(endpoint)
 
         if not self._connection(endpoint).is_connected:
             return
-        is_failed_login = isinstance(error, NotConnected)  # the channel is connected, so only the login can have failed
-        counts_as_dialing = is_failed_login and not self.waits_for_login
+        is_failed_setup = isinstance(error, NotConnected)  # the channel itself is connected
+        counts_as_dialing = isinstance(error, UnrelatedCluster) or (is_failed_setup and not self.waits_for_login)
         if not counts_as_dialing:
             self._dialing_since = self._loop.time()
 
@@ -297,7 +301,7 @@ class Call(Generic[Q, R]):
         return self._pool.wait_seconds(self.busy_endpoints)
 
     def _may_retry(self, error: ClientError) -> bool:
-        if isinstance(error, LoginTimeout):  # the login had only a part of the call's time
+        if isinstance(error, SetupTimeout):  # it had only a part of the call's time
             return True
         if isinstance(error, NotConnected):
             return self._loop.time() < self._dialing_since + self._dial_timeout

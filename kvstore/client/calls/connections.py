@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, final
 
+from kvstore.client.calls.ancestry import Ancestry
 from kvstore.client.calls.credentials import Credentials
 from kvstore.client.calls.endpoint import Endpoint
 
@@ -16,6 +17,7 @@ from kvstore.client.calls.endpoint import Endpoint
 @final
 class Connections:
     def __init__(self, make_channel: Callable[[str], Any], credentials: Credentials | None) -> None:
+        self.ancestry = Ancestry()
         self._on_connect: Callable[[], None] | None = None
         self._make_channel = make_channel
         self._credentials = credentials
@@ -24,7 +26,9 @@ class Connections:
     def get(self, url: str) -> Endpoint:
         """Return the endpoint for a URL, and create it on first use."""
         if url not in self._by_url:
-            self._by_url[url] = Endpoint(url, self._make_channel, self._credentials, self._report_connect)
+            self._by_url[url] = Endpoint(
+                url, self._make_channel, self._credentials, self._report_connect, self.ancestry
+            )
         return self._by_url[url]
 
     def notify_on_connect(self, callback: Callable[[], None]) -> None:

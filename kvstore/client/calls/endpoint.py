@@ -9,21 +9,23 @@ grpcio's error class. `rpc_error()` returns that class, so that the slow import 
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, final
 
+from kvstore.client.calls.ancestry import Ancestry
 from kvstore.client.calls.credentials import Credentials, TokenChannel
 from kvstore.client.calls.sick.balancer import Balancer
 from kvstore.client.calls.sick.budget import HedgeBudget
 from kvstore.client.calls.sick.hangs import HangDetector
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
-from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable
+from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable, Unimplemented
 from kvstore.common import timeouts
 from kvstore.common.urls import is_secure
 from kvstore.errors import AUTH_OLD_REVISION, USER_EMPTY, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
 from kvstore.pb.rpc_pb2 import StatusRequest
+from kvstore.rpc.client.connectivity import State
 
 if TYPE_CHECKING:
     from grpc.aio import Channel
@@ -34,10 +36,11 @@ T = TypeVar("T")
 LOGIN_SECONDS: Final = 5.0  # password hashing is slow on purpose, and the token goes through the Raft log
 REPEATS_WITHOUT_LOGIN_MAX: Final = 5  # a program's own channel may carry an outdated token, which no repeat renews
 REFUSAL_SECONDS: Final = 0.05  # the timeout of the call that finds out why a channel is failing
+_READY: Final = State.READY  # a constant, because looking up a member of an enum is slow
 
 
-class LoginTimeout(NotConnected):
-    """A member has not responded to a login in time."""
+class SetupTimeout(NotConnected):
+    """A member has not responded in time to a login, or to the query for its origin."""
 
 
 @final
@@ -48,6 +51,7 @@ class Link:
         self.is_redialled = False
         self.session: Any = None  # the HTTP/2 connection, if the channel is native
         self.level = 0  # the feature level that the member has reported
+        self.origin = 0  # the origin that the member has reported (ancestry.py)
 
     @property
     def is_open(self) -> bool:
@@ -65,12 +69,15 @@ class Connection:
         credentials: Credentials | None,
         on_connect: Callable[[], object],
         balancer: Balancer,
+        ancestry: Ancestry,
     ) -> None:
         self.url = url
         self.balancer = balancer  # finds out whether the URL is a load balancer
         self._make_channel = make_channel
         self._credentials = credentials
         self._on_connect = on_connect
+        self._ancestry = ancestry
+        self._origin_query = asyncio.Lock()  # concurrent calls share one query
         self._is_closed = False
         self.link = Link()
 
@@ -132,20 +139,36 @@ class Connection:
     def peers(self) -> "peer_pb2_grpc.PeersAsyncStub":
         return peer_pb2_grpc.PeersStub(self.channel)
 
+    @cached_property
+    def _anonymous_peers(self) -> "peer_pb2_grpc.PeersAsyncStub":
+        """A stub that sends no token, for a server that may be a stranger."""
+        channel: Any = self.channel
+        plain: Channel = channel.channel if isinstance(channel, TokenChannel) else channel
+        return peer_pb2_grpc.PeersStub(plain)
+
     # Connecting and logging in
 
     @property
     def is_ready(self) -> bool:
-        """Whether the channel is connected and any required login is done, so that `connect` can be skipped."""
+        """Whether the channel is connected to the right cluster and logged in, so that `connect` can be skipped."""
         if self._credentials is not None and not self._credentials.is_done:
             return False
-        return self.is_connected
+        origin = self._ancestry.origin
+        if not origin:
+            return self.is_connected
+        link = self.link  # `_is_related` is inlined, and an open native session proves the connection
+        return link.origin == origin and link.is_open and (link.session is not None or self.is_connected)
 
     @property
     def is_connected(self) -> bool:
         native = self._native_channel
-        state = self.channel.get_state() if native is None else native.state
-        return state.name == "READY"
+        return self.channel.get_state().name == "READY" if native is None else native.state is _READY
+
+    @property
+    def _is_related(self) -> bool:
+        """Whether the present connection is known to reach the client's cluster, or the client accepts any."""
+        origin = self._ancestry.origin
+        return not origin or (self.link.origin == origin and self.link.is_open)
 
     @property
     def _has_channel(self) -> bool:
@@ -158,9 +181,13 @@ class Connection:
         await self.log_in(login_timeout)
 
     async def dial(self, timeout: float) -> None:
-        """Wait until the channel is connected. Raises NotConnected if that fails or takes too long."""
-        if self.is_connected:
-            return
+        """Wait until the channel is connected to the right cluster. Raises NotConnected if that fails or is slow."""
+        if not self.is_connected:
+            await self._open(timeout)
+        if not self._is_related:
+            await self._check_origin(timeout)
+
+    async def _open(self, timeout: float) -> None:
         if self._is_closed:
             raise NotConnected(f"cannot connect to {self.url}")
 
@@ -173,6 +200,21 @@ class Connection:
             raise NotConnected(f"no connection to {self.url} within {timeout:.1f} s") from None
         if state != "READY":
             raise await self._explain_failure(state)
+
+    async def _check_origin(self, timeout: float) -> None:
+        query = partial(self.query_features, FeaturesRequest(local=True), timeout, self._anonymous_peers)
+        try:
+            async with timeouts.timeout(timeout), self._origin_query:
+                if not self._is_related:
+                    await self.balancer.send_query(query)
+        except TimeoutError:
+            raise SetupTimeout(f"no response from {self.url} within {timeout:.1f} s") from None
+        except rpc_error() as failure:
+            error = to_client_error(failure, self.url, mutation=False)
+            if isinstance(error, Unimplemented):
+                self._ancestry.check(FeaturesResponse(), self.url)
+            kind = SetupTimeout if isinstance(error, DeadlineExceeded) else NotConnected
+            raise kind(f"cannot tell which cluster is at {self.url}: {error.message}") from None
 
     def _end_link(self) -> None:
         self.link.is_redialled = True
@@ -205,35 +247,33 @@ class Connection:
                     return not_connected(self.url, failure.details() or "")
         return NotConnected(f"cannot connect to {self.url}")
 
-    async def query_features(self, request: FeaturesRequest, timeout: float) -> tuple[FeaturesResponse, Link]:
-        """Return the cluster's features, and the connection that has carried them."""
+    async def query_features(
+        self, request: FeaturesRequest, timeout: float, stub: Any = None
+    ) -> tuple[FeaturesResponse, Link]:
+        """Return the cluster's features, and the connection that has carried them. Raises UnrelatedCluster."""
         link = self.link
-        rpc: Any = self.peers.Features
-        if not hasattr(rpc, "begin"):  # grpcio hides its connections, so only `dial` notices a new one
+        rpc: Any = (stub or self.peers).Features
+        if hasattr(rpc, "begin"):
+            stream = rpc.begin(request, timeout, timeout, None, "")
+            try:
+                features = await rpc.call_of(stream)
+            finally:  # a refusal describes the server too
+                if stream.session is not None and stream.session is not self.link.session:
+                    self._end_link()
+                    self.link.session = stream.session
+            link = self.link
+        else:  # grpcio hides its connections, so only `dial` notices a new one
             features = await rpc(request, timeout=timeout)
-            link.level = features.level
-            return features, link
 
-        stream = rpc.begin(request, timeout, timeout, None, "")
-        try:
-            features = await rpc.call_of(stream)
-        finally:  # a refusal describes the server too
-            if stream.session is not None and stream.session is not self.link.session:
-                self._end_link()
-                self.link.session = stream.session
-        self.link.level = features.level
-        return features, self.link
+        link.origin = features.origin
+        self._ancestry.check(features, self.url)
+        link.level = features.level
+        return features, link
 
     async def query_cluster_id(self, timeout: float, *, needs_quorum: bool = False) -> int:
-        """Return the id of the server's cluster, or 0 if it reports none. The query carries no token."""
-        channel: Any = self.channel
-        if isinstance(channel, TokenChannel):
-            channel = channel.channel
-        stub: Any = peer_pb2_grpc.PeersStub(channel)
+        """Return the id of the server's cluster, or 0 if it reports none. This sends no token, and pins nothing."""
         try:
-            features: FeaturesResponse = await stub.Features(
-                FeaturesRequest(linearizable=needs_quorum), timeout=timeout
-            )
+            features = await self._anonymous_peers.Features(FeaturesRequest(linearizable=needs_quorum), timeout=timeout)
         except rpc_error():
             return 0
         return features.header.cluster_id
@@ -245,7 +285,7 @@ class Connection:
         try:
             await self._credentials.log_in(self.channel, timeout, self.balancer.send_query)
         except TimeoutError:
-            raise LoginTimeout(f"cannot log in at {self.url} within {timeout:.1f} s") from None
+            raise SetupTimeout(f"cannot log in at {self.url} within {timeout:.1f} s") from None
         except rpc_error() as failure:
             error = to_client_error(failure, self.url, mutation=False)
             # Only the login was sent, so it may be tried again. A member gives up on it if roles keep changing.
@@ -302,35 +342,29 @@ class Endpoint(Connection):
         self,
         url: str,
         make_channel: Callable[[str], Any],
-        credentials: Credentials | None = None,
-        on_connect: Callable[[], object] = lambda: None,
+        credentials: Credentials | None,
+        on_connect: Callable[[], object],
+        ancestry: Ancestry,
     ) -> None:
         self.failures = 0  # consecutive failures
         self.failing_since = 0.0  # loop time of the first of the consecutive failures
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # loop time at which the batching of puts resumes, after a batch was refused
-        self.has_served = False  # a call or a stream has succeeded here since the last failure or reconnection
-        self.is_foreign = False  # another cluster responds here, although the client's own works (membership.py)
 
         self.hedge_budget = HedgeBudget()  # how many slow calls may also be sent to another member
         self.hang_detector = HangDetector()
         balancer = Balancer(self.probe_quorum, self.hang_detector)
 
-        super().__init__(url, make_channel, credentials, on_connect, balancer)
-        self.for_renewals = Connection(url, make_channel, credentials, on_connect, balancer)
-        self.for_workers = Connection(url, make_channel, credentials, on_connect, balancer)
+        super().__init__(url, make_channel, credentials, on_connect, balancer, ancestry)
+        self.for_renewals = Connection(url, make_channel, credentials, on_connect, balancer, ancestry)
+        self.for_workers = Connection(url, make_channel, credentials, on_connect, balancer, ancestry)
         self._connections = (self, self.for_renewals, self.for_workers)
-
-    async def dial(self, timeout: float) -> None:
-        if not self.has_live_channel:  # another server may respond now
-            self.has_served = False
-        await super().dial(timeout)
 
     async def probe_quorum(self) -> FeaturesResponse:
         """Make a cheap read that needs a quorum, but no login."""
         if not self.is_connected:  # the channel will reconnect by itself
             self._end_link()
-        return await self.peers.Features(FeaturesRequest(linearizable=True))
+        return await self._anonymous_peers.Features(FeaturesRequest(linearizable=True))
 
     @property
     def has_live_channel(self) -> bool:

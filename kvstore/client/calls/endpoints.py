@@ -134,7 +134,6 @@ class EndpointPool:
         return allowed or rotated
 
     def succeeded(self, endpoint: Endpoint) -> None:
-        endpoint.has_served = True
         endpoint.failures = 0
         endpoint.retry_at = 0.0
         if endpoint is not self.endpoints[self._preferred]:
@@ -142,7 +141,6 @@ class EndpointPool:
 
     def failed(self, endpoint: Endpoint) -> None:
         """Start the endpoint's backoff, and prefer the next endpoint."""
-        endpoint.has_served = False
         if not endpoint.failures:
             endpoint.failing_since = _now()
         backoff = _backoff_seconds(endpoint.failures, outage_seconds=_now() - endpoint.failing_since)

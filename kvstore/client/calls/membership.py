@@ -8,29 +8,28 @@ read replicas, uses the voters only while none of those responds.
 A configured endpoint that no member advertises at the first poll may be a proxy, and stays in use. If all are such, the
 members may not be reachable directly, and the client stops polling.
 
-A restored cluster has a new id, but so has a foreign cluster that takes over a dead member's address. So the client
-follows a cluster with a new id only if that serves its calls while its own has no quorum, and returns to a former
-cluster that has a quorum again. A poll sends no credentials to any other server.
+A connection reaches only the client's own cluster and its relatives (ancestry.py). The client follows a relative with a
+new id once that has a quorum. If the client has pinned nothing, it follows only the id that it has seen first, and a
+poll sends no credentials to a kvstore member with another one.
 
-The configured endpoint of a removed member is used again only after no member has responded for 30 seconds, and never
-for a cluster that was seen running beside the client's own. An address that the cluster still lists has no such limits,
-because a restore may be prepared there while the old cluster runs.
+The configured endpoint of a removed member is used again after no member has responded for 30 seconds, since the
+cluster may have been restored there.
 """
 
 import asyncio
 import logging
 import time
 import weakref
-from collections import deque
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
-from typing import Final, NamedTuple, final
+from typing import Final, final
 
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool, with_jitter
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import AuthenticationFailed, ClientError, Unavailable, Unimplemented
 from kvstore.common.urls import is_secure
+from kvstore.pb.peer_pb2 import FeaturesRequest
 from kvstore.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
 from kvstore.rpc.address import host_port
 
@@ -39,12 +38,6 @@ URGENT_SECONDS: Final = 0.5  # replaces POLL_SECONDS while no endpoint is connec
 JITTER_FACTOR_MAX: Final = 2  # jitter never stretches a delay beyond this factor
 TIMEOUT_SECONDS: Final = 2.0  # for each member that is asked
 OUTAGE_SECONDS: Final = 30.0  # longer than a restart takes
-FORMER_CLUSTERS_MAX: Final = 8
-
-
-class _Cluster(NamedTuple):
-    id: int
-    urls: list[str]  # of its members
 
 
 @final
@@ -53,6 +46,7 @@ class Membership:
 
     def __init__(self, pool: EndpointPool, *, has_tls: bool) -> None:
         self._pool_ref = weakref.ref(pool)
+        self._ancestry = pool.connections.ancestry
         self._member_urls = list(pool.configured_urls)  # the first poll takes out those that may be proxies
         self._is_secure = any(_uses_tls(str(url), has_tls) for url in pool.configured_urls)
         self._cluster_id = 0  # 0 until the first poll has succeeded
@@ -61,10 +55,7 @@ class Membership:
         self._learners: list[str] = []
         self._left_urls: set[str] = set()  # the URLs of the members that have left
         self._lost_learners: set[str] = set()  # the configured learners that did not respond at the last poll
-        self._foreign_urls: set[str] = set()  # where another cluster responded at the last poll, while this one worked
-        self._foreign_ids: dict[str, int] = {}  # for each configured URL, the last such cluster that was seen there
         self._silent_since: float | None = None  # when the polls began to get no response from any member
-        self._former_clusters: deque[_Cluster] = deque(maxlen=FORMER_CLUSTERS_MAX)  # the oldest first
         self._follows_voters = False
         self._was_given_voter = False
         self._timer: asyncio.TimerHandle | None = None  # starts the next poll
@@ -73,6 +64,7 @@ class Membership:
 
     def copy_from(self, other: "Membership") -> None:
         """Adopt what another client has learned about the members."""
+        self._ancestry.origin = other._ancestry.origin
         self._cluster_id = other._cluster_id
         self._public_id = other._public_id
         self._voters = other._voters
@@ -80,10 +72,7 @@ class Membership:
         self._member_urls = other._member_urls
         self._left_urls = other._left_urls
         self._lost_learners = other._lost_learners
-        self._foreign_urls = other._foreign_urls
-        self._foreign_ids = other._foreign_ids.copy()
         self._silent_since = other._silent_since
-        self._former_clusters = other._former_clusters.copy()
         self._follows_voters = other._follows_voters
         self._was_given_voter = other._was_given_voter
         pool = self._pool_ref()
@@ -124,12 +113,10 @@ class Membership:
     async def _poll(self, pool: EndpointPool) -> None:
         """Refresh the list of members, and schedule the next poll."""
         try:
-            await self._return_to_former_cluster(pool)
             if await self._query_first_responder(pool):
                 self._silent_since = None
-            elif self._silent_since is None:
-                self._silent_since = time.monotonic()
-            await self._handle_other_clusters(pool)
+            else:
+                self._retry_removed_endpoints(pool)
             await self._stop_redialling_former_members(pool)
         except (Unimplemented, ValueError):  # the server lacks the call, or an address is malformed
             self._is_stopped = True
@@ -148,104 +135,37 @@ class Membership:
             if not is_in_use:
                 await pool.connections.discard_if_disconnected(url)
 
-    # Which cluster to follow
+    def _retry_removed_endpoints(self, pool: EndpointPool) -> None:
+        """Add the configured endpoints of removed members during a long outage. That needs a pinned origin."""
+        if self._silent_since is None:
+            self._silent_since = time.monotonic()
+        is_long = time.monotonic() - self._silent_since >= OUTAGE_SECONDS
+        if is_long and self._follows_voters and self._ancestry.origin:
+            pool.learn(self._voters)
 
-    async def _return_to_former_cluster(self, pool: EndpointPool) -> None:
-        """Return to the oldest former cluster that has a quorum. A member that a restore left running has none."""
-        for cluster in list(self._former_clusters):
-            if await _has_quorum(pool, cluster):
-                while self._former_clusters.pop() is not cluster:
-                    pass
-                self._change_cluster(cluster, "the former cluster responds again")
-                self._follows_voters = True
-                return
+    async def _may_follow(self, endpoint: Endpoint, response: MemberListResponse) -> bool:
+        """Whether to follow the cluster with a new id that has sent this list.
 
-    async def _handle_other_clusters(self, pool: EndpointPool) -> None:
-        """Avoid other clusters while the client's own has a quorum. Otherwise look for its restored successor."""
-        id_at = await self._query_cluster_ids(pool)
-        others = [url for url, cluster_id in id_at.items() if cluster_id != self._public_id]
-        own = _Cluster(self._public_id, self._voters + self._learners)
-        if others and await _has_quorum(pool, own):
-            self._foreign_ids |= {url: id_at[url] for url in others if url in self._member_urls}
-            self._mark_as_foreign(pool, others)
-            return
-
-        self._mark_as_foreign(pool, [])
-        for endpoint in map(pool.endpoint_at, others):
-            if endpoint in pool.endpoints and endpoint.has_served and await self._follow_cluster_at(pool, endpoint):
-                self._former_clusters.append(own)
-                return
-
-        if self._follows_voters and self._silent_since is not None:
-            unusable = self._removed_urls
-            if time.monotonic() - self._silent_since >= OUTAGE_SECONDS:
-                foreign_ids = set(self._foreign_ids.values()) - {self._public_id}
-                unusable -= {url for url, cluster_id in id_at.items() if cluster_id not in foreign_ids}
-            pool.learn(self._voters, unusable)
-
-    async def _query_cluster_ids(self, pool: EndpointPool) -> dict[str, int]:
-        """Return the cluster that responds on each connection, and at each configured endpoint that was removed."""
-        if not self._public_id:
-            return {}
-        known = {endpoint.url for endpoint in pool.endpoints} | self._left_urls | self._foreign_urls
-        urls = sorted(self._removed_urls.union(url for url in known if pool.endpoint_at(url).has_live_channel))
-        ids = await asyncio.gather(*[_cluster_id_at(pool.endpoint_at(url)) for url in urls])
-        return {url: cluster_id for url, cluster_id in zip(urls, ids, strict=True) if cluster_id}
-
-    @property
-    def _removed_urls(self) -> set[str]:
-        """The configured URLs that the cluster no longer lists."""
-        return self._left_urls.intersection(self._member_urls).difference(self._voters, self._learners)
-
-    def _mark_as_foreign(self, pool: EndpointPool, urls: list[str]) -> None:
-        for url in self._foreign_urls:
-            pool.endpoint_at(url).is_foreign = False
-        self._foreign_urls = set(urls)
-        for endpoint in map(pool.endpoint_at, urls):
-            endpoint.is_foreign = True
-            endpoint.has_served = False
-        if self._silent_since is None or urls:
-            self._switch_to_voters(pool)
-
-    async def _follow_cluster_at(self, pool: EndpointPool, endpoint: Endpoint) -> bool:
-        """Follow the endpoint's cluster, unless that does not advertise it: its members may then be out of reach."""
-        try:
-            response = await _fetch_members(endpoint)
-        except ClientError:
+        A member that a restore has left running has no quorum. The members of a cluster that does not advertise the
+        endpoint may be out of reach.
+        """
+        is_advertised = host_port(endpoint.url) in map(host_port, self._members_by_url(response))
+        if not self._ancestry.origin or not is_advertised:
             return False
-        urls = list(self._members_by_url(response))
-        if host_port(endpoint.url) not in map(host_port, urls):
-            return False
-        self._change_cluster(_Cluster(response.header.cluster_id, urls), f"it serves the calls at {endpoint.url}")
-        self._apply(pool, response)
-        return True
-
-    def _change_cluster(self, cluster: _Cluster, reason: str) -> None:
-        # Use `logging`, because structlog writes to stdout by default and could mix with the program's own output.
-        log = logging.getLogger("kvstore.client.membership")
-        log.warning("the client now follows cluster %x instead of %x: %s", cluster.id, self._cluster_id, reason)
-        self._cluster_id = cluster.id
-        self._public_id = cluster.id
-        self._left_urls = self._left_urls.union(self._voters, self._learners)  # until `_apply` finds them listed
-        self._silent_since = None
-        self._voters = cluster.urls
-        self._learners = []
-        self._lost_learners = set()
-
-    # Which of its members to use
+        return await endpoint.query_cluster_id(TIMEOUT_SECONDS, needs_quorum=True) == response.header.cluster_id
 
     async def _query_first_responder(self, pool: EndpointPool) -> bool:
         """Apply the list of the first member that responds, and return whether any has."""
         connected = _connected(pool)
         for endpoint in connected:
-            if await _reach(endpoint, self._public_id) and await self._query(pool, endpoint):
+            if await _reach(endpoint, self._required_id) and await self._query(pool, endpoint):
                 return True
 
         # Dial all others at once, because each deleted machine would take the whole timeout. A learner may have been
         # promoted since the last poll, or be the only member that this client can reach.
         known = [*pool.endpoints, *map(pool.endpoint_at, self._voters + self._learners)]
         others = [endpoint for endpoint in dict.fromkeys(known) if endpoint not in connected]
-        async with aclosing(_responders(others, self._public_id)) as responders:
+        async with aclosing(_responders(others, self._required_id)) as responders:
             async for endpoint in responders:
                 if await self._query(pool, endpoint):
                     return True
@@ -259,20 +179,37 @@ class Membership:
             raise
         except ClientError:
             return False
-        if not self._is_first_poll and response.header.cluster_id != self._cluster_id:
-            return False
-        if not self._public_id:
-            self._public_id = await endpoint.query_cluster_id(TIMEOUT_SECONDS)
-        pool.order_of_cluster(response.header.cluster_id)
+        cluster_id = response.header.cluster_id
+        if not self._is_first_poll and cluster_id != self._cluster_id:
+            if not await self._may_follow(endpoint, response):
+                return False
+            # Use `logging`, because structlog writes to stdout by default and could mix with the program's own output.
+            log = logging.getLogger("kvstore.client.membership")
+            log.warning("the client now follows the restored cluster %x instead of %x", cluster_id, self._cluster_id)
+        if not self._ancestry.origin:  # a program that only reads has not asked yet, or the level has been raised
+            await self._try_to_pin(endpoint)
+        pool.order_of_cluster(cluster_id)
         self._apply(pool, response)  # at once, because a deleted machine delays the next step
         self._lost_learners = await self._find_lost_learners(pool)
         self._apply(pool, response)
         return True
 
+    async def _try_to_pin(self, endpoint: Endpoint) -> None:
+        try:
+            features, _ = await endpoint.query_features(FeaturesRequest(), TIMEOUT_SECONDS)
+        except (ClientError, rpc_error()):
+            return
+        self._public_id = features.header.cluster_id
+
     async def _find_lost_learners(self, pool: EndpointPool) -> set[str]:
         urls = [url for url in self._member_urls if url in self._learners]
-        reached = await asyncio.gather(*[_reach(pool.endpoint_at(url), self._public_id) for url in urls])
+        reached = await asyncio.gather(*[_reach(pool.endpoint_at(url), self._required_id) for url in urls])
         return {url for url, endpoint in zip(urls, reached, strict=True) if endpoint is None}
+
+    @property
+    def _required_id(self) -> int:
+        """The cluster id that a server must report before a poll logs in there, or 0 for any."""
+        return 0 if self._ancestry.origin else self._public_id
 
     @property
     def _is_first_poll(self) -> bool:
@@ -320,12 +257,10 @@ class Membership:
     def _switch_to_voters(self, pool: EndpointPool) -> None:
         """Switch the pool to the current voters if a configured or learned endpoint has ever left."""
         urls_in_use = [endpoint.url for endpoint in pool.endpoints]
-        unusable = self._left_urls | self._foreign_urls
-        if unusable.intersection(self._member_urls + urls_in_use):
+        if self._left_urls.intersection(self._member_urls + urls_in_use):
             self._follows_voters = True
         if self._follows_voters:
-            voters = [url for url in self._voters if url not in self._foreign_urls]
-            pool.learn([] if self._stays_with_learners else voters, unusable)
+            pool.learn([] if self._stays_with_learners else self._voters, self._left_urls)
 
     @property
     def _stays_with_learners(self) -> bool:
@@ -339,29 +274,23 @@ def _uses_tls(url: str, has_tls: bool) -> bool:
 
 
 def _connected(pool: EndpointPool) -> list[Endpoint]:
-    return [endpoint for endpoint in pool.endpoints if endpoint.has_live_channel]
+    return [endpoint for endpoint in pool.in_preferred_order(avoid=()) if endpoint.has_live_channel]
 
 
-async def _cluster_id_at(endpoint: Endpoint) -> int:
-    return await endpoint.query_cluster_id(TIMEOUT_SECONDS) if await _reach(endpoint, cluster_id=0) else 0
-
-
-async def _reach(endpoint: Endpoint, cluster_id: int, *, needs_quorum: bool = False) -> Endpoint | None:
+async def _reach(endpoint: Endpoint, cluster_id: int) -> Endpoint | None:
     """Return the endpoint if a member of this cluster responds there, or any server if `cluster_id` is 0."""
     try:
         await endpoint.dial(TIMEOUT_SECONDS)
     except Unavailable:
         return None
-    if cluster_id and await endpoint.query_cluster_id(TIMEOUT_SECONDS, needs_quorum=needs_quorum) != cluster_id:
+    if cluster_id and await endpoint.query_cluster_id(TIMEOUT_SECONDS) != cluster_id:
         return None
     return endpoint
 
 
-async def _responders(
-    endpoints: Iterable[Endpoint], cluster_id: int, *, needs_quorum: bool = False
-) -> AsyncGenerator[Endpoint, None]:
+async def _responders(endpoints: Iterable[Endpoint], cluster_id: int) -> AsyncGenerator[Endpoint, None]:
     """Dial all endpoints at once, and yield those that `_reach` returns, the quickest first."""
-    dials = [asyncio.create_task(_reach(endpoint, cluster_id, needs_quorum=needs_quorum)) for endpoint in endpoints]
+    dials = [asyncio.create_task(_reach(endpoint, cluster_id)) for endpoint in endpoints]
     try:
         for dial in asyncio.as_completed(dials):
             if reached := await dial:
@@ -369,11 +298,6 @@ async def _responders(
     finally:
         for task in dials:
             task.cancel()
-
-
-async def _has_quorum(pool: EndpointPool, cluster: _Cluster) -> bool:
-    async with aclosing(_responders(map(pool.endpoint_at, cluster.urls), cluster.id, needs_quorum=True)) as responders:
-        return await anext(responders, None) is not None
 
 
 async def _fetch_members(endpoint: Endpoint) -> MemberListResponse:

@@ -126,8 +126,6 @@ class Resumption:
         try:
             with reader.polling(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, should_give_up=self._silence.poll):
                 while message := await reader.read():
-                    if endpoint.is_foreign and endpoint not in self._pool.endpoints:  # heartbeats get here too
-                        raise Unavailable(f"{endpoint.url} belongs to another cluster")
                     is_heartbeat = not message.ListFields()
                     if is_heartbeat:
                         self._silence.note_heartbeat()

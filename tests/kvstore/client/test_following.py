@@ -11,8 +11,7 @@ from grpc.aio import AioRpcError, Metadata
 
 from kvstore.client import Client
 from kvstore.client.calls import membership
-from kvstore.client.calls.resumption import Resumption
-from kvstore.client.errors import Compacted, Unavailable
+from kvstore.client.errors import Compacted, UnrelatedCluster
 from kvstore.client.watch_hub import _Stream
 from kvstore.errors import INVALID_AUTH_TOKEN
 from kvstore.pb.peer_pb2 import FeaturesResponse
@@ -27,7 +26,7 @@ def failure(code: StatusCode, message: str = "") -> AioRpcError:
 
 def other_cluster(method: str) -> object:
     if method == "Features":
-        return FeaturesResponse(header={"cluster_id": 2})
+        return FeaturesResponse(header={"cluster_id": 2}, origin=2, epoch=2)
     raise failure(StatusCode.UNAUTHENTICATED, INVALID_AUTH_TOKEN.message)
 
 
@@ -43,9 +42,10 @@ class Hosts:
         self.down = ""
         self.foreign: dict[str, Callable[[str], object]] = {}
         self.has_features = True
-        self.has_quorum = True
+        self.has_epoch = True
         self.others = ""  # the voters of another cluster
-        self.other_id = 2
+        self.other_origin = 1  # the same as the first cluster's, so it is a restore
+        self.other_has_quorum = True
         self.now = 0.0
         self.got_credentials: set[str] = set()
 
@@ -65,19 +65,20 @@ class Hosts:
         if metadata or method == "Authenticate":
             self.got_credentials.add(host)
         if host in self.others.lower():
-            return self._respond(method, self.others, self.other_id)
-        if method == "Features" and request.linearizable and not self.has_quorum:
-            raise failure(StatusCode.UNAVAILABLE)
+            if method == "Features" and request.linearizable and not self.other_has_quorum:
+                raise failure(StatusCode.UNAVAILABLE)
+            return self._respond(method, self.others, cluster_id=2, origin=self.other_origin)
         return self.foreign.get(host, self._respond)(method)
 
-    def _respond(self, method: str, hosts: str = "", cluster_id: int = 1) -> object:
+    def _respond(self, method: str, hosts: str = "", cluster_id: int = 1, origin: int = 1) -> object:
         header = {"cluster_id": cluster_id}
         if method == "Range":
             return RangeResponse(header=header)
         if method == "Authenticate":
             return AuthenticateResponse(token="token")
         if method == "Features":
-            return FeaturesResponse(header=header) if self.has_features else other_service(method)
+            features = FeaturesResponse(header=header, origin=origin, epoch=cluster_id if self.has_epoch else 0)
+            return features if self.has_features else other_service(method)
         members = [
             {"clientURLs": [f"http://{host.lower()}:1"], "isLearner": host.islower()} for host in hosts or self.members
         ]
@@ -88,9 +89,15 @@ class Channel:
     def __init__(self, hosts: Hosts, url: str) -> None:
         self._hosts = hosts
         self._host = host_of(url)
+        self._server: object = None  # a new server at the address needs a new connection
 
     def get_state(self, try_to_connect: bool = False) -> Any:
-        return SimpleNamespace(name="TRANSIENT_FAILURE" if self._host in self._hosts.down else "READY")
+        if self._host in self._hosts.down:
+            return SimpleNamespace(name="TRANSIENT_FAILURE")
+        server = (self._host in self._hosts.others.lower(), self._hosts.foreign.get(self._host))
+        if try_to_connect:
+            self._server = server
+        return SimpleNamespace(name="READY" if server == self._server else "IDLE")
 
     def unary_unary(self, path: str, **_: object) -> Any:
         return partial(self._hosts.call, self._host, path.rpartition("/")[2])
@@ -150,7 +157,9 @@ async def test_endpoints_follow_the_voters(
 
 @pytest.mark.parametrize("server", [other_cluster, other_service])
 @pytest.mark.parametrize("taken", ["a", "b"], ids=["given", "learned"])
-async def test_search_passes_over_a_foreign_server(hosts: Hosts, server: Any, taken: str) -> None:
+@pytest.mark.parametrize("has_epoch", [True, False])
+async def test_search_passes_over_a_foreign_server(hosts: Hosts, server: Any, taken: str, has_epoch: bool) -> None:
+    hosts.has_epoch = has_epoch
     async with Client("a:1", **LOGIN) as client:
         await hosts.poll(client, "ABC")
         hosts.foreign[taken] = server
@@ -163,18 +172,13 @@ async def test_search_passes_over_a_foreign_server(hosts: Hosts, server: Any, ta
     ("state", "host"), [("BCD-a", "b"), ("aBCD-a", "a")], ids=["a learned address", "a given learner's address"]
 )
 async def test_calls_log_in_at_a_restored_cluster(hosts: Hosts, state: str, host: str) -> None:
-    def restored(method: str) -> object:
-        return other_cluster(method) if method == "Features" else hosts._respond(method)
-
     async with Client("a:1", **LOGIN) as client:
         await hosts.poll(client, f"ABC {state}")
-        hosts.foreign[host] = restored
+        hosts.others = host.upper()
         await hosts.poll(client, "-" + "abcd".replace(host, ""))
         hosts.got_credentials.clear()
         client._pool.credentials.refused(INVALID_AUTH_TOKEN)
-        assert host in used_by(client)
-        await client._pool.endpoints[used_by(client).index(host)].log_in()
-        assert hosts.got_credentials == {host}
+        assert (await serving_cluster(client), hosts.got_credentials) == (2, {host})
 
 
 async def serving_cluster(client: Client) -> int:
@@ -193,106 +197,55 @@ async def test_removed_endpoint_is_tried_again_only_after_a_long_outage(hosts: H
         assert used_by(client) == "bcd"
 
 
-@pytest.mark.parametrize("outage", ["-bcd -bcd -bcd -bcd", "-abcd -abcd -abcd -bcd"], ids=["own", "of both"])
-async def test_cluster_seen_beside_the_own_is_never_used_at_a_removed_endpoint(hosts: Hosts, outage: str) -> None:
-    async with Client("a:1", **LOGIN) as client:
-        await hosts.poll(client, "ABC BCD-a")
-        hosts.others = "A"
+@pytest.mark.parametrize("state", ["ABC", "ABC BCD-a"], ids=["listed", "removed"])
+async def test_unrelated_cluster_gets_no_call_and_no_password(hosts: Hosts, state: str) -> None:
+    async with Client("a:1", dial_timeout=0.2, **LOGIN) as client:
+        await hosts.poll(client, state)
+        hosts.others, hosts.other_origin = "AXY", 2
         hosts.got_credentials.clear()
-        await hosts.poll(client, "BCD")
-        for state in outage.split():
-            await hosts.poll(client, state)
-            assert used_by(client) == "bcd"
-        assert "a" not in hosts.got_credentials
-
-        hosts.other_id = 3  # the operator restores the client's cluster there
-        await hosts.poll(client, "-bcd")
-        assert await serving_cluster(client) == 3
+        await hosts.poll(client, "-bcd -bcd -bcd -bcd")
+        async with client._connect_again() as forked:
+            for one in (client, forked):
+                with pytest.raises(UnrelatedCluster, match="belongs to an unrelated cluster"):
+                    await one.status("a:1")
+        assert hosts.got_credentials == set()
 
 
-async def test_restore_that_was_prepared_at_a_members_address_is_used_at_once(hosts: Hosts) -> None:
-    async with Client(["a:1", "b:1", "c:1"], **LOGIN) as client:
+async def test_calls_pass_over_an_unrelated_cluster(hosts: Hosts) -> None:
+    async with Client(["a:1", "b:1"], **LOGIN) as client:
         await hosts.poll(client, "ABC")
-        hosts.others = "AX"
-        await hosts.poll(client, "ABC")
-        assert used_by(client) == "bc"
-        await hosts.poll(client, "-bc")
-        assert await serving_cluster(client) == 2
-        await hosts.poll(client, "-bc")
-        assert used_by(client) == "ax"
+        hosts.others, hosts.other_origin = "AXY", 2
+        assert await serving_cluster(client) == 1
 
 
 @pytest.mark.parametrize("host", "ab", ids=["given", "learned"])
-async def test_restored_cluster_is_followed_once_it_serves_calls(
+async def test_restored_cluster_is_followed_once_it_has_a_quorum(
     hosts: Hosts, host: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     down = "-" + "abcd".replace(host, "")
     async with Client("a:1", **LOGIN) as client:
         await hosts.poll(client, "ABC BCD-a")
-        await client.get("k")
-        await hosts.poll(client, "-abcd")
-        hosts.others = host.upper() + "E"
-        hosts.got_credentials.clear()
-        await hosts.poll(client, f"{down} {down}")
-        assert host in used_by(client)
-        assert (hosts.got_credentials, caplog.messages) == (set(), [])
+        hosts.others, hosts.other_has_quorum = host.upper() + "E", False
+        await hosts.poll(client, f"{down} {down} {down}")
+        assert "e" not in used_by(client)
 
-        assert await serving_cluster(client) == 2
+        hosts.other_has_quorum = True
         await hosts.poll(client, down)
+        assert await serving_cluster(client) == 2
         hosts.others = "EF"
         await hosts.poll(client, "-abcd")
         assert used_by(client) == "ef"
         [message] = caplog.messages
-        assert "follows cluster 2 instead of 1" in message
+        assert "follows the restored cluster 2 instead of 1" in message
 
 
-async def follow_other_cluster(hosts: Hosts, client: Client) -> None:
-    """The cluster moves from a to b and c. While it is down, another cluster at a, x and y serves a call."""
-    await hosts.poll(client, "ABC BC-a")
-    hosts.others = "AXY"
-    await hosts.poll(client, "-bc -bc -bc")
-    assert await serving_cluster(client) == 2
-    await hosts.poll(client, "-bc")
-    assert used_by(client) == "axy"
-
-
-async def test_client_returns_to_its_former_cluster_only_if_that_has_a_quorum(hosts: Hosts) -> None:
+async def test_client_that_has_pinned_nothing_follows_no_other_id(hosts: Hosts) -> None:
+    hosts.has_epoch = False
     async with Client("a:1", **LOGIN) as client:
-        await follow_other_cluster(hosts, client)
-        hosts.has_quorum = False
-        await hosts.poll(client, "BC-c")
-        assert used_by(client) == "axy"
-
-        hosts.has_quorum = True
-        await hosts.poll(client, "BC")
-        assert (used_by(client), await serving_cluster(client)) == ("bc", 1)
-        await hosts.poll(client, "BC")
-        assert used_by(client) == "bc"
-
-
-async def test_stream_leaves_the_other_cluster_when_the_client_returns(hosts: Hosts) -> None:
-    async def read() -> RangeResponse:
-        return RangeResponse(count=1)
-
-    async with Client("a:1", **LOGIN) as client:
-        await follow_other_cluster(hosts, client)
-        messages = Resumption(client._pool).messages(SimpleNamespace(read=read))
-        await anext(messages)
-        await hosts.poll(client, "BC")
-        with pytest.raises(Unavailable, match="another cluster"):
-            await anext(messages)
-
-
-async def test_other_cluster_at_a_voters_address_is_left_while_the_own_one_works(hosts: Hosts) -> None:
-    async with Client("a:1", **LOGIN) as client:
-        await hosts.poll(client, "ABC")
-        hosts.others = "AXY"
-        assert await serving_cluster(client) == 2
-        await hosts.poll(client, "ABC ABC")
-        assert (used_by(client), await serving_cluster(client)) == ("bc", 1)
-        hosts.others = ""
-        await hosts.poll(client, "ABC")
-        assert used_by(client) == "abc"
+        await hosts.poll(client, "ABC BCD-a")
+        hosts.others = "ABX"
+        await hosts.poll(client, "-cd -cd -cd -cd")
+        assert used_by(client) == "bcd"
 
 
 @pytest.mark.parametrize(

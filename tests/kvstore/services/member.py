@@ -143,7 +143,8 @@ class FakeServer:
         self.store.write(rows)
         self.url = "http://c:1"
         self.cluster = SimpleNamespace(
-            members=lambda: [Member(id=self.member_id, peer_urls=("http://p:1",), name="m1", client_urls=(self.url,))]
+            origin=1,
+            members=lambda: [Member(id=self.member_id, peer_urls=("http://p:1",), name="m1", client_urls=(self.url,))],
         )
         self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list, name_of=str, is_connected=bool)
         self.versions = ClusterVersions(self, self.leader_calls, self.peers)  # type: ignore[arg-type]

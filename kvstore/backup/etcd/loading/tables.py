@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Mapping
+from hashlib import sha256
 from struct import error as StructError
 from typing import Final
 
@@ -18,6 +19,7 @@ from kvstore.common import levels
 from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.history.kept import KEPT_MAX
 from kvstore.mvcc.leases import LeaseRow
+from kvstore.mvcc.meta_rows import Epoch
 from kvstore.pb.auth_pb2 import Role, User
 from kvstore.pb.command_pb2 import HistoryState, UserDelete
 from kvstore.pb.lease_pb2 import Lease
@@ -125,6 +127,17 @@ def load_feature_level(meta: dict[bytes, bytes], writer: StoreWriter) -> None:
         writer.raise_format(store_schema.LEVEL_FORMATS[level])
         writer.put(store_schema.FEATURE_LEVEL, store_schema.pack_u64(level))
         writer.store.feature_level = level
+
+
+def load_origin(meta: dict[bytes, bytes], writer: StoreWriter) -> None:
+    """Keep the origin, so that clients accept the new cluster. Without one, all restores of this file share one."""
+    if etcd_schema.ORIGIN in meta:
+        origin = etcd_schema.split_u64(etcd_schema.ORIGIN, meta[etcd_schema.ORIGIN])
+    else:
+        # These rows have the ids of the file's members, and its position in their log.
+        description = repr(sorted(meta.items()))
+        origin = store_schema.unpack_u64(sha256(description.encode()).digest()[:8])
+    writer.put(store_schema.EPOCH, Epoch(origin=origin).encode())
 
 
 def load_worker_permission_rule(meta: dict[bytes, bytes], writer: StoreWriter) -> None:
