@@ -190,6 +190,9 @@ sim-seeds: $(DEV_READY) ## sim: one LEVEL (raft, member or gossip), with seeds F
 sim-backups: N = 50
 sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)
 	$(BIN)/python -m tests.sim.backups $(SEEDS) $(ARGS)
+sim-restores: N = 50
+sim-restores: $(DEV_READY) ## sim: restored and forced clusters under running programs (FIRST, N, SEED; ARGS=--trace)
+	$(BIN)/python -m tests.sim.restores $(SEEDS) $(ARGS)
 sim-programs: N = 5000
 sim-programs: $(DEV_READY) ## sim: generated workflows against plain asyncio (FIRST, N; ARGS=careless)
 	$(BIN)/python -m tests.properties.workflows $(FIRST) $(N) $(ARGS)

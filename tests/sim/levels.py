@@ -22,6 +22,7 @@ from tests.sim.backups import world as backups
 from tests.sim.front_door import world as front_door
 from tests.sim.gossip import seeds as gossip
 from tests.sim.member import plan as member
+from tests.sim.restores import world as restores
 
 MINUTES: Final = 10.0
 PROGRAMS_PER_SEED: Final = 5  # a single one is much shorter than the seeds of other levels
@@ -52,7 +53,8 @@ LEVELS: Final = {
     "member": Level(25, _run_member, "LEVEL=member SEED={}"),
     # Only a few of the member level's seeds draw this workload, and they are short.
     "restarts": Level(40, lambda seed: _run_member(seed, "restarts"), "LEVEL=member SEED={} ARGS=--workloads=restarts"),
-    "backups": Level(20, lambda seed: backups.run(seed).violation, "WHAT=backups SEED={}"),
+    "backups": Level(15, lambda seed: backups.run(seed).violation, "WHAT=backups SEED={}"),
+    "restores": Level(5, lambda seed: restores.run(seed).violation, "WHAT=restores SEED={}"),
     "front-door": Level(3, lambda seed: front_door.run(seed).violation, "WHAT=front-door SEED={}"),
     "programs": Level(2, _run_programs, f"WHAT=programs FIRST={{}} N={PROGRAMS_PER_SEED}"),
     "gossip": Level(1, lambda seed: gossip.run(seed)[0], "LEVEL=gossip SEED={}"),
