@@ -18,6 +18,7 @@ import pytest
 from kvstore.client import Client, errors, txn
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task
+from tests.support.ports import free_ports
 from tests.support.waiting import until
 
 STORE = 4_000_000
@@ -35,7 +36,7 @@ class Teams(NamedTuple):
     root: Client
     a: Client
     b: Client
-    url: str
+    metrics_url: str
 
 
 Way = Callable[[Teams], Awaitable[None]]
@@ -56,7 +57,8 @@ long = pytest.mark.long
 # The second kind of quota is what `kvctl team set` sets. The first is what it set in release 0.3.
 @pytest.fixture(params=[pytest.param(0, id="backlog_limit"), pytest.param(QUOTA, id="both_limits", marks=long)])
 async def teams(make_cluster, request) -> AsyncIterator[Teams]:
-    cluster = make_cluster(1, flags=[f"--quota-backend-bytes={STORE}"])
+    metrics_url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    cluster = make_cluster(1, flags=[f"--quota-backend-bytes={STORE}", f"--listen-metrics-urls={metrics_url}"])
     cluster.start()
     url = cluster.members[0].client_url
     async with Client(url) as admin:
@@ -71,7 +73,8 @@ async def teams(make_cluster, request) -> AsyncIterator[Teams]:
             await admin.set_prefix_quota(f"kvstore/tasks/{name}.", max_finished_bytes=request.param)
         await admin.auth.enable()
     async with AsyncExitStack() as stack:
-        yield Teams(*[await stack.enter_async_context(Client(url, user=one, password="pw")) for one in USERS], url)
+        clients = [await stack.enter_async_context(Client(url, user=one, password="pw")) for one in USERS]
+        yield Teams(*clients, metrics_url)
 
 
 async def at_once(calls: list[Awaitable[object]]) -> None:
@@ -99,7 +102,7 @@ def until_held_back(function: Way) -> Way:
     @wraps(function)
     async def run(teams: Teams) -> None:
         def is_refused() -> bool:
-            with urlopen(f"{teams.url}/metrics") as response:
+            with urlopen(f"{teams.metrics_url}/metrics") as response:
                 return bool(re.search(rb"(?m)^kvstore_(prefix_quota|reserve)_refusals_total\S* [1-9]", response.read()))
 
         async with in_background(function(teams)) as running:

@@ -104,8 +104,6 @@ class User:
         return may_handle and self.may_write_queue(task.queue)
 
     def may_work_on(self, queue: str, subscriptions: dict[str, Subscription]) -> bool:
-        if not is_subscription(queue):
-            return self.may_read_queue(queue)
         source = subscriptions.get(queue)
         reads_keys = source is None or self.may_read(source.key, source.range_end)
         return self.may_read_queue(queue) and self.may_write_queue(queue) and reads_keys
