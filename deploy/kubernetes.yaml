@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 444f8738bc1f7c38
+# Written by `make manifests` from chart/ 592091bdcdbb010e
 ---
 # Source: kvstore/templates/network.yaml
 # Only members may connect to a peer port. Without TLS, anyone who reaches it can act as a member.

@@ -213,6 +213,9 @@ def applied_without_response(revision: int, cause: KvError, detail: str = "") ->
 # Prefixes of the quota errors. A later retry helps after RATE_LIMITED, but not after QUOTA_EXCEEDED.
 RATE_LIMITED: Final = "kvstore: rate limit exceeded: "
 QUOTA_EXCEEDED: Final = "kvstore: quota exceeded: "
+# A refusal of new work that says who has taken the space. Released clients know NO_SPACE only by its exact text, and
+# would take a longer one for a write with an unknown outcome.
+NO_ROOM: Final = QUOTA_EXCEEDED + "database space exceeded: "
 _RETRY_AFTER: Final = re.compile(r": retry after (\d{1,9}) ms\Z")
 
 

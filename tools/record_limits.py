@@ -39,7 +39,7 @@ from kvstore.services.topics import messages as topic_messages
 from kvstore.settings import file
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, quota_commands, receipts
-from kvstore.state.tasks import options, reads, tasks
+from kvstore.state.tasks import reads, tasks
 from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.commands import appends, duplicates, staging
 from kvstore.state.tasks.ledger import assignment
@@ -152,7 +152,6 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "set aside at a time | {}": [dispatch.DEFERRED_MAX],
     "their age | {}; {} years": [quota_commands.TOPICS_MAX, YEARS_MAX],
     "a message id | {} minutes": [client_topics.ID_SECONDS / 60],
-    "dead letters | {} days": [options.KEEP_DEAD_LETTER_MS / DAY_MS],
     # History
     "kept prefixes and topics | {}. Each may have {}": [kept.KEPT_MAX, kept.KEPT_PREFIX_BYTES_MAX],
     "their own retention age | {}. Each may have {}": [history_pruning.PREFIXES_MAX, history_pruning.PREFIX_BYTES_MAX],

@@ -19,7 +19,7 @@ def families() -> list[Metric]:
     """Collect the metrics inside the member, because the text of /metrics omits the labels of empty ones."""
     found: list[Metric] = []
 
-    async def collect(metrics: Metrics, *_: object) -> bytes:
+    async def collect(metrics: Metrics, *_: object, **__: object) -> bytes:
         for direction in ("send", "receive"):  # the snapshot counters have labels only after a transfer
             with metrics._server.peers.traffic.transfer(direction, peer=1):
                 pass

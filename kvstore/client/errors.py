@@ -208,7 +208,7 @@ class Overloaded(ClientError):
 
 
 class NoSpace(Overloaded):
-    """The store is full, or too full for tasks and messages. Delete keys or tasks, compact, or raise its quota."""
+    """The store is full, or too full for tasks and messages, or a topic has too many unread messages."""
 
 
 class RateLimited(Overloaded):
@@ -384,7 +384,7 @@ def _error_for(code: Code, message: str, reason: str, mutation: bool) -> ClientE
     if conflict := _VERSION_CONFLICT.fullmatch(message):
         return VersionConflict(conflict["what"], int(conflict["expected"]), int(conflict["actual"]))
 
-    refusal = _BY_REASON.get(reason)
+    refusal = NoSpace if message.startswith(table.NO_ROOM) else _BY_REASON.get(reason)
     if refusal is not None and code == refusal.code:
         return refusal(message)
 

@@ -64,6 +64,12 @@ DELETED_USERS: Final = 12
 WORKERS_WRITE: Final = 12
 # Also level 12: the CORRUPT alarm of a comparison stops only the member that it names.
 WRONG_COPIES: Final = 12
+# Also level 12: a full store keeps results, and the keys of a topic that a write has compared. A dead letter stays,
+# with a copy of its message. Too many unread messages stop their publishers.
+NO_EVICTION: Final = 12
+# Also level 12: a quota of queues counts from the cluster's first message on, and a team's two prefixes of queues share
+# their backlog.
+TEAM_BACKLOG: Final = 12
 
 # A member replays the log of any level, but serves only from this one on (server/members/levels/floor.py).
 FLOOR: Final = 11

@@ -2,6 +2,7 @@
 
     kvstore/topics/NAME/KEY       the newest message of this key; those before it are in the history
     kvstore/topics/NAME:ids/ID    a message with this id has been published
+    kvstore/topics/NAME:compared  a write has compared a key of the topic, so a full store keeps its keys
 
 A message without headers is stored unchanged as the key's value. Headers are stored in front of the message, as a NUL
 byte, a JSON object and a line feed.
@@ -74,6 +75,12 @@ def id_key(topic: str, id_: str) -> bytes:
     """Return the store key which records that a message with this id has been published."""
     check_name(topic)
     return b"%b%b:ids/%b" % (TOPIC_KEYS, topic.encode(), id_.encode())
+
+
+def compared_key(key: bytes) -> bytes:
+    """Return the store key which records that a key of this key's topic has been compared, or b"" without a topic."""
+    prefix = topic_prefix(key)
+    return prefix and prefix.removesuffix(b"/") + b":compared"
 
 
 def split_key(key: bytes) -> tuple[str, bytes] | None:

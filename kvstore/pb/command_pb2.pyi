@@ -888,6 +888,8 @@ class HistoryCommand(_message.Message):
     KEEP_FIELD_NUMBER: _builtins.int
     STOP_KEEPING_FIELD_NUMBER: _builtins.int
     KEPT_SIZE_FIELD_NUMBER: _builtins.int
+    BACKLOGGED_FIELD_NUMBER: _builtins.int
+    LARGE_FIELD_NUMBER: _builtins.int
     EXPECTED_DIGEST_FIELD_NUMBER: _builtins.int
     forget: _builtins.int
     """Prune everything before this revision."""
@@ -919,6 +921,12 @@ class HistoryCommand(_message.Message):
     def kept_size(self) -> _history_pb2.KeptPrefix:
         """The leader's measurement of a prefix that is kept."""
 
+    @_builtins.property
+    def backlogged(self) -> Global___FullTopics:
+        """The following exist from feature level 12 on. Each replaces the list with its name in HistoryState."""
+
+    @_builtins.property
+    def large(self) -> Global___FullTopics: ...
     def __init__(
         self,
         *,
@@ -931,15 +939,17 @@ class HistoryCommand(_message.Message):
         keep: _history_pb2.KeptPrefix | None = ...,
         stop_keeping: _builtins.bytes = ...,
         kept_size: _history_pb2.KeptPrefix | None = ...,
+        backlogged: Global___FullTopics | None = ...,
+        large: Global___FullTopics | None = ...,
         expected_digest: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_digest", b"_expected_digest", "budget", b"budget", "erase", b"erase", "expected_digest", b"expected_digest", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_digest", b"_expected_digest", "backlogged", b"backlogged", "budget", b"budget", "erase", b"erase", "expected_digest", b"expected_digest", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "large", b"large", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_digest", b"_expected_digest", "budget", b"budget", "erase", b"erase", "expected_digest", b"expected_digest", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_digest", b"_expected_digest", "backlogged", b"backlogged", "budget", b"budget", "erase", b"erase", "expected_digest", b"expected_digest", "forget", b"forget", "forget_by_key", b"forget_by_key", "keep", b"keep", "kept_size", b"kept_size", "large", b"large", "op", b"op", "prune_dropped", b"prune_dropped", "stop_keeping", b"stop_keeping", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_digest: _TypeAlias = _typing.Literal["expected_digest"]  # noqa: Y015
     _WhichOneofArgType__expected_digest: _TypeAlias = _typing.Literal["_expected_digest", b"_expected_digest"]  # noqa: Y015
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "erase", "unread_bytes", "prune_dropped", "keep", "stop_keeping", "kept_size"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["budget", "forget", "forget_by_key", "erase", "unread_bytes", "prune_dropped", "keep", "stop_keeping", "kept_size", "backlogged", "large"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_digest) -> _WhichOneofReturnType__expected_digest | None: ...
@@ -963,6 +973,8 @@ class HistoryState(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     PRUNED_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
+    BACKLOGGED_FIELD_NUMBER: _builtins.int
+    LARGE_FIELD_NUMBER: _builtins.int
     first_revision: _builtins.int
     """The oldest retained revision. 0: nothing has been pruned."""
     unread_bytes: _builtins.int
@@ -989,6 +1001,14 @@ class HistoryState(_message.Message):
     def kept(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.KeptPrefix]:
         """Ordered by prefix."""
 
+    @_builtins.property
+    def backlogged(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullTopic]:
+        """Their publishers are refused, because of their unread messages."""
+
+    @_builtins.property
+    def large(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullTopic]:
+        """The keys that they keep take a tenth of the store. The largest is first."""
+
     def __init__(
         self,
         *,
@@ -999,16 +1019,66 @@ class HistoryState(_message.Message):
         topics: _abc.Iterable[_quota_pb2.TopicLimits] | None = ...,
         pruned: Global___HistoryHorizon | None = ...,
         kept: _abc.Iterable[_history_pb2.KeptPrefix] | None = ...,
+        backlogged: _abc.Iterable[Global___FullTopic] | None = ...,
+        large: _abc.Iterable[Global___FullTopic] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "horizon", b"horizon", "pruned", b"pruned", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "kept", b"kept", "pruned", b"pruned", "topics", b"topics", "unread_bytes", b"unread_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes", "backlogged", b"backlogged", "budget", b"budget", "first_revision", b"first_revision", "horizon", b"horizon", "kept", b"kept", "large", b"large", "pruned", b"pruned", "topics", b"topics", "unread_bytes", b"unread_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unread_bytes: _TypeAlias = _typing.Literal["unread_bytes"]  # noqa: Y015
     _WhichOneofArgType__unread_bytes: _TypeAlias = _typing.Literal["_unread_bytes", b"_unread_bytes"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unread_bytes) -> _WhichOneofReturnType__unread_bytes | None: ...
 
 Global___HistoryState: _TypeAlias = HistoryState  # noqa: Y015
+
+@_typing.final
+class FullTopics(_message.Message):
+    """The topics that the leader has measured as too large."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPICS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullTopic]: ...
+    def __init__(
+        self,
+        *,
+        topics: _abc.Iterable[Global___FullTopic] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FullTopics: _TypeAlias = FullTopics  # noqa: Y015
+
+@_typing.final
+class FullTopic(_message.Message):
+    """A topic whose publishers are refused, or are refused first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
+    """Empty: all topics of `subscription`."""
+    subscription: _builtins.str
+    """The one that has the oldest unread message, if the topic is backlogged."""
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.bytes = ...,
+        subscription: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FullTopic: _TypeAlias = FullTopic  # noqa: Y015
 
 @_typing.final
 class HistoryHorizon(_message.Message):

@@ -52,6 +52,7 @@ class PrefixQuota(_message.Message):
 
     Task queues:
     - The usage is exact. A task counts with its arguments, its error or result, its journal, and 300 bytes.
+    - If both "kvstore/tasks/NAME." and "kvstore/tasks/NAME/" have a quota, each counts the backlog of both.
     - Finished tasks can exceed their limit by those that may not be pruned yet: the last minute's, and those whose group
       is unfinished.
     - A submission does not count against itself, so one large group can take the backlog far above its limit. Others
@@ -211,7 +212,7 @@ class ClusterLimits(_message.Message):
     quota_bytes: _builtins.int
     """From --quota-backend-bytes. It is also the default size of the history."""
     reclaims: _builtins.bool
-    """Whether results and topic keys are deleted near that quota."""
+    """Whether tasks are pruned and topic keys deleted near that quota."""
     backup_log_retention_ms: _builtins.int
     """From --backup-log-retention. 0 if no member has shipped the log."""
     def __init__(

@@ -154,10 +154,10 @@ class Task(_message.Message):
     start_timeout_ms: _builtins.int
     """The task is dead-lettered if no worker takes it within this time after it is due. 0: no limit."""
     keep_ms: _builtins.int
-    """How long the status of the finished task is kept. 0: one day, or one week for a dead letter."""
+    """How long the status of the finished task is kept. 0: one day, and a dead letter stays."""
     is_prunable: _builtins.bool
     """Lets the cluster prune the task although it has `keep_ms`. The id of a completed task then stays taken for that
-    time, even a generated one.
+    time, even a generated one. A dead letter stays, as without `keep_ms`.
     """
     waits_for: _builtins.int
     """Makes this the final task of a group, and gives the number of tasks to wait for (at most 100,000). Each of those
@@ -1756,11 +1756,13 @@ class TaskStatus(_message.Message):
     SUBMITTED_MS_FIELD_NUMBER: _builtins.int
     STARTED_MS_FIELD_NUMBER: _builtins.int
     IS_PRUNED_FIELD_NUMBER: _builtins.int
+    KEEPS_RESULT_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_MATCH_FIELD_NUMBER: _builtins.int
     WAITS_FOR_KEY_FIELD_NUMBER: _builtins.int
     IS_ASTRAY_FIELD_NUMBER: _builtins.int
     KEY_HOLDER_COUNT_FIELD_NUMBER: _builtins.int
     KEY_HOLDERS_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     """The current state."""
     attempt: _builtins.int
@@ -1792,9 +1794,11 @@ class TaskStatus(_message.Message):
     started_ms: _builtins.int
     """Unix time at which the running or last attempt began; for a workflow run, its first attempt. 0: none is known."""
     is_pruned: _builtins.bool
-    """The task is DONE, and its payload, result and journal were deleted early for lack of space. Its id stays taken
-    until `keep_ms` has passed. Only a list with `newest_first` returns such a task.
+    """The task's payload and journal were deleted early. Without `keeps_result`, a limit has deleted its result too, and
+    only a list with `newest_first` returns the task. Its id stays taken until `keep_ms` has passed.
     """
+    keeps_result: _builtins.bool
+    """The task `is_pruned`, but `result` is complete."""
     is_partial_match: _builtins.bool
     """Set only by a list with `text`: each match may be a part of a longer number, email address, or word of a script
     without spaces. A client that deletes by text must leave such a task.
@@ -1815,6 +1819,10 @@ class TaskStatus(_message.Message):
 
     @_builtins.property
     def key_holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def change(self) -> _history_pb2.Change:
+        """Set only by Get, for a dead letter whose message the history may have lost: a copy of it."""
+
     def __init__(
         self,
         *,
@@ -1833,15 +1841,17 @@ class TaskStatus(_message.Message):
         submitted_ms: _builtins.int = ...,
         started_ms: _builtins.int = ...,
         is_pruned: _builtins.bool = ...,
+        keeps_result: _builtins.bool = ...,
         is_partial_match: _builtins.bool = ...,
         waits_for_key: _builtins.bool = ...,
         is_astray: _builtins.bool = ...,
         key_holder_count: _builtins.int = ...,
         key_holders: _abc.Iterable[_builtins.str] | None = ...,
+        change: _history_pb2.Change | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_astray", b"is_astray", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "key_holder_count", b"key_holder_count", "key_holders", b"key_holders", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "waits_for_key", b"waits_for_key", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "change", b"change", "error", b"error", "has_compensated", b"has_compensated", "is_astray", b"is_astray", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "keeps_result", b"keeps_result", "key_holder_count", b"key_holder_count", "key_holders", b"key_holders", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "waits_for_key", b"waits_for_key", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3050,6 +3060,7 @@ class TaskCommand(_message.Message):
     PRUNE_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def submit(self) -> Global___TaskSubmitRequest: ...
     @_builtins.property
@@ -3090,6 +3101,8 @@ class TaskCommand(_message.Message):
     def start(self) -> Global___TasksStart: ...
     @_builtins.property
     def unfit(self) -> Global___TasksUnfit: ...
+    @_builtins.property
+    def copy(self) -> Global___TasksCopy: ...
     def __init__(
         self,
         *,
@@ -3113,12 +3126,13 @@ class TaskCommand(_message.Message):
         prune: Global___TasksPrune | None = ...,
         start: Global___TasksStart | None = ...,
         unfit: Global___TasksUnfit | None = ...,
+        copy: Global___TasksCopy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "start", b"start", "submit", b"submit", "unfit", b"unfit", "work", b"work"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "copy", b"copy", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "start", b"start", "submit", b"submit", "unfit", b"unfit", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "start", b"start", "submit", b"submit", "unfit", b"unfit", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "copy", b"copy", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "start", b"start", "submit", b"submit", "unfit", b"unfit", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked", "add_dead_letter", "index", "prune", "start", "unfit"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked", "add_dead_letter", "index", "prune", "start", "unfit", "copy"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -3172,6 +3186,57 @@ class TasksUnfit(_message.Message):
 Global___TasksUnfit: _TypeAlias = TasksUnfit  # noqa: Y015
 
 @_typing.final
+class TasksCopy(_message.Message):
+    """Gives dead letters copies of their messages, so that the history can be pruned. From feature level 12 on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPIES_FIELD_NUMBER: _builtins.int
+    ERASURES_FIELD_NUMBER: _builtins.int
+    erasures: _builtins.int
+    """The number of erasures when the messages were read. After a further one, no copy is stored."""
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___MessageCopy]: ...
+    def __init__(
+        self,
+        *,
+        copies: _abc.Iterable[Global___MessageCopy] | None = ...,
+        erasures: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "erasures", b"erasures"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TasksCopy: _TypeAlias = TasksCopy  # noqa: Y015
+
+@_typing.final
+class MessageCopy(_message.Message):
+    """The message of one dead letter."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    change: _builtins.bytes
+    """An encoded Change. Empty: the copy is deleted, because its value is being erased."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        change: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MessageCopy: _TypeAlias = MessageCopy  # noqa: Y015
+
+@_typing.final
 class TasksIndex(_message.Message):
     """Indexes the next tasks of those that are older than feature level 7."""
 
@@ -3195,16 +3260,20 @@ class TasksPrune(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IDS_FIELD_NUMBER: _builtins.int
+    KEEPS_RESULTS_FIELD_NUMBER: _builtins.int
+    keeps_results: _builtins.bool
+    """The store is nearly full, and no limit asks for the results. From feature level 12 on."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         ids: _abc.Iterable[_builtins.str] | None = ...,
+        keeps_results: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "keeps_results", b"keeps_results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4110,6 +4179,7 @@ class TaskEnd(_message.Message):
     STARTED_FIELD_NUMBER: _builtins.int
     PRUNABLE_BYTES_FIELD_NUMBER: _builtins.int
     IS_PRUNED_FIELD_NUMBER: _builtins.int
+    IS_SPARED_FIELD_NUMBER: _builtins.int
     IS_REPLACED_FIELD_NUMBER: _builtins.int
     ASTRAY_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
@@ -4132,6 +4202,8 @@ class TaskEnd(_message.Message):
     prunable_bytes: _builtins.int
     """What pruning the task would free. 0: the task is never pruned."""
     is_pruned: _builtins.bool
+    is_spared: _builtins.bool
+    """A full store takes no more of the task. A limit may, and only that takes the result."""
     is_replaced: _builtins.bool
     """The task was cancelled by one that debounces."""
     @_builtins.property
@@ -4155,12 +4227,13 @@ class TaskEnd(_message.Message):
         started: _builtins.int = ...,
         prunable_bytes: _builtins.int = ...,
         is_pruned: _builtins.bool = ...,
+        is_spared: _builtins.bool = ...,
         is_replaced: _builtins.bool = ...,
         astray: Global___Delivery | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["astray", b"astray"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["astray", b"astray", "attempt", b"attempt", "error", b"error", "error_size", b"error_size", "is_pruned", b"is_pruned", "is_replaced", b"is_replaced", "listing", b"listing", "prunable_bytes", b"prunable_bytes", "result", b"result", "started", b"started", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["astray", b"astray", "attempt", b"attempt", "error", b"error", "error_size", b"error_size", "is_pruned", b"is_pruned", "is_replaced", b"is_replaced", "is_spared", b"is_spared", "listing", b"listing", "prunable_bytes", b"prunable_bytes", "result", b"result", "started", b"started", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -235,7 +235,7 @@ class TasksServicer:
     def Get(self, request, context):
         """Returns the status of a task, optionally after waiting for the task to finish.
         Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-        Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if the task is pruned (see TaskStatus).
+        Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if its result is pruned (see TaskStatus).
         RESOURCE_EXHAUSTED if 20,000 calls are already waiting on this member.
         """
         import grpc

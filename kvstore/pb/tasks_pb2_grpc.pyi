@@ -112,7 +112,7 @@ class TasksStub:
     Get: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskGetRequest, _tasks_pb2.TaskGetResponse]
     """Returns the status of a task, optionally after waiting for the task to finish.
     Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-    Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if the task is pruned (see TaskStatus).
+    Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if its result is pruned (see TaskStatus).
     RESOURCE_EXHAUSTED if 20,000 calls are already waiting on this member.
     """
     Journal: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskJournalRequest, _tasks_pb2.TaskJournalResponse]
@@ -253,7 +253,7 @@ class TasksAsyncStub(TasksStub):
     Get: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskGetRequest, _tasks_pb2.TaskGetResponse]  # type: ignore[assignment]
     """Returns the status of a task, optionally after waiting for the task to finish.
     Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-    Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if the task is pruned (see TaskStatus).
+    Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if its result is pruned (see TaskStatus).
     RESOURCE_EXHAUSTED if 20,000 calls are already waiting on this member.
     """
     Journal: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskJournalRequest, _tasks_pb2.TaskJournalResponse]  # type: ignore[assignment]
@@ -439,7 +439,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_tasks_pb2.TaskGetResponse, _abc.Awaitable[_tasks_pb2.TaskGetResponse]]:
         """Returns the status of a task, optionally after waiting for the task to finish.
         Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-        Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if the task is pruned (see TaskStatus).
+        Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if its result is pruned (see TaskStatus).
         RESOURCE_EXHAUSTED if 20,000 calls are already waiting on this member.
         """
 

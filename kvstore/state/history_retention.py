@@ -42,6 +42,12 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
         state.unread_bytes = command.unread_bytes  # how much extra history is kept for subscriptions that lag
     elif command.WhichOneof("op") in KEPT_OPS:
         apply_kept(state, command)
+    elif command.HasField("backlogged") and group.feature_level >= levels.NO_EVICTION:
+        del state.backlogged[:]
+        state.backlogged.extend(command.backlogged.topics)
+    elif command.HasField("large") and group.feature_level >= levels.NO_EVICTION:
+        del state.large[:]
+        state.large.extend(command.large.topics)
     else:
         _apply_pruning(group, state, command)  # an erasure below levels.DELIVERY ends here too, and prunes nothing
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))

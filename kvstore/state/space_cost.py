@@ -12,13 +12,14 @@ LEASE_BYTES: Final = 64
 
 
 def task_cost(request: TaskCommand) -> int:
-    """Return the space that the command's new tasks, dead letter, journal entry and txn need.
+    """Return the space that the command's new tasks, dead letter, copies of messages, journal entry and txn need.
 
     Completing a task is not charged, because it frees space.
     """
     tasks = sum([PUT_OVERHEAD + task.ByteSize() for task in request.submit.tasks])
     added = request.add_dead_letter.ByteSize() + request.complete.checkpoint.entry.ByteSize()
-    return tasks + added + txn_cost(txn_of(request))
+    copies = sum([len(copy.change) for copy in request.copy.copies]) if request.HasField("copy") else 0
+    return tasks + added + copies + txn_cost(txn_of(request))
 
 
 def txn_cost(request: AnyTxn | None) -> int:

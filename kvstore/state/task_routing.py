@@ -38,7 +38,13 @@ from kvstore.state.tasks.commands import (
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.tasks import Tasks
 from kvstore.state.topics import dispatch, gaps
-from kvstore.state.topics.subscriptions import add_dead_letter, check_consumer, delete_subscription, set_subscription
+from kvstore.state.topics.subscriptions import (
+    add_dead_letter,
+    check_consumer,
+    copy_messages,
+    delete_subscription,
+    set_subscription,
+)
 from kvstore.state.txn.txn import AppliedResult
 
 
@@ -137,6 +143,8 @@ def _apply_member_command(tasks: Tasks, group: WriteGroup, command: TaskCommand)
         indexing.index_more(lifecycle, command.index, now)
     elif kind == "prune":
         deletion.prune(lifecycle, command.prune, now)
+    elif kind == "copy":
+        copy_messages(lifecycle, group, command.copy)
     elif kind == "start":
         workers.start_with_limits(lifecycle, command.start, now)
     elif kind == "unfit":

@@ -57,7 +57,10 @@ class Handle(Generic[R]):
         except TimeoutError:
             raise TimeoutError(f"the task {self.id} was not seen to finish within {seconds:g} s") from None
         except NotFound as error:
-            raise NotFound(f"{error.message}: {self.id}; a finished task is deleted after its `keep` time") from None
+            hint = (
+                "a finished task is deleted after its `keep` time, by a limit, or by a full store if it has no result"
+            )
+            raise NotFound(f"{error.message}: {self.id}; {hint}") from None
 
         if info.state == "failed":
             raise TaskFailed(info.error)

@@ -196,7 +196,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The queue {{ $labels.queue }} of {{ $labels.job }} has {{ $value }} dead letters; by default they are deleted after seven days"
+          summary: "The queue {{ $labels.queue }} of {{ $labels.job }} has {{ $value }} dead letters"
           action: "Find the cause with `kvctl task list --queue {{ $labels.queue }}`, then retry or cancel them."
           runbook: docs/operations/monitoring.md#alerts
 
@@ -224,7 +224,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A subscription of {{ $labels.job }} has used {{ $value | humanizePercentage }} of the history that is kept for unread messages; beyond that it loses them"
+          summary: "A subscription of {{ $labels.job }} has used {{ $value | humanizePercentage }} of the history that is kept for unread messages; beyond that its publishers are refused, or it loses changes of ordinary keys"
           action: "Find it with `kvctl subscription list`, then start its consumers, delete it, or raise `kvctl history retention --unread-size`."
           runbook: docs/operations/monitoring.md#subscriptions-that-fall-behind
 
@@ -232,8 +232,8 @@ groups:
         expr: sum by (namespace, job) (increase(kvstore_reserve_refusals_total{job=~"kvstore.*"}[5m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses tasks or messages, because its store is nearly full"
-          action: "Delete finished tasks or dead letters of the queues that the log names, or raise `quota-backend-bytes` on every member."
+          summary: "{{ $labels.job }} refuses tasks or messages, because its store is nearly full or a subscription has too many unread messages"
+          action: "The log names the queue, topic or subscription. Drain or limit it, or raise `quota-backend-bytes` on every member."
           runbook: docs/operations/space.md#the-last-of-the-store
 
       - alert: KvstorePrefixQuotaNear

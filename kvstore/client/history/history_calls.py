@@ -232,14 +232,10 @@ class HistoryCalls:
     async def set_unread_retention(self, size: int, *, timeout: float | None = None) -> HistoryRetention:
         """Set how much history is kept beyond the retention policy for messages that subscriptions have not read.
 
-        size: the limit in bytes. A subscription that is further behind gets a gap. With 0, pruning never waits.
+        size: the limit in bytes, for all subscriptions together. Beyond it, the publishers of the largest backlog are
+            refused, and a subscription to ordinary keys gets a gap. With 0, pruning never waits.
 
-        A subscription that has read everything holds nothing back, however long its topic is quiet. Nor does one delay
-        the pruning of a prefix with its own age that lies outside its keys.
-
-        Beyond the limit, a subscription that reads within a prefix with a quota holds back the history of that prefix
-        alone. All such prefixes may together keep as much again as the limit, counting only their own changes. If they
-        need more, the largest gets the gap.
+        A subscription holds back only its own topics or keys, and nothing once it has read everything.
         """
         return await self._retention(pb.HistoryBudgetRequest(unread_bytes=size), timeout)
 

@@ -80,8 +80,11 @@ class FindingCalls(TaskCallsBase):
 
     async def _definition(self, id_: str) -> Task:
         """Return the task as it was submitted, with all of its options. The replay of a workflow run needs them."""
+        return (await self._status(id_)).task
+
+    async def _status(self, id_: str) -> pb.TaskStatus:
         response: pb.TaskGetResponse = await self._read(lambda e: e.tasks.Get, pb.TaskGetRequest(id=id_), None)
-        return response.status.task
+        return response.status
 
     async def find(
         self,

@@ -60,7 +60,7 @@ class TaskInfo:
     headers: dict[str, str] = field(default_factory=dict, hash=False)
     submitted_ms: int = 0  # Unix time
     started_ms: int = 0  # Unix time at which the last attempt began, or a workflow run's first; 0 if none is known
-    is_pruned: bool = False  # the payload, result and journal were deleted early for lack of space
+    is_pruned: bool = False  # the payload and journal were deleted early; by a limit, the result too
     group_size: int = 0  # for the final task of a group, the number of the other tasks
     is_partial_match: bool = False  # the `text` of a list may be only a part of a longer word, number or email address
     key: str = ""  # the key by which the task takes turns

@@ -13,6 +13,7 @@ from kvstore.client.history import HistoryCalls
 from kvstore.client.logs import warn
 from kvstore.client.tasks import TaskCalls, TaskInfo
 from kvstore.client.types import Message
+from kvstore.client.types.changes import Change
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 
 
@@ -39,7 +40,7 @@ async def dead_letters(
         if task.queue == queue and task.state == "failed":
             missing_ids.discard(task.id)
             is_empty = False
-            message = await _read_message(client, task)
+            message = await _read_message(client, task) or await _read_copy(tasks, task)
             yield DeadLetter(task.id, task.payload, task.attempt, task.error, message)
 
     if is_empty:
@@ -63,6 +64,17 @@ async def _read_message(client: HistoryCalls, task: TaskInfo) -> Message | None:
                 # `Message.of` would refuse a deletion, which can be a dead letter too.
                 message = Message._decode(change, kv.key, kv.value, attempt=1, task="", token=0)
     return message
+
+
+async def _read_copy(tasks: TaskCalls, task: TaskInfo) -> Message | None:
+    """Read the copy that a dead letter gets before its message is pruned."""
+    with suppress(NotFound):
+        status = await tasks._status(task.id)
+        if status.HasField("change"):
+            change = Change.of(status.change)
+            kv = change.event.kv
+            return Message._decode(change, kv.key, kv.value, attempt=1, task="", token=0)
+    return None
 
 
 async def _check_exists(tasks: TaskCalls, name: str) -> None:

@@ -69,7 +69,7 @@ class TopicCalls:
         headers: string metadata that is delivered with the message.
         id: an idempotency key. Further messages with this id are dropped for at least ten minutes.
         expected: the number of messages that the key must already have. Raises `VersionConflict` otherwise.
-            Retention may delete an old key, which then counts from 0, unless `set_topic_limits` has set `keep_keys`.
+            The topic then keeps its keys. Only a limit of the topic deletes an old key, which then counts from 0.
 
         After an error with `outcome_unknown`, the message may have been published. With an `id`, it is safe to retry.
 

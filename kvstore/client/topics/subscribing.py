@@ -168,7 +168,7 @@ class SubscriptionCalls:
         name: the name of the subscription. Raises `NotFound` if it does not exist.
         ids: read only the dead letters with these ids. An id that is not one of them is skipped with a warning.
 
-        A dead letter whose message is pruned or dropped stays in the list, without its `message`. Once the message's
+        A dead letter whose message a limit has dropped stays in the list, without its `message`. Once the message's
         space is freed or its value erased, a retry is refused, and retrying all dead letters skips and counts it. If a
         message is lost after its retry, the consumer gets a gap, or logs a warning and dead-letters it again.
         """

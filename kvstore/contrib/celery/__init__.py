@@ -42,7 +42,7 @@ Space:
 - A task that sends a successor, an errback or a replacement waits at 93 or 98 % of the store, and one that stores its
   result at 98 %. While the store refuses all writes, a worker starts only `--without-mingle`.
 - Without `keep`, an acknowledged or purged message may be pruned after a minute if space is short. With `keep` at 0, it
-  stays for a day, or for a week if it was rejected, and may be pruned too.
+  stays for a day, and may be pruned too. A rejected message stays until it is deleted.
 - `result_failure_expires` becomes the TTL of failures. `result_chord_expires` defaults to a week, or to
   `result_expires` if that is longer.
 - The prefix `celery/` has the results, chords, bindings and broadcasts.

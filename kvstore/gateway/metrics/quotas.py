@@ -21,7 +21,7 @@ def space_metrics(server: KvServer) -> Iterable[Metric]:
     )
     yield counter(
         "kvstore_reserve_refusals_total",
-        "Requests for queues and topics that this member has refused because its store is nearly full.",
+        "Requests for queues and topics that this member has refused for lack of space.",
         server.reserve.refusals,
     )
     yield from _prefix_quota_metrics(server.store.quotas, server.tasks.ledger)

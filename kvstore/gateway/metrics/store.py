@@ -55,7 +55,7 @@ def history_metrics(server: KvServer) -> Iterable[Metric]:
     )
     yield gauge(
         "kvstore_history_unread_limit_bytes",
-        "The limit of kvstore_history_unread_bytes, beyond which subscriptions get gaps.",
+        "The limit of kvstore_history_unread_bytes, beyond which publishers are refused.",
         server.history.unread_bytes,
     )
     yield gauge("kvstore_history_first_revision", "The oldest revision retained in history.", first_known(store))

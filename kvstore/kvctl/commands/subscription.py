@@ -210,7 +210,7 @@ async def subscription_dead_letters(
 ) -> None:
     """List, retry or discard the dead letters of a subscription.
 
-    A message is dead-lettered when it has used up its retries. Dead letters are kept for a week.
+    A message is dead-lettered when it has used up its retries. It stays until it is retried or discarded.
 
     Examples:
 

@@ -116,12 +116,15 @@ class Horizon:
         return Horizon(steps.keys, steps.revisions, topics)
 
     def held(self, holds: Sequence[Hold]) -> "Horizon":
-        """Return only the steps, without `topics`, lowered so that they prune none of the history in `holds`."""
-        revisions = list(self.revisions)
+        """Return only the steps, without `topics`, lowered for exactly the keys of `holds`."""
+        edges = {edge for _, low, high in holds for edge in (low, high) if edge is not None}
+        keys = tuple(sorted({*self.keys, *edges}))
+        split = Horizon(keys, tuple(self.at(key) for key in keys))
+        revisions = list(split.revisions)
         for revision, low, high in holds:
-            for step in self._overlapping_steps(low, high):
+            for step in split._overlapping_steps(low, high):
                 revisions[step] = min(revisions[step], revision)
-        return Horizon.of(zip(self.keys, revisions, strict=True))
+        return Horizon.of(zip(keys, revisions, strict=True))
 
     def capped(self, revision: int) -> "Horizon":
         """Return only the steps, without `topics`, lowered to at most `revision`."""

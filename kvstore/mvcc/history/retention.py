@@ -16,7 +16,6 @@ from kvstore.mvcc.history.records import newest_at, time_of
 from kvstore.mvcc.history.written_bytes import (
     bytes_written_up_to,
     bytes_written_up_to_compaction,
-    revision_preceding,
     revision_preceding_compaction,
 )
 from kvstore.mvcc.meta_rows import REVISION_EMPTY, REVISION_FIRST_CHANGE
@@ -104,23 +103,6 @@ def _start_by_age(store: MvccStore, max_age_seconds: int, history_start: int, no
 def _prunes_anything(old_start: int, new_start: int) -> bool:
     """Whether moving the history's start drops a revision. REVISION_EMPTY is the first of all revisions."""
     return new_start > max(old_start, REVISION_EMPTY)
-
-
-def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
-    """Return `due`, moved back by `extra_bytes` of history. Slow subscriptions may delay pruning that far."""
-    if not extra_bytes:
-        return due
-    moved_back = {revision: revision_preceding(store, revision, extra_bytes) for revision in set(due.revisions)}
-    return Horizon.of((first_key, moved_back[revision]) for first_key, _end_key, revision in due.ranges())
-
-
-def held_bytes(store: MvccStore, due: Horizon) -> int:
-    """Return the bytes of history that are overdue for pruning, for the key range that is furthest behind `due`."""
-    most_overdue = 0
-    for _first_key, due_start, history_start in due.zip_steps(store.horizon):
-        overdue = bytes_written_up_to(store, due_start) - bytes_written_up_to(store, history_start)
-        most_overdue = max(most_overdue, overdue)
-    return most_overdue
 
 
 def daily_bytes(store: MvccStore, now: int) -> int:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.auth.table import Identity
-from kvstore.common.reserved import SUBSCRIPTION_QUEUE, TOPIC_KEYS
+from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE, TOPIC_KEYS
 from kvstore.common.transactions import AnyTxn, all_ops, has_signals, signals_in
 from kvstore.errors import KvError
 from kvstore.mvcc.store import MvccStore
@@ -44,6 +44,7 @@ class Demand:
     stores_results: bool = False  # whether the request keeps the results of tasks in ordinary keys
     is_new_work: bool = False  # False if the request continues work that the cluster has accepted
     is_report: bool = False  # whether a worker reports the outcome of a task, which a refusal must not lose
+    subscription: str = ""  # the queue of the subscription whose message the request acknowledges, if any
 
     @property
     def size(self) -> int:
@@ -71,6 +72,9 @@ def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Deman
         _add_failure(demand, lifecycle, command)
     elif command.HasField("add_dead_letter"):
         _add_dead_letter(demand, command)
+    elif command.HasField("copy"):
+        for copy in command.copy.copies:
+            demand.queues[queue_of(TaskRows(store), copy.id) or ""] += len(copy.change)
     elif command.HasField("retry"):
         _add_journal_entry(demand, store, identity, command.retry.id, payload_bytes=0)  # a retry carries no data
     else:  # a submission, a schedule or a plain write; the parts that a request lacks read as empty
@@ -143,14 +147,18 @@ def _add_new_work(demand: Demand, store: MvccStore, command: TaskCommand, txn: A
     if command.submit.is_under_way:
         return
     if demand.queues or demand.messages:
-        demand.is_new_work = txn is None or not _acknowledges_messages(store, txn)
+        demand.subscription = _acknowledged_subscription(store, txn)
+        demand.is_new_work = not demand.subscription
 
 
-def _acknowledges_messages(store: MvccStore, txn: AnyTxn) -> bool:
-    """Whether the txn acknowledges messages of an ordered subscription: its first write stores the new offset."""
-    if not txn.success:
-        return False
-    return is_progress(store.quotas, store.feature_level, txn.success[0].request_put)
+def _acknowledged_subscription(store: MvccStore, txn: AnyTxn | None) -> str:
+    """Return the queue of the ordered subscription whose new offset the txn's first write stores, or ""."""
+    if txn is None or not txn.success:
+        return ""
+    put = txn.success[0].request_put
+    if not is_progress(store.quotas, store.feature_level, put):
+        return ""
+    return SUBSCRIPTION_QUEUE + put.key.removeprefix(SUBSCRIPTION_KEYS).decode(errors="replace")
 
 
 def _add_tasks(demand: Demand, store: MvccStore, tasks: Sequence[Task]) -> None:
@@ -175,6 +183,8 @@ def _add_completion(demand: Demand, store: MvccStore, attempt: Delivery, complet
     # A consumer's completion does not count as a report. If it is refused, the consumer can still acknowledge the
     # message without its writes.
     demand.is_report = not is_subscription(attempt.queue)
+    if not demand.is_report:
+        demand.subscription = attempt.queue
     if len(completion.result) > TRIVIAL_RESULT_BYTES:
         # A child's result is also copied into its parent's journal.
         copies = 2 if attempt.task.HasField("parent") else 1

@@ -18,10 +18,10 @@ from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.replica import Replica
 from kvstore.server.space.subscription_checks import record_checks
 from kvstore.server.space.subscription_progress import first_kept_revision, read_progress
+from kvstore.server.space.unread_backlogs import wants
 from kvstore.state.command import Op
 from kvstore.state.tasks.tables.consumer_groups import next_revision
 from kvstore.state.topics.offsets import unregistered
-from kvstore.state.topics.selection import may_read
 
 
 async def record_topic_gaps(replica: Replica, topic_starts: Horizon) -> None:
@@ -84,7 +84,7 @@ async def _cap_at_subscription_needs(replica: Replica, starts: dict[bytes, int])
     prune_to = dict(starts)
     budget = replica.store.background_budget()
     for subscription in _all_subscriptions(replica):
-        topics = [topic for topic in prune_to if may_read(subscription, topic)]
+        topics = [topic for topic in prune_to if wants(subscription, topic)]
         first_needed = await _first_needed(replica, subscription) if topics else None
         if first_needed is not None:
             for topic in topics:

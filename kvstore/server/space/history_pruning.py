@@ -18,15 +18,16 @@ import structlog
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.records import first_known
-from kvstore.mvcc.history.retention import daily_bytes, floor_of, history_bytes
+from kvstore.mvcc.history.retention import daily_bytes, history_bytes
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, KeptPrefix
 from kvstore.server.members.own_limits import limits_of
 from kvstore.server.replica import Replica
+from kvstore.server.space.dead_letters import copy_due_messages
 from kvstore.server.space.dropped_messages import prune_dropped_messages
 from kvstore.server.space.policy_horizon import HorizonFinder, time_for_age_limits
 from kvstore.server.space.subscription_catch_up import SubscriptionCatchUp
-from kvstore.server.space.subscription_holds import HeldBytes, SubscriptionHolds
+from kvstore.server.space.subscription_holds import SubscriptionHolds
 from kvstore.state.command import Op
 from kvstore.state.history_retention import has_default_size, policy_digest
 
@@ -56,7 +57,6 @@ class HistoryPruner:
         self._finder = HorizonFinder(replica.store)
         self.subscriptions = SubscriptionCatchUp(replica)  # for services that find a subscription's offset pruned
         self.holds = SubscriptionHolds(replica)
-        self._held_sizes = HeldBytes()  # the history that is kept only for subscriptions; only the leader knows it
         self._logged_subscription: str | None = None  # the last subscription that was logged as blocking pruning
         self._warn_at = replica.now() + FIRST_WARNING_SECONDS
         if compacted := replica.store.versions_missing_until:
@@ -80,14 +80,12 @@ class HistoryPruner:
         if self._finder.measured_size is None:
             return written_bytes
         # The written bytes overstate the size once single prefixes have been pruned further than the rest.
-        # The measured size leaves out what subscriptions hold. With that added it may be too high as well.
-        measured_bytes = self._finder.measured_size.bytes + self._held_sizes.for_all_keys
-        return min(written_bytes, measured_bytes)
+        return min(written_bytes, self._finder.measured_size.bytes)
 
     @property
     def held_bytes(self) -> int:
         """How much of the limit `unread_bytes` is in use."""
-        return self._held_sizes.against_limit
+        return self.holds.held_bytes
 
     @property
     def unread_bytes(self) -> int:
@@ -141,14 +139,14 @@ class HistoryPruner:
 
     async def measure_as_follower(self) -> None:
         """Keep the sizes current on a member that is not the leader."""
-        self._held_sizes = HeldBytes()
+        self.holds.forget()
         await self._finder.measure(self._replica.store.pruned)
 
     async def prune(self, policy: HistoryBudget) -> None:
         """Prune the history that exceeds the policy, except what subscriptions still need. Raises KvError.
 
-        For example, the history begins at 100 (`store.horizon`), and the policy would prune up to 900. Subscriptions
-        may hold it back to 500 (`floor`). If the slowest one needs 700, pruning up to 700 is `allowed`.
+        For example, the history begins at 100 (`store.horizon`), and the policy would prune up to 900. If a
+        subscription needs 700, its keys are `allowed` to be pruned up to 700, and all others up to 900.
         """
         store = self._replica.store
         if self._is_indexing:
@@ -165,18 +163,18 @@ class HistoryPruner:
 
         bytes_before = self.bytes
         policy_horizon = await self._find_policy_horizon(policy)
+        if unread_bytes:
+            await copy_due_messages(self._replica, policy_horizon)
         if not _prunes_more(policy_horizon, store.horizon):
-            self._held_sizes = HeldBytes()
+            await self.holds.release()
             self._logged_subscription = None
             return
 
-        floor = floor_of(store, policy_horizon, unread_bytes)  # subscriptions cannot hold history before this
-        allowed = await self.holds.limit_pruning(policy_horizon, floor, unread_bytes)
+        allowed = await self.holds.limit_pruning(policy_horizon, unread_bytes)
         if _prunes_more(allowed, store.horizon):
             await self._replica.propose_one(Op.HISTORY, _prune_command(allowed).SerializeToString())
             first_revision = store.first_prunable_revision
             log.info("pruned old history", first_revision=first_revision, bytes=self.bytes, before=bytes_before)
-        self._held_sizes = self.holds.measure_held(policy_horizon)
         self._log_slowest_subscription()
 
     def _log_slowest_subscription(self) -> None:
@@ -242,11 +240,12 @@ class HistoryPruner:
 
 
 def _prunes_more(horizon: Horizon, current: Horizon) -> bool:
-    return horizon.raised(current) != current  # `raised` takes the later revision for each key
+    raised = horizon.raised(current)  # the later revision for each key
+    return raised != current or raised.topics != current.topics
 
 
 def _prune_command(horizon: Horizon) -> HistoryCommand:
-    if len(horizon.keys) == 1:  # one range covers all keys
+    if len(horizon.keys) == 1 and not horizon.topics:  # one range covers all keys
         return HistoryCommand(forget=horizon.revisions[0])
     return HistoryCommand(forget_by_key=horizon.encode())
 

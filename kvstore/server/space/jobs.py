@@ -113,7 +113,7 @@ class SpaceJobs:
         return {quota.prefix: quota.max_finished_bytes for quota in quotas if quota.max_finished_bytes}
 
     def _plan(self, quota_bytes: int = 0, queues: Sequence[QueueUsage] = ()) -> Deletions:
-        """Return what is to be deleted now. Without `queues`, which take long to measure, no tasks are included."""
+        """Return what is to be deleted now. Without `queues`, which take long to measure, no results are included."""
         policies = Policies(
             store_quota_bytes=quota_bytes,
             history=self._history.budget,
@@ -140,14 +140,18 @@ class SpaceJobs:
         if not self._quota.needs_reclaiming and not self._finished_limits():
             return False
 
-        queues = await self.meter.queues(self._reclaiming_quota())
+        queues = await self.meter.queues()
         deletions = self._plan(self._reclaiming_quota(), queues)
-        has_pruned = await self._task_pruner.prune(deletions.task_bytes)
+        has_pruned = await self._task_pruner.enforce_limits(deletions.result_bytes)
+        has_pruned |= await self._task_pruner.make_room(queues, deletions.task_bytes)
         if not deletions.topic_key_bytes:
             return has_pruned
 
-        deletions = self._plan(self._reclaiming_quota())  # plan again, since pruning the tasks may have freed enough
-        has_deleted = await self._topic_keys.reclaim(deletions.topic_key_bytes, deletions.topic_key_bytes_kept)
+        quota_bytes = self._reclaiming_quota()
+        deletions = self._plan(quota_bytes)  # plan again, since pruning the tasks may have freed enough
+        has_deleted = await self._topic_keys.reclaim(
+            deletions.topic_key_bytes, deletions.topic_key_bytes_kept, quota_bytes
+        )
         return has_pruned or has_deleted
 
     async def drop_messages(self) -> None:

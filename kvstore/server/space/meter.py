@@ -20,7 +20,7 @@ from kvstore.server.replica import Replica
 from kvstore.server.space.quota import Quota
 from kvstore.server.space.retention import Usage
 from kvstore.server.space.task_cuts import QueueUsage
-from kvstore.server.space.tenants import is_large, queue_quotas, tenant_of
+from kvstore.server.space.tenants import queue_quotas
 from kvstore.server.space.topic_backlogs import TopicBacklogs, id_bytes
 from kvstore.server.space.unindexed_backlogs import UnindexedBacklogs
 from kvstore.state.command import Op
@@ -76,16 +76,15 @@ class Meter:
             finished_bytes={prefix: ledger.finished.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes},
         )
 
-    async def queues(self, quota_bytes: int) -> list[QueueUsage]:
-        """Return the queues that have tasks to prune. `quota_bytes` is the cluster's quota."""
+    async def queues(self) -> list[QueueUsage]:
+        """Return the queues that have tasks to prune."""
         store = self._store
         queues = []
         budget = store.budget()
         for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
             if size:
                 prefixes = [quota.prefix for quota in queue_quotas(store.quotas, name)]
-                has_large_tenant = is_large(self._replica, quota_bytes, name)
-                queues.append(QueueUsage(name, size, tenant_of(store.quotas, name), prefixes, has_large_tenant))
+                queues.append(QueueUsage(name, size, prefixes))
             await budget.pause_if_spent()
         return queues
 
@@ -179,7 +178,9 @@ class Meter:
         measurements = []
         for prefix in sorted(queue_prefixes):
             quota = PrefixQuota(prefix=prefix)  # the next two calls need only a quota's prefix
-            backlog = backlog_bytes(ledger, quota) if ledger.totals.is_indexed else unindexed_bytes.get(prefix, 0)
+            backlog = unindexed_bytes.get(prefix, 0)
+            if ledger.totals.is_indexed:
+                backlog = backlog_bytes(ledger, quota, queue_prefixes, self._store.feature_level)
             finished = finished_bytes(ledger, quota)
             measurements.append(_Measurement(prefix, max(backlog, 0), max(finished, 0)))  # reported sizes are unsigned
         return measurements

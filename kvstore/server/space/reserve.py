@@ -5,7 +5,9 @@ is under way may go further than new work, which gives it room to finish. A *ten
 other queue alone. A tenant with a large part of the store (tenants.py) is stopped first, so that it cannot stop others.
 
 For example, in a store that is 92 % full, a large tenant can store results but submit no tasks. Others can do both.
-Messages, and results that a client keeps in keys, belong to no tenant and have the shares of a small one.
+A topic is large by the keys that it keeps (topic_keys.py). Results that a client keeps in keys belong to no tenant.
+
+However full the store is, a message is refused while its topic has too many unread ones (subscription_holds.py).
 
 The store's quota is a setting, so each member checks its own clients' requests before it proposes them. It counts those
 that are still in flight, since otherwise a burst would be admitted before any of it is stored.
@@ -28,20 +30,23 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
-from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.errors import NO_SPACE, KvError, quota_exceeded, rate_limited
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE, TOPIC_KEYS
+from kvstore.common.topics import topic_prefix
+from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import Request
 from kvstore.server.replica import Replica
 from kvstore.server.requests.own_requests import WAITING_BYTES_MAX
 from kvstore.server.requests.proposal import Proposal
+from kvstore.server.space import refusals
 from kvstore.server.space.demand import Demand, demand_of
 from kvstore.server.space.quota import Quota
-from kvstore.server.space.tenants import is_large, own_limits
+from kvstore.server.space.refusals import NO_LARGE_TENANT, Cause
+from kvstore.server.space.tenants import is_large, large_bytes, own_limits
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
-from kvstore.state.prefix_quotas import RETRY_MS
 from kvstore.state.tasks.admission.permissions import is_job_queue, refuse_command
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.topics.selection import may_read
 
 log = structlog.get_logger(__name__)
 
@@ -59,11 +64,7 @@ class Shares(NamedTuple):
 LARGE_TENANT_SHARES: Final = Shares(new_work=0.90, under_way=0.93)
 SMALL_TENANT_SHARES: Final = Shares(new_work=0.95, under_way=0.98)
 LOG_SECONDS: Final = 60.0
-
-_REMEDY: Final = "delete tasks or dead letters, or raise quota-backend-bytes"
-# Workers and consumers of every release wait after this error, and keep the outcome that they want to report.
-RETRY_LATER: Final = rate_limited(f"the store is nearly full; {_REMEDY}", RETRY_MS)
-ABOVE_QUOTA: Final = quota_exceeded(f"the store is nearly full, and the queue stores more than its quota; {_REMEDY}")
+SEARCH_SECONDS: Final = 1.0
 
 
 @final
@@ -105,15 +106,17 @@ class Reserve:
         self._quota = quota
         self._in_flight = _InFlight()
         self._log_at = 0.0
+        self._search_at = 0.0
+        self._largest = NO_LARGE_TENANT
         self.refusals = 0  # since this member started, for /metrics
 
     @property
     def may_refuse(self) -> bool:
-        """Whether the requests in flight could fill the store so far that some must be refused.
+        """Whether the requests in flight could fill the store so far that some must be refused, or a topic is full.
 
         Only then must proposals pass through `admit`.
         """
-        return self.is_crowded(WAITING_BYTES_MAX)
+        return self.is_crowded(WAITING_BYTES_MAX) or bool(self._replica.store.history.backlogged)
 
     def is_crowded(self, added: int) -> bool:
         """Whether `added` more bytes would fill the store so far that new work of large tenants is refused."""
@@ -131,7 +134,7 @@ class Reserve:
         """Whether the queue may get a new task of this size, after `planned` bytes that are not in flight yet."""
         demand = Demand(other_bytes=planned, is_new_work=True)
         demand.queues[queue] = size
-        return self._space_error(demand) is None
+        return self._lack_of_space(demand) is None
 
     def _admit_or_refuse(self, proposal: Proposal) -> bool:
         """Count the proposal as in flight and return True, or fail it and return False."""
@@ -146,13 +149,14 @@ class Reserve:
         demand = self._net_demand(request)
         # The queues of built-in jobs are exempt, so that a nearly full store still runs backups.
         is_exempt = not (demand.messages or demand.stores_results) and all(map(is_job_queue, demand.queues))
-        error = None if is_exempt else self._space_error(demand)
-        if error is None or self._was_applied_before(proposal):
+        cause = None if is_exempt else self._full_topic(demand) or self._lack_of_space(demand)
+        if cause is None or self._was_applied_before(proposal):
             self._in_flight.count_until_done(proposal, demand)
             return True
 
-        self._note_refusal()
-        proposal.done(self._error_for_client(request, demand, error))
+        self._note_refusal(cause)
+        error = None if demand.is_report else self._permission_error(request)
+        proposal.done(error or refusals.error_for(cause, demand, self._replica.store.auth, request.user))
         return False
 
     def _net_demand(self, request: Request) -> Demand:
@@ -161,13 +165,6 @@ class Reserve:
         for key, size in demand.messages.items():
             demand.messages[key] = max(size - self._in_flight.messages[key], 0)
         return demand
-
-    def _error_for_client(self, request: Request, demand: Demand, space_error: KvError) -> KvError:
-        if demand.is_report:  # a worker reports the outcome of a task
-            return RETRY_LATER
-        if request.task.submit.is_under_way:
-            space_error = NO_SPACE  # no quota refuses such work, and its sender waits only after this error
-        return self._permission_error(request) or space_error
 
     def _permission_error(self, request: Request) -> KvError | None:
         """Check a submission's permissions, since the refusal would reveal the ids and sizes of others' queues."""
@@ -182,20 +179,49 @@ class Reserve:
         tag = proposal.idempotency_tag
         return bool(tag) and self._replica.receipts.has_receipt(tag, proposal.user)
 
-    def _space_error(self, demand: Demand) -> KvError | None:
-        """Return the error with which the demand is refused, or None if there is room for it."""
+    def _full_topic(self, demand: Demand) -> Cause | None:
+        """Return why a message is refused for its topic's unread ones. The subscription at fault may still drain it."""
+        topics = sorted(filter(None, {topic_prefix(key) for key in demand.messages}))
+        for full in self._replica.store.history.backlogged if topics else ():
+            queue = SUBSCRIPTION_QUEUE + full.subscription
+            subscription = self._replica.tasks.ledger.subscriptions.get(queue)
+            if subscription is None or queue == demand.subscription:
+                continue
+            for topic in topics:
+                if full.prefix in (topic, b"") and may_read(subscription, topic):
+                    return refusals.unread_messages(topic, full.subscription)
+        return None
+
+    def _lack_of_space(self, demand: Demand) -> Cause | None:
+        """Return why the demand is refused, or None if there is room for it."""
         if self._fits(demand.size, LARGE_TENANT_SHARES.for_demand(demand)):
             return None  # there is room for every tenant
 
+        store = self._replica.store
         for queue, size in demand.queues.items():
             added_bytes = size + self._in_flight.queues[queue]
             if is_large(self._replica, self._quota.limit_bytes, queue, added_bytes):
-                has_own_quota = own_limits(self._replica.store.quotas, queue) > 0
-                return ABOVE_QUOTA if has_own_quota else NO_SPACE
+                return refusals.large_queue(queue, is_above_quota=own_limits(store, queue) > 0)
+        for topic in store.history.large:
+            if any(key.startswith(topic.prefix) for key in demand.messages):
+                return refusals.large_topic(topic.prefix)
 
         if self._fits(demand.size, SMALL_TENANT_SHARES.for_demand(demand)):
             return None  # only small tenants are involved, and there is still room for those
-        return NO_SPACE
+        return self._largest_tenant()
+
+    def _largest_tenant(self) -> Cause:
+        """Return who is at fault when a small tenant is refused. The search reads all queues, so it is rarely made."""
+        if self._replica.now() >= self._search_at:
+            self._search_at = self._replica.now() + SEARCH_SECONDS
+            stored = self._replica.tasks.ledger.usage.stored
+            queue = max(stored, key=stored.__getitem__, default="")
+            large_topics = self._replica.store.history.large
+            if stored.get(queue, 0) > large_bytes(self._quota.limit_bytes):
+                self._largest = refusals.large_queue(queue)
+            else:
+                self._largest = refusals.large_topic(large_topics[0].prefix) if large_topics else NO_LARGE_TENANT
+        return self._largest
 
     def _fits(self, size: int, share: float) -> bool:
         quota_bytes = self._quota.limit_bytes
@@ -203,17 +229,17 @@ class Reserve:
             return True  # the store has no quota
         return self._quota.used_bytes + self._in_flight.total_bytes + size <= share * quota_bytes
 
-    def _note_refusal(self) -> None:
+    def _note_refusal(self, cause: Cause) -> None:
         self.refusals += 1
         if self._replica.now() < self._log_at:
             return
         self._log_at = self._replica.now() + LOG_SECONDS
         limits = self._replica.agreed_limits()
         log.warning(
-            "refusing tasks or messages because the store is nearly full",
+            "refusing tasks or messages for lack of space",
+            cause=cause.text,
             used_bytes=self._quota.used_bytes,
             quota_bytes=self._quota.limit_bytes,
             cluster_quota_bytes=limits.quota_bytes if limits else "not agreed",
             largest_queues=dict(Counter(self._replica.tasks.ledger.usage.stored).most_common(3)),
-            what_to_do=f"{_REMEDY}; `kvctl quota cluster` shows and lowers the limits by which space is reclaimed",
         )

@@ -4,13 +4,11 @@
     the history's retention     compacted revisions                      they exceed its size or age
     a topic's limits            its oldest messages, and their keys      they exceed a limit
     max_finished_bytes          the results of the oldest tasks          a prefix's finished tasks exceed it
-    auto-compaction-at-quota    old revisions, then results of tasks,    the store is nearly full
-                                then the oldest keys of topics
+    auto-compaction-at-quota    old revisions, then the arguments of     the store is nearly full
+                                tasks, then the oldest keys of topics
 
 The cluster deletes nothing else, except what was given a lifetime: keys with a TTL or a lease, and finished tasks after
 their `keep`. The plan says what goes and how much. jobs.py passes each part to the module that finds its rows.
-
-A *tenant* is the owner of some queues: all queues under a prefix with a quota, or else a single queue.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,9 +17,9 @@ from typing import Final
 
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.pb.quota_pb2 import TopicLimits
-from kvstore.server.space.task_cuts import QueueUsage, cuts_by_tenant, cuts_for_limits
+from kvstore.server.space.task_cuts import QueueUsage, cuts_for_limits
 
-# The next four constants are shares of the store's quota.
+# The next three constants are shares of the store's quota.
 # At this share or above, the store counts as nearly full.
 HIGH_SHARE: Final = 0.8
 # Finished tasks are pruned until the store has shrunk to this share.
@@ -29,9 +27,6 @@ TASK_TARGET_SHARE: Final = 0.7
 # Topic keys are deleted until the store has shrunk to this share. It is lower than the target for tasks, because each
 # round reads all topic keys and so should be rare.
 TOPIC_TARGET_SHARE: Final = 0.6
-# Above this share, a tenant that fills much of the store (`is_large`) loses all its prunable tasks, however few.
-# Otherwise its old results could keep the store so full that its new results are refused.
-CROWDED_SHARE: Final = 0.88
 
 RECENT_SHARE: Final = 0.25  # the share of the free space in which a compaction keeps recent revisions for watchers
 TASK_AGE_MS_MIN: Final = 60_000  # younger tasks are not pruned, so that their results can be fetched
@@ -63,7 +58,8 @@ class Usage:
 class Deletions:
     history: HistoryBudget  # prune the history down to this
     topics: Sequence[TopicLimits]  # drop the messages beyond these limits
-    task_bytes: dict[str, int]  # by queue: prune this much of its oldest finished tasks
+    result_bytes: dict[str, int]  # by queue: prune this much of its oldest finished tasks, with their results
+    task_bytes: int = 0  # prune this much of the finished tasks of any queues, but keep their results
     old_bytes_kept: int | None = None  # compact all but this much of the old revisions; None: do not compact
     # Delete this many bytes of topic keys, beginning with the keys whose messages are oldest.
     topic_key_bytes: int = 0
@@ -76,18 +72,17 @@ def plan(usage: Usage, policies: Policies) -> Deletions:
 
     Topic keys are the last resort, so the caller plans again after it has pruned the tasks.
     """
-    task_bytes = cuts_for_limits(usage.queues, usage.finished_bytes, policies.max_finished_bytes)
+    result_bytes = cuts_for_limits(usage.queues, usage.finished_bytes, policies.max_finished_bytes)
     quota = policies.store_quota_bytes
     if not quota or _has_room(usage.stored_bytes, quota):
         # The store needs no space, so only the limits that users have set apply.
-        return Deletions(history=policies.history, topics=policies.topics, task_bytes=task_bytes)
+        return Deletions(history=policies.history, topics=policies.topics, result_bytes=result_bytes)
 
-    for queue, size in _task_bytes_to_free(usage, quota).items():
-        task_bytes[queue] = max(size, task_bytes.get(queue, 0))
     return Deletions(
         history=policies.history,
         topics=policies.topics,
-        task_bytes=task_bytes,
+        result_bytes=result_bytes,
+        task_bytes=_task_bytes_to_free(usage, quota),
         old_bytes_kept=_old_bytes_kept(usage, quota),
         topic_key_bytes=_topic_key_bytes_to_free(usage, quota),
         topic_key_bytes_kept=slack_bytes(quota),
@@ -95,7 +90,7 @@ def plan(usage: Usage, policies: Policies) -> Deletions:
 
 
 def slack_bytes(quota: int) -> int:
-    """Return the size that is not worth reclaiming. Old revisions, finished tasks and topic keys may each keep it."""
+    """Return the size that is not worth reclaiming. Old revisions and topic keys may each keep it."""
     return quota // 16
 
 
@@ -140,17 +135,7 @@ def _size_after_compaction(usage: Usage, quota: int) -> int:
     return usage.stored_bytes - max(usage.old_bytes - old_bytes_kept, 0)
 
 
-def _task_bytes_to_free(usage: Usage, quota: int) -> dict[str, int]:
-    """Return, by queue, how many bytes of finished tasks must go to make room in the store."""
+def _task_bytes_to_free(usage: Usage, quota: int) -> int:
+    """Return how many bytes of finished tasks must go to make room in the store."""
     stored_bytes = _size_after_compaction(usage, quota)
-    if _has_room(stored_bytes, quota):
-        return {}
-
-    prunable_bytes = sum([queue.prunable_bytes for queue in usage.queues])
-    beyond_slack = prunable_bytes - slack_bytes(quota)
-    if beyond_slack > 0:
-        beyond_target = stored_bytes - int(TASK_TARGET_SHARE * quota)
-        return cuts_by_tenant(usage.queues, min(beyond_target, beyond_slack))
-    if usage.live_bytes > CROWDED_SHARE * quota:
-        return {queue.name: queue.prunable_bytes for queue in usage.queues if queue.is_large}
-    return {}
+    return 0 if _has_room(stored_bytes, quota) else stored_bytes - int(TASK_TARGET_SHARE * quota)

@@ -2,7 +2,7 @@
 
 A change that a subscription wants is at first *unread*: it lies after the subscription's offset. For a consumer group
 it then becomes a message in the group's queue, and a dead letter if it fails. Queued messages and dead letters only
-refer to the history, so they need it too. For example:
+refer to the history, so they need it too, until they get a copy (dead_letters.py). For example:
 
     revision 10   a dead letter                               first_needed
     revision 20   a queued message                            first_pending
@@ -30,7 +30,7 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.replica import Replica
 from kvstore.server.space.change_search import Search, may_hide_unread, search_all
-from kvstore.server.space.unread import oldest_dead_letter, queued_messages, removable_messages
+from kvstore.server.space.unread import dead_letters_in_history, queued_messages, removable_messages
 from kvstore.state.tasks.tables.consumer_groups import next_revision
 from kvstore.state.topics.gaps import resume_revision
 from kvstore.state.topics.offsets import offset_of
@@ -152,9 +152,8 @@ async def _progress_of(
     first_needed = min(unread_revisions + queued_revisions)
     has_dead_letters = queue is not None and queue.row.dead
     if has_dead_letters:
-        older_letter = await oldest_dead_letter(store, subscription.name, range(first_kept, first_needed), budget)
-        if older_letter is not None:
-            first_needed = older_letter
+        async for letter in dead_letters_in_history(store, subscription.name, range(first_kept, first_needed), budget):
+            first_needed = min(first_needed, letter.revision)
 
     return Progress(
         subscription=subscription,

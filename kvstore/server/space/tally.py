@@ -79,6 +79,23 @@ class Series:
         """The bytes of the messages' keys and values. Old messages are only sampled, so this may be slightly low."""
         return self._added_bytes - self._points[0].bytes_before if self._points else 0
 
+    def bytes_before(self, revision: int) -> int:
+        """Return the bytes of the messages before this revision."""
+        count = bisect_left(self._points, schema.event_from(revision), key=lambda point: point.row)
+        if count == len(self._points):
+            return self.total_bytes
+        return self._points[count].bytes_before - self._points[0].bytes_before
+
+    def revision_after(self, size: int) -> int | None:
+        """Return the revision of the first message that has `size` bytes before it, if there is one."""
+        if not self._points:
+            return None
+        count = bisect_left(self._points, self._points[0].bytes_before + size, key=lambda point: point.bytes_before)
+        if count == len(self._points):
+            return None
+        revision, _ = schema.split_event(self._points[count].row)
+        return revision
+
     def first_to_keep(self, max_messages: int, max_bytes: int) -> int:
         """Return the revision of the oldest message that the limits keep, or 0 if the topic reaches neither limit.
 

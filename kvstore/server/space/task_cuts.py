@@ -1,6 +1,6 @@
-"""Divides the pruning of finished tasks among queues, so that the largest lose their results first.
+"""Divides a limit of finished tasks among its queues, so that the largest lose their results first.
 
-A *cut* is the number of bytes that a queue gives up. A *tenant* is a team's queues together, or any other queue alone.
+A *cut* is the number of bytes that a queue gives up.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,12 +14,8 @@ class QueueUsage(NamedTuple):
     name: str
     # The bytes that pruning the queue's finished tasks would free. Tasks that have their own `keep` are not pruned.
     prunable_bytes: int
-    # Queues with the same tenant share one part of the store (tenants.py).
-    tenant: bytes
     # The prefixes of the quotas that cover the queue.
     prefixes: Sequence[bytes] = ()
-    # Whether the queue's tenant has a large part of the store (tenants.py).
-    is_large: bool = False
 
 
 def cut_largest_first(sizes: dict[Key, int], needed: int) -> dict[Key, int]:
@@ -37,19 +33,6 @@ def cut_largest_first(sizes: dict[Key, int], needed: int) -> dict[Key, int]:
         if level >= next_size:
             break
     return {key: size - level for key, size in sizes.items() if size > level}
-
-
-def cuts_by_tenant(queues: Sequence[QueueUsage], needed: int) -> dict[str, int]:
-    """Free `needed` bytes from the largest tenants, and within each tenant from its largest queues."""
-    queue_sizes: dict[bytes, dict[str, int]] = {}  # tenant -> queue -> prunable bytes
-    for queue in queues:
-        queue_sizes.setdefault(queue.tenant, {})[queue.name] = queue.prunable_bytes
-    tenant_sizes = {tenant: sum(sizes.values()) for tenant, sizes in queue_sizes.items()}
-
-    cuts: dict[str, int] = {}
-    for tenant, tenant_cut in cut_largest_first(tenant_sizes, needed).items():
-        cuts |= cut_largest_first(queue_sizes[tenant], tenant_cut)
-    return cuts
 
 
 def cuts_for_limits(

@@ -1,13 +1,16 @@
 """The store is divided fairly among *tenants*: a team's queues together, or any other queue alone.
 
-A queue counts as the key kvstore/tasks/NAME. A team's queues are those under the prefix of one quota.
+A queue counts as the key kvstore/tasks/NAME. A team's queues are those under the prefix of one quota, or under
+the two prefixes that share a backlog.
 """
 
-from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.common.reserved import QUEUE_KEYS, TOPIC_KEYS
 from kvstore.mvcc.quotas import QuotaTable
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.server.replica import Replica
 from kvstore.state.tasks.admission.permissions import permission_key
+from kvstore.state.tasks.admission.quotas import sharing_prefixes
 
 
 def queue_quotas(table: QuotaTable, queue: str) -> list[PrefixQuota]:
@@ -26,22 +29,33 @@ def team_quota(table: QuotaTable, queue: str) -> PrefixQuota | None:
     return None
 
 
-def tenant_of(table: QuotaTable, queue: str) -> bytes:
-    """Return the key that identifies the queue's tenant: its team's prefix, or else the queue's own key."""
-    quota = team_quota(table, queue)
-    return permission_key(queue) if quota is None else quota.prefix
+def _team_prefixes(store: MvccStore, queue: str) -> list[bytes]:
+    quota = team_quota(store.quotas, queue)
+    return [] if quota is None else sharing_prefixes(quota.prefix, store.quotas.prefixes, store.feature_level)
 
 
-def own_limits(table: QuotaTable, queue: str) -> int:
+def own_limits(store: MvccStore, queue: str) -> int:
     """Return the bytes that the limits of the queue's tenant allow, or 0 if it has none."""
-    quota = team_quota(table, queue)
-    return 0 if quota is None else quota.max_bytes + quota.max_finished_bytes
+    quotas = [store.quotas.prefixes[prefix] for prefix in _team_prefixes(store, queue)]
+    return max([quota.max_bytes for quota in quotas], default=0) + sum([quota.max_finished_bytes for quota in quotas])
+
+
+def large_bytes(store_bytes: int) -> int:
+    """Return the size above which a tenant is large."""
+    return store_bytes // 10
 
 
 def is_large(replica: Replica, store_bytes: int, queue: str, added: int = 0) -> bool:
     """Whether the queue's tenant has more than a tenth of the store's quota, and more than its own limits."""
-    table = replica.store.quotas
     usage = replica.tasks.ledger.usage
-    quota = team_quota(table, queue)
-    stored = usage.stored.get(queue, 0) if quota is None else usage.under(quota.prefix.removeprefix(QUEUE_KEYS))
-    return stored + added > max(store_bytes // 10, own_limits(table, queue))
+    stored = usage.stored.get(queue, 0)
+    if prefixes := _team_prefixes(replica.store, queue):
+        stored = sum([usage.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes])
+    return stored + added > max(large_bytes(store_bytes), own_limits(replica.store, queue))
+
+
+def is_large_topic(store: MvccStore, store_bytes: int, topic: bytes, size: int) -> bool:
+    """Whether a topic's keys have more than a tenth of the store's quota, and no quota of topics limits them."""
+    quotas = [quota for prefix, quota in store.quotas.prefixes.items() if prefix.startswith(TOPIC_KEYS)]
+    is_limited = any(quota.max_bytes for quota in quotas if topic.startswith(quota.prefix))
+    return size > large_bytes(store_bytes) and not is_limited

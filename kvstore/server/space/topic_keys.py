@@ -4,28 +4,34 @@ The newest message of a key is its value, which no compaction releases. So a top
 without end. Deleting a key leaves its messages in the history, where subscriptions read them. These deletions have a
 special author, by which subscriptions to topics recognise and skip them (common/topics.py).
 
-A deleted key's version counts from 0 again, so a topic that relies on versions has the policy `keep_keys`.
+A deleted key's version counts from 0 again, so a full store spares a topic whose keys a write has compared
+(state/txn/compared_topics.py), or that has the policy `keep_keys`. If such a topic is large, the leader records that,
+and the reserve refuses its publishers before others.
 
 Keys are not stored in order of age. A first pass therefore adds up their sizes by age, and a second pass deletes.
 """
 
 from collections import Counter
 from collections.abc import AsyncGenerator
+from functools import cache
 from typing import Final, NamedTuple, final
 
 import structlog
 
 from kvstore.auth.table import MEMBER
+from kvstore.common import levels
 from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
-from kvstore.common.topics import split_key
+from kvstore.common.topics import compared_key, topic_prefix
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.latest import hides
 from kvstore.mvcc.live import KEY_BYTES as KEY_OVERHEAD_BYTES
 from kvstore.mvcc.walk import walk
+from kvstore.pb.command_pb2 import FullTopic, FullTopics, HistoryCommand
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.server.replica import Replica
+from kvstore.server.space.tenants import is_large_topic
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
@@ -48,13 +54,18 @@ class _Key(NamedTuple):
 
 @final
 class TopicKeys:
-    """The topic keys that were last written at or before a revision, by default the current one."""
+    """The topic keys that were last written at or before a revision, by default the current one.
+
+    A limit passes the `prefix` of its topic, and deletes even keys that have been compared.
+    """
 
     def __init__(self, replica: Replica, *, prefix: bytes = TOPIC_KEYS, revision: int | None = None) -> None:
         self._replica = replica
         self._revision = replica.store.current_revision if revision is None else revision
         self._prefix = prefix
         self._bytes_by_age: Counter[int] = Counter()  # the keys' total size, by age
+        self._spares_compared = prefix == TOPIC_KEYS
+        self.kept_bytes: Counter[bytes] = Counter()  # by topic's prefix: the keys that the last scan has spared
 
     async def measure(self) -> int:
         """Return the size of the keys, as the quota counts it, and remember their sizes by age for `delete_oldest`."""
@@ -112,17 +123,21 @@ class TopicKeys:
         store = self._replica.store
         budget = store.background_budget()
         first, end = schema.latest_rows(self._prefix, schema.after(self._prefix))
+        self.kept_bytes.clear()
         async for rows in walk(store.scan, first, end, budget):
             values = [value for _, value in rows]
             revoked_leases = store.ended
             if revoked_leases:  # their keys are gone for readers, but keep their rows for a while
                 values = [value for value in values if not hides(revoked_leases, value)]
-            kept_topics = self._kept_topics()
+            keeps_keys = cache(self._keeps_keys)
             for value in values:
                 kv = KeyValue.FromString(value)
-                if kv.mod_revision <= self._revision and _is_deletable(kv.key, kept_topics):
-                    age = _rounded(self._revision - kv.mod_revision)
-                    yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_OVERHEAD_BYTES)
+                topic = topic_prefix(kv.key)
+                size = len(value) + KEY_OVERHEAD_BYTES
+                if topic and keeps_keys(topic):
+                    self.kept_bytes[topic] += size
+                elif topic and kv.mod_revision <= self._revision:
+                    yield _Key(kv.key, kv.mod_revision, _rounded(self._revision - kv.mod_revision), size)
 
     async def _keys_from_events(self, min_revision: int) -> AsyncGenerator[_Key, None]:
         """Find the keys through their events from revision `min_revision` on. Pruning keeps each key's newest event."""
@@ -143,20 +158,26 @@ class TopicKeys:
                     size = len(value) + KEY_OVERHEAD_BYTES
                     yield _Key(key, revision, age=0, size=size)  # `delete_all` ignores the age
 
-    def _kept_topics(self) -> set[str]:
-        return {limits.topic for limits in self._replica.store.history.topics if limits.keep_keys}
+    def _keeps_keys(self, topic: bytes) -> bool:
+        store = self._replica.store
+        if self._spares_compared and store.get_latest(compared_key(topic)) is not None:
+            return True
+        name = topic.removeprefix(TOPIC_KEYS).removesuffix(b"/").decode(errors="replace")
+        return any(limits.keep_keys for limits in store.history.topics if limits.topic == name)
 
     async def _delete(self, keys: list[_Key]) -> None:
         """Delete each key unless it has changed. One nested txn per key keeps a changed key from failing the rest."""
         request = TxnRequest()
-        kept_topics = self._kept_topics()  # the policy may have been set since the keys were found
+        keeps_keys = cache(self._keeps_keys)  # the policy may have been set since the keys were found
         for topic_key in keys:
-            if not _is_deletable(topic_key.key, kept_topics):
+            if keeps_keys(topic_prefix(topic_key.key)):
                 continue
             nested = request.success.add().request_txn
             nested.compare.add(
                 key=topic_key.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=topic_key.revision
             )
+            if self._spares_compared:  # the first comparison may be ahead of this request in the log
+                nested.compare.add(key=compared_key(topic_key.key), target=Compare.VERSION, version=0)
             nested.success.add().request_delete_range.key = topic_key.key
         # The user MEMBER with the request id RECLAIM is the special author whose deletions subscriptions skip.
         await self._replica.propose_one(Op.TXN, request.SerializeToString(), MEMBER.user, MEMBER.revision, RECLAIM)
@@ -170,7 +191,7 @@ class TopicKeyReclaimer:
         self._replica = replica
         self._search_at = 0.0  # no search begins before this monotonic time
 
-    async def reclaim(self, bytes_to_free: int, bytes_to_keep: int) -> bool:
+    async def reclaim(self, bytes_to_free: int, bytes_to_keep: int, quota_bytes: int) -> bool:
         """Delete the oldest topic keys, and return whether any were deleted. Raises KvError."""
         start = self._replica.now()
         if not bytes_to_free or start < self._search_at:
@@ -182,6 +203,7 @@ class TopicKeyReclaimer:
         # `bytes_to_keep` is the size that is not worth reclaiming. A search that yields less is not repeated soon.
         if size < bytes_to_keep:
             self._search_at = self._replica.now() + SEARCH_PAUSE_FACTOR * (self._replica.now() - start)
+        await self._report_large_topics(keys.kept_bytes, quota_bytes)
         if size <= 0:
             return False
 
@@ -189,10 +211,13 @@ class TopicKeyReclaimer:
         log.warning("deleted the topic keys with the oldest messages because the quota is nearly reached", keys=count)
         return count > 0
 
-
-def _is_deletable(key: bytes, kept_topics: set[str]) -> bool:
-    topic_and_key = split_key(key)
-    return topic_and_key is not None and topic_and_key[0] not in kept_topics
+    async def _report_large_topics(self, kept_bytes: Counter[bytes], quota_bytes: int) -> None:
+        store = self._replica.store
+        largest = kept_bytes.most_common(10)  # no more can have a tenth of the store
+        large = [FullTopic(prefix=topic) for topic, size in largest if is_large_topic(store, quota_bytes, topic, size)]
+        if store.feature_level >= levels.NO_EVICTION and large != list(store.history.large):
+            command = HistoryCommand(large=FullTopics(topics=large))
+            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
 
 
 def _rounded(age: int) -> int:

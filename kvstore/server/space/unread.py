@@ -1,7 +1,7 @@
 """Reads the messages in a subscription's queue, and its dead letters.
 
 A queued message is a task whose id has the revision of a change. The change itself stays in the history, so these
-revisions say which history the subscription still needs.
+revisions say which history the subscription still needs. A task that has a copy of its message needs none.
 """
 
 from collections.abc import AsyncGenerator
@@ -10,6 +10,7 @@ from typing import NamedTuple
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import message_prefixes
 from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import is_erased
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.walk import walk
@@ -17,12 +18,21 @@ from kvstore.pb.tasks_pb2 import FAILED, Delivery
 from kvstore.state.tasks.ledger.state import DELIVERIES
 from kvstore.state.tasks.reads import UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.consumer_groups import message_offset
+from kvstore.state.tasks.tables.message_copies import has_copy
 from kvstore.state.topics.gaps import message_revision
 
 
 class QueuedMessage(NamedTuple):
     revision: int
     delivery: Delivery
+
+
+class DeadLetter(NamedTuple):
+    id: str
+    revision: int
+    row: bytes  # of its event
+    event: bytes
 
 
 async def queued(store: MvccStore, name: str, budget: Budget) -> AsyncGenerator[Delivery, None]:
@@ -34,14 +44,16 @@ async def queued(store: MvccStore, name: str, budget: Budget) -> AsyncGenerator[
 
 
 async def queued_messages(store: MvccStore, name: str, budget: Budget) -> list[QueuedMessage]:
-    """Return the messages in a subscription's queue that are neither acknowledged nor cancelled."""
+    """Return the messages in a subscription's queue that are neither acknowledged nor cancelled, nor copied."""
+    rows = TaskRows(store)
     messages = []
     async for delivery in queued(store, name, budget):
         if delivery.task.is_cancelled:
             continue
         task_id = delivery.item
         revision = message_revision(task_id)
-        if revision is not None:  # the queue also has tasks that report gaps
+        # The queue also has tasks that report gaps. Only a retried dead letter can have a copy.
+        if revision is not None and not has_copy(rows, task_id):
             messages.append(QueuedMessage(revision, delivery))
     return messages
 
@@ -60,18 +72,23 @@ def removable_messages(messages: list[QueuedMessage], retention_floor: int) -> l
     return selected
 
 
-async def oldest_dead_letter(store: MvccStore, name: str, revisions: range, budget: Budget) -> int | None:
-    """Return the lowest of these revisions that has a dead letter of the subscription, if there is one."""
+async def dead_letters_in_history(
+    store: MvccStore, name: str, revisions: range, budget: Budget
+) -> AsyncGenerator[DeadLetter, None]:
+    """Yield the subscription's dead letters of these revisions whose messages only the history has."""
     rows = TaskRows(store)
-    oldest: int | None = None
     async for id_, _ in _task_rows(store, UNSUCCESSFUL, name, budget):
-        revision = message_revision(id_)
-        if revision is None or revision not in revisions:
+        offset = message_offset(id_)
+        if offset is None:
             continue
-        is_older = oldest is None or revision < oldest
-        if is_older and _is_dead_letter(rows, id_, SUBSCRIPTION_QUEUE + name):
-            oldest = revision
-    return oldest
+        revision, sub = offset
+        if revision not in revisions or has_copy(rows, id_):
+            continue
+        row = schema.event_row(revision, sub)
+        event = store.get(row)  # None for the report of a gap
+        if event is not None and not is_erased(event) and _is_dead_letter(rows, id_, SUBSCRIPTION_QUEUE + name):
+            yield DeadLetter(id_, revision, row, event)
+        await budget.pause_if_spent()
 
 
 def _is_dead_letter(rows: TaskRows, id_: str, queue: str) -> bool:

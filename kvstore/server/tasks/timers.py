@@ -166,7 +166,8 @@ class TaskClock:
                 self._log_if_dead_letter(rows, key, value)
 
     def _log_if_dead_letter(self, rows: TaskRows, key: bytes, value: bytes) -> None:
-        if self._replica.now() >= self._log_dead_letters_at and deletes_dead_letter(rows, key, value):
+        level = self._replica.store.feature_level
+        if self._replica.now() >= self._log_dead_letters_at and deletes_dead_letter(rows, key, value, level):
             self._log_dead_letters_at = self._replica.now() + LOG_SECONDS
             # The first byte of the value is the timer's kind.
             task_id = value[1:].decode()

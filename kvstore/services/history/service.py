@@ -24,6 +24,7 @@ from kvstore.pb.history_pb2_grpc import HistoryServicer
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of, part_tag
 from kvstore.server.server import KvServer
+from kvstore.server.space.dead_letters import delete_erased_copies
 from kvstore.server.user_quotas import client_of
 from kvstore.services.history.changes import follow_changes, read_changes
 from kvstore.services.history.requests import authorized_stream, invalid_argument, is_empty_range
@@ -154,7 +155,10 @@ class HistoryService(HistoryServicer):
         await server.eraser.check_room()
         response = await preview(store, erasure)
         if not request.dry_run:
+            # The copies of dead letters go first, so that the rewriting of the files removes them too.
+            await delete_erased_copies(server, erasure)
             erasure = await server.eraser.propose(erasure, who, tag)
+            await delete_erased_copies(server, erasure)  # the leader may have made one meanwhile
         response.erasure.CopyFrom(erasure)
         response.header.CopyFrom(server.header_message(store.current_revision))
         return response

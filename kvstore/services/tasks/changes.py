@@ -46,6 +46,7 @@ from kvstore.state.tasks.admission.permissions import refuse_reading_task, refus
 from kvstore.state.tasks.reads import read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
+from kvstore.state.tasks.tables.message_copies import has_copy
 from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from kvstore.state.topics.gaps import GAP_SUB
@@ -243,5 +244,6 @@ def _check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:
         return  # apply checks this user's permissions; the error below would reveal that the dead letter exists
 
     event = store.get(schema.event_row(revision, sub))
-    if event is None or is_erased(event):
+    is_lost = not has_copy(TaskRows(store), task_id) if event is None else is_erased(event)
+    if is_lost:
         raise KvError(Code.FAILED_PRECONDITION, "kvstore: the message was pruned or erased; discard its dead letter")

@@ -53,9 +53,9 @@ POLL_SECONDS: Final = 0.25
 # How many times a request polls for the index to be complete. A small store is indexed within that time.
 INDEX_POLLS: Final = 4
 
-_DONE_AND_PRUNABLE: Final = DONE + index.PRUNABLE  # the index has a separate state for done tasks that may be pruned
+_FINISHED_STATES: Final = (DONE + index.PRUNABLE, DONE + index.SPARED, DONE, FAILED)  # as the index stores them
 # The prefixes under which the index sorts finished tasks by name.
-_FINISHED_BY_NAME: Final = [index.state_rows(state) + index.BY_NAME for state in (_DONE_AND_PRUNABLE, DONE, FAILED)]
+_FINISHED_BY_NAME: Final = [index.state_rows(state) + index.BY_NAME for state in _FINISHED_STATES]
 
 
 @final

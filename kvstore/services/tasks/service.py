@@ -39,6 +39,7 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, PRUNED, no_journal, queue_of, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.journals import read_entries, read_head
+from kvstore.state.tasks.tables.message_copies import read_copy
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from raft.fitness.rule import Condition
 
@@ -113,6 +114,8 @@ class TaskService:
         if status is None:
             raise NO_TASK.fresh()
         self._check_readable(login.identity(), status)
+        if status.state == pb.FAILED and (copy := read_copy(self._server.store, request.id)) is not None:
+            status.change.CopyFrom(copy)
         if request.with_key_holders and status.waits_for_key:
             table = self._server.store.auth
             await add_key_holders(self._server, call, status)  # they are in the same queue, which the caller may read
@@ -127,7 +130,8 @@ class TaskService:
 
     def _check_readable(self, who: Identity, status: pb.TaskStatus) -> None:
         check(refuse_reading_task(self._server.store.auth, who, status.task, self._server.store))
-        if status.is_pruned and status.state == pb.DONE:  # a replaced task has no result that a client could miss
+        # A replaced task has no result that a client could miss.
+        if status.is_pruned and not status.keeps_result and status.state == pb.DONE:
             raise PRUNED.fresh()
 
     async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:

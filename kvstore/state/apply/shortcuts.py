@@ -36,6 +36,7 @@ from kvstore.state.apply.task_shortcuts import try_complete, try_submit
 from kvstore.state.checks import check_op, check_range
 from kvstore.state.counters import increment
 from kvstore.state.tasks.tasks import Tasks
+from kvstore.state.txn.compared_topics import is_first_comparison
 from kvstore.state.txn.compares import holds_for_key, holds_for_missing_key
 from kvstore.state.txn.duplicate_keys import written_key
 from kvstore.state.txn.encoding import RESPONSE_DELETE, RESPONSE_PUT, SUCCEEDED, nested_header
@@ -122,7 +123,7 @@ def _try_compare_and_set(
     parsed_kv: KeyValue | None = None  # the KeyValue of `key`, if the last compare has parsed it; the put reuses it
     for compare in conditions:
         compared_key = compare.key
-        if not compared_key or compare.range_end:
+        if not compared_key or compare.range_end or is_first_comparison(group, compared_key):
             return None
         encoded_kv = group.get_unexpired(compared_key)
         if encoded_kv is None:

@@ -3,11 +3,12 @@
 from collections.abc import Iterable
 from typing import Final
 
+from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import FAILED, Task, TaskDelivery, TaskState
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 
 KEEP_MS: Final = 24 * 3_600_000
-KEEP_DEAD_LETTER_MS: Final = 7 * KEEP_MS
+KEEP_DEAD_LETTER_MS: Final = 7 * KEEP_MS  # only below levels.NO_EVICTION; see `stays_as_dead_letter`
 _NOTE_BYTES: Final = 100  # room for an error or an id that the cluster writes itself
 
 
@@ -44,3 +45,9 @@ def keep_ms(task: Task | TaskDelivery, state: "TaskState.ValueType") -> int:
     if task.keep_ms:
         return task.keep_ms
     return KEEP_DEAD_LETTER_MS if state == FAILED else KEEP_MS
+
+
+def stays_as_dead_letter(task: Task, level: int) -> bool:
+    """Whether a dead letter outlives its timer. Deciding that late also saves those from before the upgrade."""
+    has_own_retention = task.keep_ms != 0 and not task.is_prunable
+    return level >= levels.NO_EVICTION and not has_own_retention

@@ -27,6 +27,10 @@ PRUNED: Final = KvError(
     Code.NOT_FOUND,
     "kvstore: the task has completed, but its result was deleted early because a quota was nearly reached",
 )
+JOURNAL_PRUNED: Final = KvError(
+    Code.NOT_FOUND,
+    "kvstore: the task has completed, but its journal was deleted early because a quota was nearly reached",
+)
 
 
 # The row prefix to scan when listing the tasks in a given state. For any other state, all tasks are scanned.
@@ -78,7 +82,7 @@ def exact_definition_bytes(rows: TaskRows, id_: str) -> int:
 
 def no_journal(rows: TaskRows, id_: str) -> KvError:
     """Return the error that says why an existing task has no journal."""
-    return PRUNED if read_options(rows, id_).is_workflow else NOT_A_RUN
+    return JOURNAL_PRUNED if read_options(rows, id_).is_workflow else NOT_A_RUN
 
 
 def queue_of(rows: TaskRows, id_: str) -> str | None:

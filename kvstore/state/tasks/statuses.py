@@ -54,6 +54,7 @@ def _finished_status(task: Task, outcome: TaskEnd, clock_offset: int) -> TaskSta
         submitted_ms=submitted_ms,
         started_ms=_unix_ms(outcome.started, clock_offset),
         is_pruned=outcome.is_pruned,
+        keeps_result=outcome.is_pruned and outcome.is_spared,
         is_astray=outcome.HasField("astray"),
     )
 

@@ -71,6 +71,11 @@ class TaskStore:
             if self.level >= levels.FINISHED_LIMIT:
                 totals.counted_until = finished.ALL_COUNTED
 
+    def mark_indexed_before_message(self) -> None:
+        """Do the same before adding a message. Otherwise quotas would refuse late until the leader has indexed it."""
+        if self.level >= levels.TEAM_BACKLOG:
+            self.mark_indexed_if_empty()
+
     def has_task(self, id_: str) -> bool:
         return self.rows.get(TASKS + id_.encode()) is not None
 

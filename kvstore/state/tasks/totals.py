@@ -14,6 +14,7 @@ from kvstore.state.tasks.reads import ENDS, TASKS
 from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.tables.journals import ENTRIES, ENTRY_BYTES
+from kvstore.state.tasks.tables.message_copies import COPIES
 from kvstore.state.tasks.tables.schedules import SCHEDULES
 from kvstore.state.tasks.transitions.creation import RESERVATIONS
 
@@ -41,6 +42,7 @@ def _task_bytes(rows: TaskRows) -> int:
     size += sum(schema.unpack_u64(reserved) for _, reserved in all_rows(rows, RESERVATIONS))
     size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
     size += sum(len(row + value) for row, value in all_rows(rows, REDIRECTS))
+    size += sum(len(change) for change in _values(rows, COPIES))
     return size
 
 

@@ -38,6 +38,8 @@ def dispatch(lifecycle: Lifecycle, command: TasksFeed, now: int) -> None:
         subscription.deferrals += 1
 
     template = message_template(subscription)
+    if command.changes:
+        lifecycle.mark_indexed_before_message()
     _create_messages(lifecycle, command, template, now)
 
 

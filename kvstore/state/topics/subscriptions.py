@@ -17,11 +17,13 @@ from kvstore.common import levels
 from kvstore.common.offsets import lock_prefix
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     FAILED,
     Subscription,
     TaskAddDeadLetterRequest,
+    TasksCopy,
     TaskSetSubscriptionRequest,
     TaskWorkRequest,
 )
@@ -29,8 +31,10 @@ from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.commands.clearing import begin_clearing
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.reads import is_dead_letter, queue_of
 from kvstore.state.tasks.tables import consumer_groups
 from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, has_start
+from kvstore.state.tasks.tables.message_copies import delete_copy, has_copy, store_copy
 from kvstore.state.tasks.transitions.creation import new_delivery, store_definition
 from kvstore.state.tasks.upgrade.subscriptions import delete_definition, replace_definition
 from kvstore.state.topics.definitions import is_connecting, is_repeat, set_consumer_group
@@ -145,10 +149,27 @@ def add_dead_letter(lifecycle: Lifecycle, request: TaskAddDeadLetterRequest, now
         return
 
     task.payload = request.key
+    lifecycle.mark_indexed_before_message()
     store_definition(lifecycle, task, queue, task.id, now)
     delivery = new_delivery(task)
     delivery.attempt = request.attempts
     lifecycle.finish(delivery, FAILED, now, error=request.error)
+
+
+def copy_messages(lifecycle: Lifecycle, write_group: WriteGroup, command: TasksCopy) -> None:
+    """Store or delete the copies of messages. A task that has stopped being a dead letter gets none."""
+    if lifecycle.level < levels.NO_EVICTION:
+        return
+    rows = lifecycle.rows
+    may_be_erased = command.erasures != int.from_bytes(write_group.get_cluster_row(schema.ERASURES) or b"")
+    for copy in command.copies:
+        queue = queue_of(rows, copy.id)
+        if queue is None or not consumer_groups.is_subscription(queue):
+            continue
+        if not copy.change:
+            delete_copy(rows, lifecycle.ledger, queue, copy.id)
+        elif not may_be_erased and is_dead_letter(rows, copy.id) and not has_copy(rows, copy.id):
+            store_copy(rows, lifecycle.ledger, queue, copy.id, copy.change)
 
 
 def check_consumer(ledger: Ledger, write_group: WriteGroup, request: TaskWorkRequest) -> None:

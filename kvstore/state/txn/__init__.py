@@ -9,5 +9,6 @@ execution.py       the reads and writes of the operations
 encoding.py        the bytes of the response
 duplicate_keys.py  refuses a branch that writes a key twice
 streams.py         turns appends to event streams into puts
+compared_topics.py records that a topic's key was compared
 quotas.py          refuses growth beyond a prefix's quota, as net_writes.py measures it
 """

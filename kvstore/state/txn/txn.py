@@ -26,6 +26,7 @@ from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import Reader
 from kvstore.state.checks import check_op, check_txn
+from kvstore.state.txn.compared_topics import record_comparisons
 from kvstore.state.txn.duplicate_keys import written_key
 from kvstore.state.txn.execution import Execution
 from kvstore.state.txn.plan import (
@@ -112,6 +113,7 @@ async def txn(
     meter = group.meter(cost.ranges) if needs_response else None
     execution = Execution(group, meter, numbered)
     parts = await execution.run_txn(group, request, iter(path))
+    record_comparisons(group, request, ops)
 
     if execution.error is not None:
         detail = " (its compares succeeded)" if succeeded else " (its compares failed)"

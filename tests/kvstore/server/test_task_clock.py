@@ -86,7 +86,9 @@ async def test_skipped_runs_are_counted_and_logged_at_a_limited_rate(rig: Rig) -
 
 
 async def test_deletions_of_dead_letters_are_logged_at_a_limited_rate(rig: Rig) -> None:
-    await rig.tasks.submit([Task(id="cancelled"), *[Task(id=id_, start_timeout_ms=1) for id_ in "ab"]])
+    await rig.tasks.submit(
+        [Task(id="cancelled"), *[Task(id=id_, start_timeout_ms=1, keep_ms=7 * 86_400_000) for id_ in "ab"]]
+    )
     await rig.tasks.cancel("cancelled")
     with capture_logs() as logged:
         for days in (2, 6, 2):

@@ -103,6 +103,7 @@ class FakeServer:
         election_timeout: int = 1000,
         progress_seconds: float = 600.0,
         auth: AuthSettings = AUTH,
+        auto_compaction_at_quota: bool = False,
         quota_backend_bytes: int = 0,
         max_delete_keys: int = 0,
     ) -> None:
@@ -120,7 +121,7 @@ class FakeServer:
             data_dir=path,
             enable_grpc_reflection=False,
             quota_backend_bytes=quota_backend_bytes,
-            auto_compaction_at_quota=False,
+            auto_compaction_at_quota=auto_compaction_at_quota,
             max_request_bytes=1536 * 1024,
         )
         self.store = MvccStore.open(path)

@@ -11,7 +11,6 @@ from structlog.testing import capture_logs
 from kvstore.client import Client, MessagesPruned, SyncClient
 from kvstore.client.errors import RevisionError
 from kvstore.common.offsets import encode_offset, offset_key
-from kvstore.mvcc.live import MARK_BYTES
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.server.space import subscription_checks
 from kvstore.state.command import Op
@@ -109,14 +108,11 @@ async def test_repeated_check_keeps_the_gap_for_a_seek_back(member, client, monk
         await read(client, "subscribe", 1)
 
 
-@pytest.mark.parametrize("final", [False, True])
-async def test_messages_awaiting_retry_and_dead_letters_are_not_pruned(
-    member: RunningMember, client: Client, final: bool
-) -> None:
+async def test_messages_awaiting_retry_are_not_pruned(member: RunningMember, client: Client) -> None:
     await publish(client, range(1))
     async with client.consume("mail", topic="orders", backoff=3600) as messages:
         message = await anext(aiter(messages))
-        await messages.failed(message, "down", final=final)
+        await messages.failed(message, "down")
     await prune(member, client)
     assert member.server.store.first_revision == message.change.revision
     await client.tasks.cancel(message.task)
@@ -158,22 +154,6 @@ async def test_messages_pruned_beyond_the_unread_limit_are_reported_as_one_gap(
     await prune(member, client)
     assert gaps(member) == 2
     assert [one async for one in client.dead_letters("mail")] == []
-
-
-@both_kinds
-async def test_unread_limit_keeps_the_newest_messages(member: RunningMember, client: Client, kind: str) -> None:
-    await client.set_unread_retention(5 * MARK_BYTES)
-    await read(client, kind, 0)
-    for number in range(10):
-        await publish(client, range(number, number + 1))
-        await client.put("other", b"x" * MARK_BYTES)
-    await prune(member, client)
-    assert 3 * MARK_BYTES < member.server.history.held_bytes <= 5 * MARK_BYTES
-    told: list[MessagesPruned] = []
-    found = await read(client, kind, 3, on_gap=told.append)
-    assert len(told) == 1
-    assert 4 < found[0] < 8
-    assert found == list(range(found[0], found[0] + 3))
 
 
 @both_kinds
@@ -281,29 +261,3 @@ async def test_unread_limit_and_retention_policy_are_set_independently(client: C
     assert (await client.history_retention()).unread_size == 2 << 30
     assert (await client.set_unread_retention(5)).size == 0
     assert (await client.set_history_retention(7)).unread_size == 5
-
-
-@both_kinds
-async def test_prefixes_with_quotas_keep_their_unread_messages_and_the_largest_is_given_up_first(
-    member: RunningMember, client: Client, kind: str
-) -> None:
-    store = member.server.store
-    history = member.server.history
-    await client.set_unread_retention(3 * MARK_BYTES)
-    for topic in ("orders", "clicks"):
-        await client.set_prefix_quota(f"kvstore/topics/{topic}/")
-    await client.set_subscription("stats", topic="clicks", ordered=True)
-    await read(client, kind, 0)
-    await client.publish("orders", "1".zfill(4000), key="ann")
-    for clicks, gaps_of_stats in ((1, 0), (1, 0), (2, 1)):
-        for _ in range(clicks):
-            await client.publish("clicks", bytes(MARK_BYTES))
-        for _ in range(6):
-            await client.put("other", bytes(MARK_BYTES))
-        revision = await prune(member, client)
-        assert member.server.tasks.ledger.subscriptions["kvstore/subscription/stats"].gaps == gaps_of_stats
-        assert gaps_of_stats or (store.horizon.at(b"other") == revision and 0 < history.held_bytes < 3 * MARK_BYTES)
-    assert await read(client, kind, 1) == [1]
-    await client.tasks.delete_subscription("stats")
-    assert await prune(member, client) == store.first_revision
-    assert history.held_bytes == 0

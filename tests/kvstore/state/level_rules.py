@@ -29,6 +29,7 @@ from kvstore.state.tasks.commands import timers
 from kvstore.state.tasks.commands.indexing import has_index, needs_step
 from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.message_copies import has_copy
 from kvstore.state.tasks.tables.schedules import read_schedule
 from kvstore.state.tasks.timer_rows import SECOND
 from kvstore.state.tasks.totals import bump_tokens
@@ -539,3 +540,66 @@ async def change_of_an_outdated_policy_is_refused(runs):
     await runs.must(HistoryCommand(budget={"bytes": 1}))
     [result] = await runs.state.apply(HistoryCommand(budget={"bytes": 2}, expected_digest=7))
     return isinstance(result, KvError)
+
+
+@from_level(12)
+async def dead_letter_outlives_its_timer(runs):
+    await runs.submit(task())
+    await runs.fail(runs.held("a"), is_final=True)
+    runs.state.time = 8 * 86_400 * SECOND
+    await runs.ask(due={"timers": all_timers(runs)})
+    return exists(runs, "a")
+
+
+@from_level(12)
+async def full_store_keeps_a_result(runs):
+    await runs.submit(task(payload=bytes(1000)))
+    await runs.must(TaskCommand(complete={"id": "a", "token": runs.held("a").number, "result": b"1"}))
+    await runs.ask(prune={"ids": ["a"], "keeps_results": True})
+    return runs.status("a").result == b"1"
+
+
+@from_level(12)
+async def comparison_of_a_topics_key_is_recorded(runs):
+    await runs.must(pb.TxnRequest(compare=[{"key": b"kvstore/topics/t/k"}], success=[{"request_put": {"key": b"k"}}]))
+    return runs.store.get_latest(b"kvstore/topics/t:compared") is not None
+
+
+@from_level(12)
+async def backlogged_topics_are_recorded(runs):
+    await runs.must(HistoryCommand(backlogged={"topics": [{"subscription": "s"}]}))
+    return bool(runs.store.history.backlogged)
+
+
+@from_level(12)
+async def large_topics_are_recorded(runs):
+    await runs.must(HistoryCommand(large={"topics": [{"prefix": b"kvstore/topics/t/"}]}))
+    return bool(runs.store.history.large)
+
+
+async def add_dead_letter(runs):
+    await runs.must(ORDERED)
+    [subscription] = runs.ledger.subscriptions.values()
+    await runs.ask(add_dead_letter={"name": "o", "id": subscription.id, "place": {"revision": 1}})
+    return f"o/{subscription.id}/1.0"
+
+
+@from_level(12)
+async def dead_letter_gets_a_copy(runs):
+    id_ = await add_dead_letter(runs)
+    await runs.ask(copy={"copies": [{"id": id_, "change": b"c"}]})
+    return has_copy(TaskRows(runs.store), id_)
+
+
+@from_level(12)
+async def first_message_needs_no_indexing(runs):
+    await add_dead_letter(runs)
+    return runs.ledger.totals.is_indexed
+
+
+@from_level(12)
+async def queues_of_a_team_share_their_backlog(runs):
+    for prefix in (b"a.", b"a/"):
+        await runs.must(QuotaCommand(set={"prefix": {"prefix": QUEUE_KEYS + prefix, "max_bytes": 1000}}))
+    await runs.submit(task(queue="a.q", payload=bytes(1000)))
+    return await refuses(runs, TaskCommand(submit={"tasks": [task("b", "a/q")]}))

@@ -13,6 +13,7 @@ from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.journals import journal_bytes, read_head, successor_id
+from kvstore.state.tasks.tables.message_copies import COPIES
 from kvstore.state.tasks.tables.schedules import SCHEDULES
 from kvstore.state.tasks.totals import count_totals
 
@@ -32,6 +33,8 @@ def assert_index_matches(store):
         task = status.task
         end = read_end(rows, status.task.id)
         is_message = is_subscription(task.queue)
+        if copy := rows.get_large(COPIES + row[1:]):
+            stored[task.queue] += len(copy)
         if is_message and status.state != FAILED and not (end and end.listing):
             continue
         stored[task.queue] += journal_bytes(read_head(rows, successor_id(task.id)) or JournalHead())
@@ -49,7 +52,9 @@ def assert_index_matches(store):
             finished[task.queue] += stored[task.queue] - size_before
         selections = [index.ALL, index.selection(index.BY_NAME, task.name), *[index.WORKFLOWS] * task.is_workflow]
         selections += [index.selection(index.BY_PARENT, task.parent.id)] * task.HasField("parent")
-        state = (end or status).state + index.PRUNABLE * bool(end and end.prunable_bytes)
+        state = (end or status).state
+        if end and end.prunable_bytes:
+            state += index.SPARED if end.is_spared else index.PRUNABLE
         position = index.inverted(end.time if is_message else task.submitted) + task.id.encode()
         expected |= {index.series(state, one, task.queue) + position for one in selections if state != RUNNING}
     for row, _ in all_rows(rows, SCHEDULES):
@@ -64,6 +69,7 @@ def assert_index_matches(store):
     for row, _ in all_rows(rows, PARTS):
         for task in TaskSubmitRequest.FromString(rows.get_large(row)).tasks:
             stored[task.queue] += task.ByteSize() + index.TASK_BYTES
+    assert all(rows.get(TASKS + row[1:]) for row, _ in all_rows(rows, COPIES))
     assert {row for row, _ in all_rows(rows, b"y")} == expected
     assert {row[1:].decode(): unpack(">qq", value)[0] for row, value in all_rows(rows, b"V")} == schedules
     assert {row[1:].decode(): unpack(">qq", value)[0] for row, value in all_rows(rows, b"F")} == finished

@@ -41,7 +41,7 @@ async def team_set(
         list[str] | None, typer.Argument(help="Existing users who get the role.", show_default=False)
     ] = None,
     max_bytes: Annotated[
-        str | None, typer.Option(help="Size under each of its prefixes, of which its tasks have two.")
+        str | None, typer.Option(help="Size under each of its prefixes. All its queues count together.")
     ] = None,
     max_keys: Annotated[
         int | None,
@@ -94,7 +94,7 @@ async def team_set(
             await _limit_users(session, users, max_rate, max_watches, before.users, changes)
         if missing_flag := await _missing_queue_limit(session, name):
             prefixes.remove(QUEUE_KEYS + f"{name}/".encode())
-            say(f"note: to grant the queues under {name}/ too, give {missing_flag}, which they then get separately")
+            say(f"note: to grant the queues under {name}/ too, give {missing_flag}")
         await _grant(session, name, prefixes, users, changes)
     except BaseException:
         session.show({"changes": changes}, *changes)

@@ -57,7 +57,7 @@ def readable_row(task: "TaskInfo") -> tuple[str, ...]:
 
 
 def _details(task: "TaskInfo") -> str:
-    if task.is_pruned:
+    if task.is_pruned and not task.result:
         return "pruned for lack of space"
 
     details = note(task)

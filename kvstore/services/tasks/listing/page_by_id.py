@@ -60,7 +60,8 @@ class IdScan:
         if self._query.may_see(status):
             self._last_visible_id = status.task.id
             # Clients that predate pruning would take the missing result for an empty one.
-            if self._matches(status) and not status.is_pruned:
+            lacks_result = status.is_pruned and not status.keeps_result
+            if self._matches(status) and not lacks_result:
                 self._page.add(status)
 
     def _has_page_ended(self) -> bool:

@@ -9,8 +9,8 @@ A *selection* is a filter, such as all tasks or those with one name. So one seri
 with the name "send" in the queue "mail". Within a series, the newest task comes first. To list all tasks with that
 name, the series of each state and each queue are merged by position.
 
-Finished tasks that may be pruned are stored under the number of their state plus PRUNABLE. Running tasks have no rows,
-and are taken from the *ledger*, which is the state of the queues in memory.
+Finished tasks that may be pruned are stored under the number of their state plus PRUNABLE or SPARED. Running tasks have
+no rows, and are taken from the *ledger*, which is the state of the queues in memory.
 
 A queue that has drained leaves many deleted rows behind, and looking for a row among them is slow. So where the ledger
 knows how many tasks a queue has, a read counts the rows, and stops at the last one.
@@ -39,6 +39,8 @@ _STORED_STATES: Final[dict[int, int]] = {
     BLOCKED: BLOCKED,
     DONE + index.PRUNABLE: DONE,
     CANCELLED + index.PRUNABLE: CANCELLED,
+    DONE + index.SPARED: DONE,
+    CANCELLED + index.SPARED: CANCELLED,
 }
 # The fields before the queue have a fixed size, so any series with an empty queue name shows where the queue begins.
 _QUEUE_START: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - len(b"\0")

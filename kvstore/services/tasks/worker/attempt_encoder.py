@@ -9,7 +9,7 @@ position within that revision (`sub`). The change itself is read from the histor
 from typing import Final, final
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import field, is_erased
+from kvstore.mvcc.encoding import event_key, field, is_erased
 from kvstore.mvcc.history.changes import change_of
 from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.store import MvccStore
@@ -18,6 +18,7 @@ from kvstore.state.tasks.commands.failures import describe_refusals, would_go_to
 from kvstore.state.tasks.commands.losses import is_suspect
 from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
+from kvstore.state.tasks.tables.message_copies import read_copy
 from kvstore.state.tasks.tasks import Tasks
 from raft.varint import varint
 
@@ -79,9 +80,16 @@ class AttemptEncoder:
         offset = message_offset(task_id)
         if offset is None:
             return b""
-        row = schema.event_row(*offset)
+        revision, sub = offset
+        row = schema.event_row(revision, sub)
         event = self._store.get(row)
-        if event is None or is_erased(event):
+        if event is not None and is_erased(event):
+            return b""
+        # Pruning may have left the event as its key's value, but not the record of its author.
+        may_be_pruned = event is None or revision < self._store.pruned.at(event_key(event))
+        if may_be_pruned and (copy := read_copy(self._store, task_id)) is not None:
+            return copy.SerializeToString()
+        if event is None:
             return b""
         if self._records is None:
             self._records = Records(self._store)

@@ -97,6 +97,7 @@ COMMANDS: Final = {
     "index": Declaration("member", changes=_no_queues, consumes=_no_queues),
     "start": Declaration("member", changes=_no_queues, consumes=_no_queues),
     "unfit": Declaration("member", changes=_no_queues, consumes=_no_queues),
+    "copy": Declaration("member", changes=_no_queues, consumes=_no_queues),
     "prune": Declaration("member", changes=_no_queues, consumes=_no_queues),
 }
 MEMBER_COMMANDS: Final = frozenset(kind for kind, declaration in COMMANDS.items() if declaration.sender == "member")

@@ -2,10 +2,15 @@
 
 A quota refuses new tasks while its backlog is above `max_bytes`, and while the finished tasks that retention may not
 prune are above `max_finished_bytes`. It never refuses work that is under way, so its queues can always drain.
+
+A team has the queues under NAME. and under NAME/. If both prefixes have a quota, each counts the backlog of both.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Container, Sequence
+from typing import Final
 
+from kvstore.common import levels
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.quotas import QuotaChanges
@@ -17,13 +22,24 @@ from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import queues_of
 from kvstore.state.tasks.upgrade import level7_quotas
 
+_TEAM_PREFIX: Final = re.compile(QUEUE_KEYS + rb"[\w-]+[./]")
 
-def backlog_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
+
+def sharing_prefixes(prefix: bytes, with_quotas: Container[bytes], level: int) -> list[bytes]:
+    """Return the prefixes whose queues count towards the backlog of the quota of `prefix`."""
+    if level >= levels.TEAM_BACKLOG and _TEAM_PREFIX.fullmatch(prefix):
+        both = [prefix[:-1] + b".", prefix[:-1] + b"/"]
+        return [one for one in both if one in with_quotas]
+    return [prefix]
+
+
+def backlog_bytes(ledger: Ledger, quota: PrefixQuota, with_quotas: Container[bytes], level: int) -> int:
     """Return the size of the unfinished tasks, the dead letters and the schedules under a quota of queues."""
     if not ledger.totals.is_indexed:
         # The ledger lacks the usage yet, so use the leader's measurement (server/space/unindexed_backlogs.py).
         return quota.backlog_bytes
-    return ledger.usage.under(quota.prefix.removeprefix(QUEUE_KEYS)) - finished_bytes(ledger, quota)
+    names = [prefix.removeprefix(QUEUE_KEYS) for prefix in sharing_prefixes(quota.prefix, with_quotas, level)]
+    return sum([ledger.usage.under(name) - ledger.finished.under(name) for name in names])
 
 
 def finished_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
@@ -44,16 +60,17 @@ def exceeded_limit(
     """
     for queue in sorted(set(queues_of(new_tasks))):
         for prefix in quotas.covering(QUEUE_KEYS + queue.encode()):
-            limit = _exceeded_by_usage(lifecycle.ledger, quotas.quota(prefix), own_bytes)
+            limit = _exceeded_by_usage(lifecycle, quotas, quotas.quota(prefix), own_bytes)
             if limit is not None:
                 return limit
     return level7_quotas.exceeded_soft_limit(lifecycle, quotas, new_tasks)
 
 
-def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota, own_bytes: int) -> Limit | None:
+def _exceeded_by_usage(lifecycle: Lifecycle, quotas: QuotaChanges, quota: PrefixQuota, own_bytes: int) -> Limit | None:
     if not quota.prefix.startswith(QUEUE_KEYS):
         return None
-    if quota.max_bytes and backlog_bytes(ledger, quota) - own_bytes > quota.max_bytes:
+    ledger = lifecycle.ledger
+    if quota.max_bytes and backlog_bytes(ledger, quota, quotas.prefixes, lifecycle.level) - own_bytes > quota.max_bytes:
         return backlog_limit(quota)
     if quota.max_finished_bytes and kept_bytes(ledger, quota) > quota.max_finished_bytes:
         return Limit(

@@ -33,6 +33,7 @@ from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.tables.message_copies import delete_copy
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from kvstore.state.txn.txn import AppliedResult
 
@@ -157,6 +158,7 @@ def _finish_acknowledged(lifecycle: Lifecycle, deliveries: dict[int, Delivery], 
         if delivery.order:  # the message has an ordering key
             lifecycle.finished_with_ordering_key.append(delivery)
         definition_size = lifecycle.rows.delete_large(TASKS + id_.encode())
+        delete_copy(lifecycle.rows, ledger, queue, id_)
         freed_bytes += definition_size + TASK_BYTES + delivery.error_bytes
         lifecycle.finished_ids.append(id_)
     ledger.totals.bytes -= freed_bytes

@@ -20,6 +20,7 @@ from kvstore.state.tasks.ledger.queue_state import Queue
 from kvstore.state.tasks.ledger.state import DELIVERIES
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
+from kvstore.state.tasks.tables.message_copies import delete_copy
 from kvstore.state.tasks.timer_rows import CLEAR, STEP_BYTES
 
 STEP_MAX: Final = 1000  # messages that one step removes or examines
@@ -131,6 +132,7 @@ def _delete_message(lifecycle: Lifecycle, message: Delivery, now: int) -> None:
     task_id = message.item
     definition_bytes = lifecycle.rows.delete_large(TASKS + task_id.encode())
     ledger.totals.bytes -= definition_bytes + TASK_BYTES + message.error_bytes
+    delete_copy(lifecycle.rows, ledger, message.queue, task_id)
     lifecycle.finished_ids.append(task_id)
 
     ordering_key = message.order

@@ -1,8 +1,11 @@
 """Deleting finished tasks before their retention ends: on request, or by pruning (server/space/retention.py).
 
-Pruning frees the payload, the result and the journal of a completed task. If the program has chosen the task's id, the
-rest of the task stays for its whole `keep_ms`, so that submitting the id again still does nothing. A cancelled task
-is deleted whole, because its id is free anyway. A task that was replaced by debouncing is pruned like a completed one.
+A limit of finished tasks frees the payload, the result and the journal of a completed task. If the program has chosen
+the task's id, the rest of the task stays for its whole `keep_ms`, so that submitting the id again still does nothing. A
+cancelled task is deleted whole, because its id is free anyway. A task that was replaced by debouncing is pruned like a
+completed one.
+
+A full store *spares* what somebody can miss: a result, and a cancelled task, which can be retried.
 """
 
 from typing import Final
@@ -11,6 +14,7 @@ from kvstore.common import levels
 from kvstore.common.task_rules import is_generated_at
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Task, TaskCancelRequest, TaskEnd, TasksPrune, TaskState
+from kvstore.state.tasks.ledger.index import listing_of
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import keep_ms
 from kvstore.state.tasks.reads import (
@@ -24,7 +28,7 @@ from kvstore.state.tasks.reads import (
 )
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.groups import is_in_group
-from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row
+from kvstore.state.tasks.timer_rows import DELETE, MILLISECOND, timer_row
 from kvstore.state.tasks.transitions.astray import take_astray
 from kvstore.state.tasks.transitions.outcomes import index_outcome, rewrite_outcome, unindex_outcome
 from kvstore.state.tasks.transitions.removal import begin_deleting_journal
@@ -60,7 +64,7 @@ def dismiss(lifecycle: Lifecycle, request: TaskCancelRequest, now: int) -> "Task
     elif is_completed:
         raise _refusal("its group has not completed")
     else:
-        _keep_as_cancelled(lifecycle, task, outcome)
+        _keep_as_cancelled(lifecycle, task, outcome, now)
     return DONE if is_completed else CANCELLED
 
 
@@ -82,12 +86,14 @@ def _dismissible_outcome(lifecycle: Lifecycle, request: TaskCancelRequest) -> Ta
     return outcome
 
 
-def _keep_as_cancelled(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) -> None:
+def _keep_as_cancelled(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, now: int) -> None:
     """Keep a task that its group still needs, but no longer as a dead letter."""
     if outcome.state != FAILED:
         return  # it is cancelled already
     unindex_outcome(lifecycle, task.queue, task.id, outcome)
     outcome.state = CANCELLED
+    if lifecycle.level >= levels.NO_EVICTION:  # the dead letter may have outlived its timer
+        outcome.timer = lifecycle.set_timer(now + keep_ms(task, CANCELLED) * MILLISECOND, DELETE, task.id)
     index_outcome(lifecycle, task.queue, task.id, outcome)
     rewrite_outcome(lifecycle, task.id, outcome)
     lifecycle.ledger.edit_queue(task.queue).dead -= 1
@@ -111,6 +117,15 @@ def may_prune(rows: TaskRows, id_: str, outcome: TaskEnd) -> bool:
     return not is_needed_by_group(rows, task)
 
 
+def can_be_missed(outcome: TaskEnd) -> bool:
+    """Whether a finished task has a result, or was cancelled by a client, which may retry it."""
+    return bool(outcome.result) or _is_id_free(outcome)
+
+
+def _is_id_free(outcome: TaskEnd) -> bool:
+    return outcome.state == CANCELLED and not outcome.is_replaced
+
+
 def prune(lifecycle: Lifecycle, request: TasksPrune, now: int) -> None:
     """Prune the tasks that the leader has chosen, if they still qualify."""
     # `work_bytes` is a running total of the large values that apply has read or written.
@@ -122,14 +137,43 @@ def prune(lifecycle: Lifecycle, request: TasksPrune, now: int) -> None:
         if outcome is None or not may_prune(lifecycle.rows, id_, outcome):
             continue
         task = read_task(lifecycle.rows, id_)
-        begin_deleting_journal(lifecycle, task, now)
-        # No program will submit a generated id again, so such an id stays taken only if the task asks for that.
-        keeps_id = task.is_prunable or not is_generated_at(id_, task.submitted)
-        is_id_free = outcome.state == CANCELLED and not outcome.is_replaced
-        if is_id_free or not keeps_id:
-            _delete(lifecycle, task, outcome, now)
+        if request.keeps_results and lifecycle.level >= levels.NO_EVICTION:
+            _prune_for_space(lifecycle, task, outcome, now)
         else:
-            _keep_only_id(lifecycle, task, outcome)
+            _prune_with_result(lifecycle, task, outcome, now)
+
+
+def _keeps_id(task: Task) -> bool:
+    """No program will submit a generated id again, so such an id stays taken only if the task asks for that."""
+    return task.is_prunable or not is_generated_at(task.id, task.submitted)
+
+
+def _prune_with_result(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, now: int) -> None:
+    begin_deleting_journal(lifecycle, task, now)
+    if _is_id_free(outcome) or not _keeps_id(task):
+        _delete(lifecycle, task, outcome, now)
+    else:
+        _keep_only_id(lifecycle, task, outcome)
+
+
+def _prune_for_space(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, now: int) -> None:
+    is_completed = outcome.state == DONE
+    keeps_outcome = can_be_missed(outcome) or (is_completed and _keeps_id(task))
+    if not keeps_outcome:
+        _prune_with_result(lifecycle, task, outcome, now)
+        return
+
+    if is_completed:
+        begin_deleting_journal(lifecycle, task, now)
+    unindex_outcome(lifecycle, task.queue, task.id, outcome)
+    lifecycle.rows.delete_large(ENDS + task.id.encode(), outcome.ByteSize())
+    if is_completed:
+        _strip_definition(lifecycle, task)
+        outcome.listing = listing_of(task, task.ByteSize(), task.submitted)
+        outcome.is_pruned = True
+    outcome.is_spared = True
+    index_outcome(lifecycle, task.queue, task.id, outcome, is_kept=False)
+    rewrite_outcome(lifecycle, task.id, outcome)
 
 
 def _keep_only_id(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) -> None:
@@ -158,5 +202,6 @@ def _store_without_result(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) ->
     outcome.result = b""
     outcome.prunable_bytes = 0
     outcome.is_pruned = True
+    outcome.is_spared = False
     index_outcome(lifecycle, task.queue, task.id, outcome, is_kept=True)
     rewrite_outcome(lifecycle, task.id, outcome)

@@ -27,9 +27,11 @@ from kvstore.state.tasks.commands import key_limits, staging, timeouts
 from kvstore.state.tasks.commands.clearing import continue_clearing
 from kvstore.state.tasks.commands.receipts import delete_receipt
 from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.options import stays_as_dead_letter
 from kvstore.state.tasks.reads import (
     is_needed_by_group,
     read_end,
+    read_options,
     read_task,
     read_unsuccessful_end,
 )
@@ -118,6 +120,8 @@ def _delete_finished(lifecycle: Lifecycle, id_: str, fired_timer: int, now: int)
     outcome = read_end(lifecycle.rows, id_)
     if outcome is None or outcome.timer != fired_timer:
         return  # the task was retried in the meantime
+    if outcome.state == FAILED and stays_as_dead_letter(read_options(lifecycle.rows, id_), lifecycle.level):
+        return
     task = read_task(lifecycle.rows, id_)
     if is_needed_by_group(lifecycle.rows, task):
         outcome.timer = lifecycle.set_timer(now + KEEP_LONGER_MS * MILLISECOND, timer_rows.DELETE, id_)
@@ -133,14 +137,15 @@ def _replace_by_successor(lifecycle: Lifecycle, id_: str, now: int) -> None:
         lifecycle.delete(read_task(lifecycle.rows, id_), outcome, now)
 
 
-def deletes_dead_letter(rows: TaskRows, timer_key: bytes, timer_value: bytes) -> bool:
+def deletes_dead_letter(rows: TaskRows, timer_key: bytes, timer_value: bytes, level: int) -> bool:
     """Whether this timer ends the retention of a dead-lettered task."""
     if not timer_value.startswith(timer_rows.DELETE):
         return False
-    outcome = read_unsuccessful_end(rows, _name_in(timer_value))
-    if outcome is None:
+    id_ = _name_in(timer_value)
+    outcome = read_unsuccessful_end(rows, id_)
+    if outcome is None or outcome.state != FAILED or outcome.timer != timer_number(timer_key):
         return False
-    return outcome.state == FAILED and outcome.timer == timer_number(timer_key)
+    return not stays_as_dead_letter(read_options(rows, id_), level)
 
 
 # -- schedules ---------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ from kvstore.state.tasks.timer_rows import NEVER
 
 TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
 PRUNABLE: Final = 8  # in the index, this is added to the state of the tasks that may be pruned
+SPARED: Final = 16  # this is added instead if only a limit may prune them, and not a full store
 
 ALL: Final = b"a\0\0\0\0"  # a selection is a letter and a hash of four bytes, which is zero where none is needed
 WORKFLOWS: Final = b"w\0\0\0\0"
@@ -43,7 +44,7 @@ _HEAD: Final = Struct(">QI")  # the two numbers with which a listing begins
 _TIME_END: Final = 8  # offsets in a listing
 _SELECTIONS_START: Final = 12
 _SELECTION_BYTES: Final = len(ALL)
-_STATE_PREFIXES: Final = [b"y" + bytes((state,)) for state in range(2 * PRUNABLE)]
+_STATE_PREFIXES: Final = [b"y" + bytes((state,)) for state in range(SPARED + PRUNABLE)]
 
 
 def selection(kind: bytes, text: str) -> bytes:

@@ -23,6 +23,7 @@ from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.tables.message_copies import read_copy
 
 # Subscription options that an update keeps unless the request sets them.
 OPTIONS: Final = ("retries", "backoff_ms", "backoff_max_ms", "run_timeout_ms")
@@ -118,12 +119,15 @@ def message_template(subscription: Subscription) -> Task:
 
 
 def message_key(store: EngineReader, task: Task) -> bytes:
-    """Return a message's full key, read from its event. The task's payload holds only the start of a long key."""
+    """Return a message's full key, from its event or its copy. The payload holds only the start of a long key."""
     offset = message_offset(task.id)
     if offset is None:
         return task.payload
     event = store.get(schema.event_row(*offset))
-    return task.payload if event is None else event_key(event)
+    if event is not None:
+        return event_key(event)
+    copy = read_copy(store, task.id)
+    return task.payload if copy is None else copy.event.kv.key
 
 
 def message_offset(id_: str) -> tuple[int, int] | None:

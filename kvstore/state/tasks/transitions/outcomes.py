@@ -15,6 +15,7 @@ from kvstore.state.tasks.ledger.index import (
     ABSENT,
     PRESENT,
     PRUNABLE,
+    SPARED,
     TASK_BYTES,
     is_run,
     listing_of,
@@ -101,9 +102,7 @@ def index_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd, *, i
             prunable = 0 if state == DONE else TASK_BYTES
         outcome.prunable_bytes = prunable
 
-    # The index lists prunable tasks under states of their own.
-    index_state = state + PRUNABLE if prunable else int(state)
-    write_rows(store.rows, listing, queue, id_, index_state, PRESENT)
+    write_rows(store.rows, listing, queue, id_, _index_state(outcome), PRESENT)
     store.ledger.usage.add(queue, size, prunable)
     finished.count_task(store.rows, store.ledger, queue, id_, outcome, sign=1)
 
@@ -111,10 +110,16 @@ def index_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd, *, i
 def unindex_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd) -> None:
     """Undo `index_outcome`."""
     if listing := outcome.listing:
-        index_state = outcome.state + PRUNABLE if outcome.prunable_bytes else int(outcome.state)
-        write_rows(store.rows, listing, queue, id_, index_state, ABSENT)
+        write_rows(store.rows, listing, queue, id_, _index_state(outcome), ABSENT)
         store.ledger.usage.add(queue, -_outcome_bytes(queue, outcome), -outcome.prunable_bytes)
         finished.count_task(store.rows, store.ledger, queue, id_, outcome, sign=-1)
+
+
+def _index_state(outcome: TaskEnd) -> int:
+    """The index lists prunable tasks under states of their own, so that pruning reads no others."""
+    if not outcome.prunable_bytes:
+        return int(outcome.state)
+    return outcome.state + (SPARED if outcome.is_spared else PRUNABLE)
 
 
 def _outcome_bytes(queue: str, outcome: TaskEnd) -> int:

@@ -8,7 +8,9 @@ from kvstore.pb.tasks_pb2 import Task, TaskDelivery, TaskEnd
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.tables import aliases, finished
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.journals import journal_bytes
+from kvstore.state.tasks.tables.message_copies import delete_copy
 from kvstore.state.tasks.task_store import TaskStore
 from kvstore.state.tasks.timer_rows import JOURNAL
 from kvstore.state.tasks.transitions.outcomes import delete_outcome
@@ -29,6 +31,8 @@ def free_reservations(store: TaskStore, queue: str, id_: str, options: TaskDeliv
 def delete_task(store: TaskStore, task: Task, outcome: TaskEnd, now: int) -> None:
     """Delete a finished task with all its rows."""
     delete_outcome(store, task, outcome)
+    if is_subscription(task.queue):
+        delete_copy(store.rows, store.ledger, task.queue, task.id)
     if task.waits_for:
         store.groups.remove(task.id)
     if task.then:

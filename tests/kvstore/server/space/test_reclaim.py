@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.cli import etcd
 from kvstore.client import Client
-from kvstore.client.errors import NoSpace, NotFound
+from kvstore.client.errors import NoSpace
 from kvstore.embedded import Member
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
@@ -62,8 +62,8 @@ async def test_only_successful_tasks_with_the_default_retention_are_deleted_earl
                 await until(has_room, "space for the next task")
             states = [(await client.tasks.get(id_)).state for id_ in ("delayed", "dead", "kept")]
             assert states == ["delayed", "failed", "done"]
-            with pytest.raises(NotFound, match="has completed, but its result was deleted early"):
-                await client.tasks.get("0")
+            oldest = await client.tasks.get("0")
+            assert (oldest.state, oldest.is_pruned, oldest.payload) == ("done", True, b"")
             assert (await client.tasks.submit([Task(id="0")])).duplicates == ("0",)
             await attempts.aclose()
 
@@ -158,8 +158,8 @@ async def test_reclaimed_topic_keys_do_not_block_pruning_or_cause_a_gap(tmp_path
         await keys.delete_oldest(size)
         assert [kv.value for kv in (await client.get("kvstore/topics/", prefix=True)).kvs] == [b"second"]
         due = Horizon.of([(b"", (await client.put("later", "")).header.revision)])
-        assert await server.history.holds.limit_pruning(due, Horizon()) == due
-        await server.history.holds.limit_pruning(due, due)
+        assert await server.history.holds.limit_pruning(due, 1000) == due
+        await server.history.holds.limit_pruning(due, 0)
         assert [source.gaps for source in server.tasks.ledger.subscriptions.values()] == [0]
 
 

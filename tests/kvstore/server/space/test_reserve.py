@@ -38,11 +38,12 @@ async def submit(client, queue, percent, id_="", **options):
 
 async def test_a_large_queue_is_refused_first_and_keys_last(client):
     await submit(client, "large", 89)
+    named = 'the queue "large" .* `kvctl quota set --prefix kvstore/tasks/large --max-bytes'
     for percent in (2, 20):
-        with pytest.raises(errors.NoSpace):
+        with pytest.raises(errors.NoSpace, match=named):
             await submit(client, "large", percent)
     await submit(client, "small", 5)
-    with pytest.raises(errors.NoSpace):
+    with pytest.raises(errors.NoSpace, match=named):
         await submit(client, "small", 2)
     for size in (20_000, 200_000):
         with pytest.raises(errors.NoSpace):
@@ -90,6 +91,40 @@ async def test_only_a_worker_submits_past_a_quota(member, client):
     async with Client(member.url, user="producer", password="secret", timeout=60) as producer:
         with pytest.raises(errors.QuotaExceeded):
             await submit(producer, "q", 1, is_under_way=True)
+
+
+async def test_a_refusal_hides_the_queues_of_other_users(member, client):
+    await submit(client, "secret", 89)
+    for name in ("root", "ann"):
+        await client.auth.user_add(name, "password")
+        await client.auth.role_add(name)
+        await client.auth.user_grant_role(name, name)
+    await client.auth.role_grant_permission("ann", "write", "kvstore/tasks/q")
+    await client.auth.enable()
+    async with Client(member.url, user="ann", password="password", timeout=60) as ann:
+        with pytest.raises(errors.NoSpace, match="another user's") as refused:
+            await submit(ann, "q", 8)
+    assert "secret" not in refused.value.message
+
+
+async def test_a_teams_limit_covers_both_prefixes_of_its_queues(client):
+    for prefix in ("a.", "a/", "b."):
+        await client.set_prefix_quota(f"kvstore/tasks/{prefix}", max_bytes=QUOTA * 3 // 100)
+    for queue in ("a.mail", "a/celery", "b/without_quota", "b.mail", "b.mail"):
+        await submit(client, queue, 2)
+    for queue in ("a.mail", "a/celery"):
+        with pytest.raises(errors.QuotaExceeded):
+            await submit(client, queue, 1)
+
+
+async def test_a_quota_refuses_at_once_if_a_message_came_before_the_first_task(member, client):
+    await client.set_subscription("mail", topic="orders")
+    await client.publish("orders", "")
+    await until(lambda: member.server.store.task_bytes)
+    await client.set_prefix_quota("kvstore/tasks/q", max_bytes=1000)
+    await submit(client, "q", 1)
+    with pytest.raises(errors.QuotaExceeded):
+        await submit(client, "q", 1)
 
 
 async def test_a_team_within_its_limits_is_not_large(client):

@@ -10,37 +10,31 @@ DEFAULT = Policies(store_quota_bytes=1600, history=HistoryBudget())
 
 
 def queue(name, prunable_bytes, *prefixes):
-    return QueueUsage(name, prunable_bytes, name.encode(), prefixes)
+    return QueueUsage(name, prunable_bytes, prefixes)
 
 
 @pytest.mark.parametrize(
-    ("live", "old", "prunable", "expected"),
+    ("live", "old", "expected"),
     [
-        pytest.param(1000, 200, 900, (None, {}, 0), id="below 80 %"),
-        pytest.param(1000, 400, 900, (150, {}, 0), id="a compaction is enough"),
-        pytest.param(1300, 0, 900, (None, {"q": 180}, 340), id="tasks down to 70 %"),
-        pytest.param(1300, 0, 130, (None, {"q": 30}, 340), id="tasks keep their slack"),
-        pytest.param(1468, 0, 90, (None, {}, 508), id="also in a crowded store"),
+        pytest.param(1000, 200, (None, 0, 0), id="below 80 %"),
+        pytest.param(1000, 400, (150, 0, 0), id="a compaction is enough"),
+        pytest.param(1300, 0, (None, 180, 340), id="tasks down to 70 %"),
     ],
 )
-def test_a_nearly_full_store_gives_up_the_least_valuable_data_first(live, old, prunable, expected):
-    deletions = plan(Usage(live_bytes=live, old_bytes=old, queues=[queue("q", prunable)]), DEFAULT)
+def test_a_nearly_full_store_gives_up_the_least_valuable_data_first(live, old, expected):
+    deletions = plan(Usage(live_bytes=live, old_bytes=old, queues=[queue("q", 900)]), DEFAULT)
     assert (deletions.old_bytes_kept, deletions.task_bytes, deletions.topic_key_bytes) == expected
-
-
-def test_only_a_large_tenant_gives_up_its_slack():
-    queues = [queue("small", 50), queue("large", 40)._replace(is_large=True)]
-    assert plan(Usage(live_bytes=1468, queues=queues), DEFAULT).task_bytes == {"large": 40}
+    assert not deletions.result_bytes
 
 
 def test_nothing_is_deleted_without_a_policy():
     usage = Usage(live_bytes=10**12, old_bytes=10**12, has_alarm=True, queues=[queue("q", 10**9, b"q")])
     deletions = plan(usage, Policies(store_quota_bytes=0, history=HistoryBudget()))
-    assert (deletions.old_bytes_kept, deletions.task_bytes, deletions.topic_key_bytes) == (None, {}, 0)
+    assert (deletions.old_bytes_kept, deletions.task_bytes, deletions.topic_key_bytes) == (None, 0, 0)
 
 
 def test_what_an_inner_limit_prunes_counts_for_the_limit_around_it():
     queues = [queue("a", 300, b"", b"a"), queue("b", 500, b"")]
     usage = Usage(live_bytes=800, queues=queues, finished_bytes={b"": 800, b"a": 300})
     policies = Policies(store_quota_bytes=0, history=HistoryBudget(), max_finished_bytes={b"": 550, b"a": 100})
-    assert plan(usage, policies).task_bytes == {"a": 200, "b": 50}
+    assert plan(usage, policies).result_bytes == {"a": 200, "b": 50}

@@ -51,7 +51,7 @@ async def test_keys_tasks_and_messages_pass_through_the_store(quotas, minute, mo
                         assert await consumer.done(await anext(messages))
                     await client.tasks.submit([Task(payload=VALUE)])
                     attempt = await anext(attempts)
-                    assert (await client.tasks.complete(attempt.task.id, attempt.token, b"a short result")).completed
+                    assert (await client.tasks.complete(attempt.task.id, attempt.token)).completed
                     largest = max(largest, (await client.status()).db_size_in_use)
                     await asyncio.sleep(end - time.monotonic())
             assert not (await client.alarms()).alarms

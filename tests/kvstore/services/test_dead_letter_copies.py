@@ -1,0 +1,89 @@
+"""A dead letter stays with its message, and holds back no history."""
+
+import pytest
+
+from kvstore.client import Client, errors
+from kvstore.pb.history_pb2 import Erasure
+from kvstore.pb.tasks_pb2 import MessageCopy, TaskCommand, TasksCopy
+from kvstore.server.space.dead_letters import delete_erased_copies
+from kvstore.state.command import Op
+from kvstore.state.tasks.tables.message_copies import read_copy
+from tests.kvstore.services import small_windows
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.topics import both_kinds, gaps, prune, publish, read
+from tests.kvstore.state.task_index import assert_index_matches
+from tests.support.waiting import until
+
+member = small_windows.member  # a fixture
+client = small_windows.client  # a fixture
+
+VALUE = b"7".zfill(4200)  # more than one row holds
+KEY = b"kvstore/topics/orders/ann"
+
+
+async def dead_letter(client, kind="consume", value=VALUE):
+    """Dead-letter a message, and process a later one with its key."""
+    await client.publish("orders", value, key="ann")
+    async with getattr(client, kind)("mail", topic="orders") as messages:
+        await messages.failed(await anext(aiter(messages)), "poison", final=True)
+    await publish(client, range(1))
+    assert await read(client, kind, 1) == [0]
+    [letter] = [letter async for letter in client.dead_letters("mail")]
+    return letter
+
+
+@both_kinds
+@pytest.mark.parametrize("end", ["done", "ack"])
+async def test_a_dead_letter_can_be_read_and_retried_after_its_history_is_pruned(member, client, kind, end):
+    letter = await dead_letter(client, kind)
+    assert await prune(member, client) == member.server.store.first_revision
+    assert [one async for one in client.dead_letters("mail")] == [letter]
+    assert_index_matches(member.server.store)
+
+    await client.tasks.retry(letter.id)
+    await prune(member, client)
+    async with getattr(client, kind)("mail", topic="orders") as messages:
+        message = await anext(aiter(messages))
+        assert getattr(message, "change", message) == letter.message.change
+        await getattr(messages, end)(message)
+    assert gaps(member) == 0
+    await until(lambda: not member.server.tasks.ledger.running)
+    member.server.clock += 61
+    await until(lambda: read_copy(member.server.store, letter.id) is None)
+    assert_index_matches(member.server.store)
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+async def test_deleting_the_subscription_deletes_the_copies(member, client, is_retried):
+    letter = await dead_letter(client)
+    await prune(member, client)
+    if is_retried:
+        await client.tasks.retry(letter.id)
+    await client.tasks.delete_subscription("mail")
+    assert read_copy(member.server.store, letter.id) is None
+    assert_index_matches(member.server.store)
+
+
+async def test_without_room_for_a_copy_the_dead_letter_holds_its_message(tmp_path):
+    async with RunningMember(tmp_path, quota_backend_bytes=1_000_000) as member, Client(member.url) as client:
+        await client.set_history_retention(0)
+        letter = await dead_letter(client, value=bytes(200_000))
+        await client.put("filler", bytes(780_000))
+        await prune(member, client)
+        assert read_copy(member.server.store, letter.id) is None
+        assert [one async for one in client.dead_letters("mail")] == [letter]
+
+
+async def test_an_erasure_deletes_the_copies_that_it_covers_and_admits_no_late_one(member, client):
+    letter = await dead_letter(client)
+    await prune(member, client)
+    store = member.server.store
+    change = read_copy(store, letter.id)
+    await delete_erased_copies(member.server, Erasure(key=b"other", revision=store.current_revision))
+    assert read_copy(store, letter.id) == change
+    await delete_erased_copies(member.server, Erasure(key=KEY, revision=store.current_revision))
+    late = TasksCopy(copies=[MessageCopy(id=letter.id, change=change.SerializeToString())], erasures=store.erasures + 1)
+    await member.server.propose_one(Op.TASK, TaskCommand(copy=late).SerializeToString())
+    assert [one.message async for one in client.dead_letters("mail")] == [None]
+    with pytest.raises(errors.PreconditionFailed, match="pruned or erased"):
+        await client.tasks.retry(letter.id)
