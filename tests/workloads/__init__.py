@@ -15,6 +15,7 @@ NAMES: Final = (
     "locks",
     "watches",
     "subscriptions",
+    "unread",
     "access",
     "tasks",
     "operator",
