@@ -171,7 +171,7 @@ class Load:
             result = None
             with suppress(errors.NotFound):
                 result = (await self.client.tasks.get(id_)).result
-            has_policy = self.is_small or task.queue in self.finished_limits
+            has_policy = task.queue in self.finished_limits
             may_be_pruned = has_policy and task.state == "done" and not task.is_kept
             assert result == task.result or may_be_pruned, "rule 2: a task was pruned without a policy"
         for topic in [] if self.is_small else set(NAMES) - self.limited_topics:
@@ -200,8 +200,6 @@ async def test_the_three_rules_hold(seed, monkeypatch):
     with Member(quota_backend_bytes=rng.choice([1, 2]) << (20 if is_small else 30)) as member:
         async with Client(member.address, timeout=60) as client, AsyncExitStack() as stack:
             await client.set_unread_retention(1 << 30)
-            # If a message to a group came before any task, refusals would be late at first (docs/operations/quotas.md).
-            await client.tasks.submit([Task(queue="first")])
             load = Load(client, rng, is_small)
             await load.set_limits()
             await load.connect(stack)

@@ -98,6 +98,13 @@ async def test_others_go_on_beside_an_abandoned_queue_and_subscription(tmp_path)
     size = MIB // 8
     with Cluster(3, tmp_path, flags=[f"--quota-backend-bytes={quota}"]) as cluster:
         async with Client(cluster.endpoints, timeout=120) as client, traffic_of(client) as traffic:
+
+            async def play_round():
+                await traffic.put(8 * size)
+                await traffic.message(size, key="ann")
+                await traffic.task(100)
+
+            await play_round()  # the others' keys exist before the queue fills its share
             await client.set_subscription("abandoned", topic="clicks")
             with pytest.raises(NoSpace, match='the queue "abandoned"') as full_queue:  # noqa: PT012
                 for _ in range(quota // size):
@@ -111,10 +118,8 @@ async def test_others_go_on_beside_an_abandoned_queue_and_subscription(tmp_path)
             disk = []
             for _ in range(8):
                 largest = 0
-                for number in range(5 * quota // (4 * size)):
-                    await traffic.put(3 * size)
-                    await traffic.message(size, key=str(number % 2))
-                    await traffic.task(100)
+                for _ in range(5 * quota // (9 * size) + 1):
+                    await play_round()
                     largest = max(largest, store_mib(cluster))
                 disk.append(largest)
                 with pytest.raises(NoSpace):

@@ -1,5 +1,7 @@
 """A dead letter stays with its message, and holds back no history."""
 
+import os
+
 import pytest
 
 from kvstore.client import Client, errors
@@ -8,6 +10,7 @@ from kvstore.pb.tasks_pb2 import MessageCopy, TaskCommand, TasksCopy
 from kvstore.server.space.dead_letters import delete_erased_copies
 from kvstore.state.command import Op
 from kvstore.state.tasks.tables.message_copies import read_copy
+from tests.kvstore.server.live import Live
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds, gaps, prune, publish, read
@@ -72,6 +75,21 @@ async def test_without_room_for_a_copy_the_dead_letter_holds_its_message(tmp_pat
         await prune(member, client)
         assert read_copy(member.server.store, letter.id) is None
         assert [one async for one in client.dead_letters("mail")] == [letter]
+
+
+@pytest.mark.slow
+async def test_an_erased_message_is_in_no_file_although_its_dead_letter_had_a_copy(tmp_path):
+    value = os.urandom(100).hex().encode()
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url, timeout=60) as client:
+        server = live.running[0].server
+        await client.set_history_retention(0)
+        letter = await dead_letter(client, value=value)
+        await client.compact((await client.put("other", "")).header.revision)
+        await until(lambda: read_copy(server.store, letter.id))
+        await client.erase_history(KEY)
+        await until(lambda: server.eraser.finished)
+        assert [one.message async for one in client.dead_letters("mail")] == [None]
+    assert not [file for file in tmp_path.rglob("*") if file.is_file() and value[50:150] in file.read_bytes()]
 
 
 async def test_an_erasure_deletes_the_copies_that_it_covers_and_admits_no_late_one(member, client):

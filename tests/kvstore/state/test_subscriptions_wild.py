@@ -75,6 +75,7 @@ def commands(cluster: Cluster, rng: Random) -> Iterator[dict]:
     yield {rng.choice(["cancel", "retry"]): {"id": rng.choice(ids)}}
     yield {"due": {"timers": rng.sample(timers, len(timers)), "queues": sorted(ledger.queues)}}
     yield {"due": {"early": timers}}
+    yield {"copy": {"copies": [{"id": id_, "change": bytes(rng.choice([0, 10, 9000]))} for id_ in ids]}}
     work = {"worker": WORKER, "queues": ["q", MAIL], "capacity": rng.randrange(6), "reports_starts": rng.random() < 0.8}
     yield {"work": work}
     if ledger.running:

@@ -73,6 +73,7 @@ def steps(cluster: Cluster, rng):
         yield lambda: cluster.ask(work={"stalled": [held.number], "is_beat": True})
     timers = [row[1:] for row, _ in cluster.state.store.scan(b"qt", b"qu").rows(5)]
     yield lambda: cluster.ask(**rng.choice([{"due": {"early": timers}}, {"index": {}}, {"prune": {"ids": IDS}}]))
+    yield lambda: cluster.ask(prune={"ids": IDS, "keeps_results": True})
     yield lambda: cluster.ask(work={"worker": WORKER, "queues": ["q", MAIL], "capacity": 3, "reports_starts": True})
 
 

@@ -117,6 +117,9 @@ async def test_random_commands_lose_no_wake_up_and_leave_no_rows(runs, monkeypat
     for status in list_tasks(runs.store, "", 1000):
         await runs.cancel(status.task.id, force=True)
     for _ in range(100):
+        for status in list_tasks(runs.store, "", 1000, state=FAILED):
+            if status.state == FAILED:
+                await runs.cancel(status.task.id, dismiss=True)
         await runs.wait(8 * DAY)
     # A group keeps its tasks for as long as its final task exists, and random groups may wait for each other.
     assert all(one.task.then for one in list_tasks(runs.store, "", 1000))

@@ -49,7 +49,7 @@ async def test_run_with_the_same_id_follows_the_compensation_and_keeps_its_signa
     assert_counters_match(runs.store)
 
     await (runs.finish() if end == "completed" else runs.fail(runs.held(), **{end: True}))
-    if end == "is_astray":
+    if end in ("is_astray", "is_final"):  # a dead letter stays until it is dealt with
         await runs.cancel(dismiss=True)
     await runs.wait(8 * DAY)
     assert (runs.state_of(), runs.status("r").task.payload) == (RUNNING, payload)
