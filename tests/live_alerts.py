@@ -132,6 +132,7 @@ def watch(prometheus: Prometheus, minutes: float) -> list[str]:
 
 
 def run(program: str, minutes: float, folder: Path) -> list[str]:
+    (folder / "backups").mkdir(parents=True, exist_ok=True)
     flags = ["--peer-auto-tls", f"--backup-url=file://{folder}/backups", f"--backup-dir={folder}/jobs"]
     with Cluster(3, folder, flags=flags, make=with_peer_tls) as cluster:
         learner = cluster.add_member(learner=True)

@@ -13,6 +13,7 @@ from kvstore.common.reserved import is_internal
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_delete
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.records.lookup import is_from_restore, read_record
 from kvstore.mvcc.history.retention import NOTHING_DUE, due_revision
 from kvstore.mvcc.history.written_bytes import revision_preceding
 from kvstore.mvcc.live import MARK_BYTES
@@ -56,6 +57,7 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
 
 def _sample_events(store: MvccStore, first_revision: int) -> Iterator[bytes]:
     """Yield the first event of some of the revisions from `first_revision` to the compact revision."""
+    first_revision = _after_jumps(store, first_revision)
     revision_count = store.compact_revision - first_revision + 1
     for number in range(SAMPLES):
         # Pick revisions pseudo-randomly, because a fixed stride could miss counters that are written in rotation.
@@ -64,6 +66,16 @@ def _sample_events(store: MvccStore, first_revision: int) -> Iterator[bytes]:
         event = store.get(schema.event_row(revision, sub=0))
         if event is not None:
             yield event
+
+
+def _after_jumps(store: MvccStore, revision: int) -> int:
+    """Return where to sample from. Nearly all samples would fall among the revisions that a restore has skipped."""
+    while stored := read_record(store, (revision + store.compact_revision) // 2):
+        last_revision, record = stored
+        if not is_from_restore(record) or not revision < last_revision <= store.compact_revision:
+            break
+        revision = last_revision
+    return revision
 
 
 def _counter_key(event: bytes) -> bytes | None:

@@ -130,7 +130,7 @@ def test_previous_and_current_release_ship_to_one_timeline_and_both_restore_it(
 ) -> None:
     old = ["env", f"--chdir={build_of(commit_of(RELEASED))}"]
     (key := tmp_path / "key").write_text("ab" * 32)
-    folder = tmp_path / "shared"
+    (folder := tmp_path / "shared").mkdir()
     keys = []
     cluster = make_cluster(3, flags=[f"--backup-url={folder.as_uri()}", f"--backup-key-file={key}"])
     for member in cluster.members:

@@ -44,7 +44,7 @@ def test_members_restore_by_themselves_only_if_all_have_lost_their_data(
         member.wait_ready()
         with SyncClient(member.client_url, timeout=30) as client:
             found = client.get("kept")
-        assert (found.count, found.header.revision) == (1, 1_000_000_002)
+        assert (found.count, found.header.revision > 10**14) == (1, True)
 
 
 @pytest.mark.long

@@ -27,6 +27,7 @@ DAY = 86_400 * 10**9
 @pytest.fixture
 async def member(tmp_path: Path) -> AsyncIterator[LiveMember]:
     (tmp_path / "key").write_text("ab" * 32)
+    (tmp_path / "remote").mkdir()
     settings = {"backup_dir": tmp_path / "local", "backup_url": (tmp_path / "remote").as_uri()}
     async with Live(tmp_path, 1, backup_key_file=tmp_path / "key", backup_log_retention=0, **settings) as live:
         yield live.running[0]
@@ -69,7 +70,7 @@ async def test_failed_jobs_do_not_prune_good_backups(member: LiveMember, tmp_pat
 
 @pytest.mark.parametrize("has_url", [False, True])
 async def test_job_fails_while_its_destination_is_unmounted(tmp_path: Path, has_url: bool) -> None:
-    share = tmp_path / "share"
+    (share := tmp_path / "share").mkdir()
     settings = {"backup_dir": tmp_path / "local", "backup_url": share.as_uri()} if has_url else {"backup_dir": share}
     async with Live(tmp_path, 1, backup_log_retention=0, **settings) as live:
         await back_up(member := live.running[0])

@@ -1,10 +1,14 @@
 """A restored or forced cluster issues no number that its lost past, or another restore, may have issued."""
 
+import asyncio
+import json
 import shutil
 import time
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
+from urllib.request import urlopen
 
 import pytest
 
@@ -12,12 +16,21 @@ from kvstore.client import SyncClient
 from kvstore.client.errors import Compacted
 from kvstore.common import levels
 from kvstore.debug.state import open_state
+from kvstore.embedded import Member
+from kvstore.errors import KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.history.hot_counters import counter_horizon
 from kvstore.mvcc.meta_rows import Epoch
 from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server.members.levels import first_level
+from kvstore.server.recovery.new_cluster import NO_HOLD, Meter, restore_from
+from kvstore.server.recovery.point_in_time import Target
+from kvstore.server.recovery.rescue import directory_source
 from kvstore.state.cluster.epochs import BLIND_JUMP, NS_PER_REVISION, jump_target
-from tests.kvstore.server.recovery.support import as_after_a_crash, restore, running
+from kvstore.state.command import Op
+from tests.kvstore.server.live import Live
+from tests.kvstore.server.recovery.support import as_after_a_crash, kvctl, restore, running
 
 HOLD = {"hold_feature_level": "true"}
 
@@ -157,3 +170,65 @@ def test_the_jump_follows_the_clock_unless_that_is_behind() -> None:
     assert jump_target(Epoch(highest_known=by_clock - 1), now) == by_clock
     assert jump_target(Epoch(highest_known=by_clock), now) == by_clock + BLIND_JUMP
     assert jump_target(Epoch(highest_known=1, jump_minimum=by_clock + 7), now) == by_clock + 7
+
+
+async def test_several_members_below_the_level_wait_while_one_holds_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    earlier = await asyncio.to_thread(back_up, tmp_path, 11, monkeypatch)
+    live = Live(tmp_path / "restored", 2)
+    holder, other = members = live.create()
+    holder.config = replace(holder.config, hold_feature_level=True)
+    for member in members:
+        source = directory_source(tmp_path / "copy", Meter(), Target().before_index)
+        _, notes = await asyncio.to_thread(restore_from, member.config, source)
+        assert NO_HOLD in notes
+        assert stored(member.config.data_dir)[:2] == (11, schema.LEVEL_FORMATS[12]), "0.7 must not open it"
+
+    put = PutRequest(key=b"k").SerializeToString()
+    try:
+        await asyncio.gather(*[member.start() for member in members])
+        async with asyncio.timeout(60):
+            while not all("without --hold-feature-level" in member.server.floor.problem for member in members):
+                await asyncio.sleep(0.02)
+        with pytest.raises(KvError, match="waiting for feature level 12"):
+            await other.server.propose_one(Op.PUT, put)
+
+        await holder.stop()
+        holder.config = replace(holder.config, hold_feature_level=False)
+        await holder.start()
+        await asyncio.wait_for(asyncio.gather(*[member.server.published.wait() for member in members]), 60)
+        assert (await other.server.propose_one(Op.PUT, put)).revision > earlier.election
+    finally:
+        await live.__aexit__()
+
+
+def test_revision_after_a_jump_is_exact_in_json_metrics_and_kvctl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    back_up(tmp_path, 12, monkeypatch)
+    with Member(restore(tmp_path, tmp_path / "copy").data_dir) as member, SyncClient(member.address) as client:
+        first, last = (client.put("k", value).header.revision for value in ("first", "last"))
+        with urlopen(f"http://{member.address}/v3/kv/range", b'{"key": "aw==", "revision": %d}' % first) as response:
+            assert json.load(response)["kvs"][0]["mod_revision"] == str(first)
+        with urlopen(f"http://{member.address}/metrics") as response:
+            samples = dict(line.rpartition(" ")[::2] for line in response.read().decode().splitlines())
+        assert float(samples["etcd_debugging_mvcc_current_revision"]) == last
+        code, said = kvctl(f"--endpoints={member.address}", "history", "state", "k", f"--at={first}")
+        assert (code, "first" in said, "last" in said) == (0, True, False)
+
+
+def test_hot_counters_are_found_in_a_history_that_has_a_jump(tmp_path: Path) -> None:
+    def count(client: SyncClient) -> None:
+        for _ in range(150):
+            client.increment("hits/" + "x" * 500)
+        client.compact(client.get("k").header.revision)
+
+    with running(tmp_path / "old") as client:
+        count(client)
+    data_dir = restore(tmp_path, tmp_path / "old").data_dir
+    with running(data_dir) as client:
+        count(client)
+        size = client.history_retention().bytes
+    with closing(open_state(data_dir)) as store:
+        assert len(counter_horizon(store, limit=size * 3 // 4).keys) > 1
