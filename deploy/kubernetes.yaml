@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 592091bdcdbb010e
+# Written by `make manifests` from chart/ a3ccdeb69020e87b
 ---
 # Source: kvstore/templates/network.yaml
 # Only members may connect to a peer port. Without TLS, anyone who reaches it can act as a member.

@@ -20,6 +20,7 @@ from zipfile import ZipFile
 import pytest
 import yaml
 
+from kvstore.backup.etcd.bbolt.format import MAGIC
 from kvstore.cli.key import create
 from tests.support.certificates import KeyFiles
 from tests.support.cluster import Cluster, Member, clean_environment
@@ -332,16 +333,18 @@ def test_a_release_without_the_charts_key_is_not_given_one(tmp_path: Path, capfd
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("listed", "bump"), [("25", 699_975), ("unknown", 700_000)])
-def test_a_restore_starts_at_a_revision_that_grows_with_the_time(tmp_path: Path, listed: str, bump: int) -> None:
+@pytest.mark.parametrize(("magic", "bump"), [(MAGIC, "--bump-revision 700000 --mark-compacted"), (0, "")])
+def test_a_restore_bumps_only_the_revision_of_a_snapshot(tmp_path: Path, magic: int, bump: str) -> None:
     members = rendered(tmp_path, "members.yaml", {}, "--set=replicas=1,restore=b.db")["StatefulSet"]
     [restore] = members["spec"]["template"]["spec"]["initContainers"]
+    (tmp_path / "b.db").write_bytes(bytes(16) + magic.to_bytes(4, "little"))
     fake(tmp_path, "date", "echo 7")
-    fake(tmp_path, "kvctl", rf"printf '/backup/a.db\tt\t99\n/backup/b.db\tt\t{listed}\n'")
     environment = fake(tmp_path, "kvstore", 'echo "$@"') | {"KVSTORE_DATA_DIR": "other"}
-    said = subprocess.check_output([*restore["command"], *restore["args"]], cwd=tmp_path, env=environment, text=True)
+    command = [*restore["command"], restore["args"][0].replace("/backup/", "")]
+    said = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True)
     assert "--data-dir other " in said
-    assert f"--bump-revision {bump} --mark-compacted" in said
+    assert said.partition("--initial-cluster-token")[2].strip() == bump
+    assert (tmp_path / "other.has-key").exists()
 
 
 @pytest.mark.slow

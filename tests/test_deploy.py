@@ -4,7 +4,7 @@ These runs were made by hand, and no test repeats them:
 
 - kvstore.service with systemd 252 in a container: `kill -9`, reload, a removed member, and backups to `/mnt/backups`.
 - compose.yaml with `docker compose` 5.6 and Debian's `docker-compose` 1.29, but with another entry point. Its present
-  one and the image's have run only as local processes, here and in test_closed.py.
+  one and the image's have run only as local processes, here and in test_deploy_closed.py.
 """
 
 import json

@@ -54,7 +54,7 @@ class Writer:
         self.url = ""  # nothing is written while this is empty
         self.acknowledged: list[str] = []
         self.expected_lost: set[str] = set()
-        self.failed = 0
+        self.failed: list[str] = []
         self._longest = 0.0
         self._keys = (f"written/{number:06}" for number in itertools.count())
 
@@ -69,8 +69,8 @@ class Writer:
                 key = next(self._keys)
                 try:
                     client.put(key, key)
-                except ClientError:
-                    self.failed += last is not None
+                except ClientError as error:
+                    self.failed += [] if last is None else [error.message]
                 else:
                     self.acknowledged.append(key)
                     self._longest = max(self._longest, time.monotonic() - (last or time.monotonic()))
@@ -87,12 +87,12 @@ class Writer:
     def check(self) -> str:
         lost = self.missing() - self.expected_lost
         assert not lost, f"{len(lost)} acknowledged writes are lost, from {min(lost)} on"
-        failed = self.failed
+        failed = f"{len(self.failed)} failed" + "".join(f" ({message})" for message in set(self.failed))
         longest = self._longest
-        self.failed = 0
+        self.failed = []
         self._longest = 0.0
         losses = "no others lost" if self.expected_lost else "none lost"
-        return f"{len(self.acknowledged)} writes so far, {losses}, {failed} failed, longest pause {longest:.1f} s"
+        return f"{len(self.acknowledged)} writes so far, {losses}, {failed}, longest pause {longest:.1f} s"
 
 
 class Release:
@@ -204,8 +204,11 @@ class Release:
 
     def restore(self) -> str:
         """restore"""
+        before = self._revision()
         self._paste("restore", self._file)
-        return self._check_restored()
+        result = self._check_restored()
+        assert self._revision() > before + 10**9
+        return result
 
     def _check_restored(self) -> str:
         newer = self.writer.expected_lost = self.writer.missing()
@@ -258,7 +261,7 @@ class Release:
         """upgrade with insecure=true"""
         shell(f"{UPGRADE} --set insecure=true && kubectl rollout status statefulset/kvstore --timeout=5m")
         assert self._versions() == {VERSION}
-        assert not self.writer.failed
+        assert not self.writer.failed, self.writer.failed
         return self._voters(3)
 
     def apply_over_plain(self) -> str:
@@ -273,7 +276,7 @@ class Release:
         shell("kubectl delete job -l app.kubernetes.io/instance=kvstore --cascade=foreground")
         shell("kubectl delete serviceaccount,role,rolebinding kvstore-key")  # as Argo CD prunes them
         assert self._pods()["kvstore-0"] == before["kvstore-0"]
-        assert not self.writer.failed
+        assert not self.writer.failed, self.writer.failed
         return f"the job made no key, {self._voters(3)}"
 
     def install_over_plain(self) -> str:
@@ -339,6 +342,9 @@ class Release:
         pods = read(self._api, f"{DEFAULT}/pods?labelSelector=app.kubernetes.io/component=key")["items"]
         return "".join(self._log(pod["metadata"]["name"]) for pod in pods)
 
+    def _revision(self) -> int:
+        return int(json.loads(shell(f"kvctl --endpoints '{self.writer.url}' get a -w json"))["header"]["revision"])
+
     def _versions(self) -> set[str]:
         return set(re.findall(r"\b\d+\.\d+\.\d+(?:\.dev0)?(?![.\d])", shell(f"kvctl --endpoints {SERVICE}:2379 peers")))
 
@@ -367,6 +373,16 @@ class Release:
 
 
 SCENARIOS = {
+    "plain": (
+        Release.install_previous,
+        Release.refuse_plain_upgrade,
+        Release.upgrade_plain,
+        Release.apply_over_plain,
+        Release.install_over_plain,
+        Release.back_up,
+        Release.secure_by_restore,
+        Release.refuse_strangers,
+    ),
     "default": (
         Release.install,
         Release.connect,
@@ -384,15 +400,6 @@ SCENARIOS = {
         Release.uninstall,
         Release.install_without_the_key,
         Release.delete_backup,
-    ),
-    "plain": (
-        Release.install_previous,
-        Release.refuse_plain_upgrade,
-        Release.upgrade_plain,
-        Release.apply_over_plain,
-        Release.install_over_plain,
-        Release.back_up,
-        Release.secure_by_restore,
     ),
     "manifests": (Release.apply, Release.refuse_strangers, Release.apply_again),
 }

@@ -22,7 +22,7 @@ NOT_RUN = {
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
     # These need authentication. tests/kvstore/kvctl/test_team.py and the job `extra-sign-on` run their commands.
     *(block for block in page_blocks() if block.startswith(("teams#", "single-sign-on#"))),
-    *("deploy#containers", "deploy#containers:2"),  # these need Docker; tests/test_closed.py runs what they start
+    *("deploy#containers", "deploy#containers:2"),  # need Docker; see tests/test_deploy_closed.py
     "deploy#use-another-folder",  # needs systemd
 }
 

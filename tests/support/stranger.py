@@ -31,7 +31,7 @@ def refusals(enter: Sequence[str], host: str) -> list[str]:
 
 
 def _join(enter: Sequence[str], scheme: str, host: str) -> str:
-    flags = [f"--join={scheme}://{host}:2380", f"--listen-peer-urls={scheme}://0.0.0.0:2380", "--log-format=console"]
+    flags = [f"--join={scheme}://{host}:2380", f"--listen-peer-urls={scheme}://0.0.0.0:2380", "--log-format=json"]
     flags += ["--peer-auto-tls"] if scheme == "https" else []
     with tempfile.TemporaryDirectory() as folder:
         log = Path(folder, "log")
@@ -41,7 +41,7 @@ def _join(enter: Sequence[str], scheme: str, host: str) -> str:
                 wait_for(lambda: "cannot join" in log.read_text(), "the join is refused", 2 * WAIT_SECONDS)
             finally:
                 one.kill()
-        return " ".join(re.findall("cannot join.*", log.read_text())[0].split())
+        return re.findall(r'cannot join.*?"reason": "(.*?)"', log.read_text())[0]
 
 
 def packet_socket() -> socket.socket:

@@ -131,14 +131,13 @@ spec:
               {{- if include "kvstore.hasOwnKey" . }}
               touch "$data.has-key"
               {{- end }}
-              # Derive the revision from the time, so that it is above those of every earlier restore too. With another
-              # factor, such as a million, `--at` would take the revisions for Unix times.
-              revision=$(kvctl backup list /backup | grep -F /backup/{{ .Values.restore }} | cut -f3 | head -1 | tr -dc 0-9)
-              bump=$(($(date +%s) * 100000 - ${revision:-0}))
+              # A restored backup moves its revision past the time by itself, but a snapshot in etcd's format does not.
+              magic=$(od -An -tx1 -j16 -N4 /backup/{{ .Values.restore }})
+              [ "$magic" != " ed da 0c ed" ] || bump="--bump-revision $(date +%s)00000 --mark-compacted"
               kvstore restore --from /backup/{{ .Values.restore }} --data-dir "$data" --name $KVSTORE_NAME \
                 --initial-cluster $KVSTORE_NAME=$KVSTORE_INITIAL_ADVERTISE_PEER_URLS \
                 --initial-advertise-peer-urls $KVSTORE_INITIAL_ADVERTISE_PEER_URLS \
-                --initial-cluster-token $KVSTORE_INITIAL_CLUSTER_TOKEN --bump-revision $bump --mark-compacted
+                --initial-cluster-token $KVSTORE_INITIAL_CLUSTER_TOKEN $bump
           workingDir: /var/lib/kvstore
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
