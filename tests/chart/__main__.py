@@ -103,7 +103,7 @@ def fail(error: BaseException | None) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("scenario", nargs="?", choices=SCENARIOS, help="the only scenario to run")
+    parser.add_argument("scenarios", nargs="*", help=f"some of {', '.join(SCENARIOS)}; by default all")
     parser.add_argument("--admission-only", action="store_true", help="only check that the API server admits the chart")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -123,7 +123,7 @@ def main() -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     try:
-        run(folder, [options.scenario] if options.scenario else list(SCENARIOS), admission_only=options.admission_only)
+        run(folder, options.scenarios or list(SCENARIOS), admission_only=options.admission_only)
     except (Exception, KeyboardInterrupt) as error:
         fail(error)
     print("All steps passed.", flush=True)

@@ -267,7 +267,7 @@ class Release:
     def apply_over_plain(self) -> str:
         """apply the output of helm template, without the value and then with it"""
         render = f"helm template kvstore ~/kvstore/deploy/chart --no-hooks {JOB_RESOURCES}"
-        apply = "kubectl apply --server-side --force-conflicts --field-manager helm -f -"
+        apply = "kubectl apply --server-side --force-conflicts -f -"
         before = self._pods()
         shell(f"{render} | {apply}")
         wait_for(lambda: "set the value insecure=true" in self._key_logs(), "the job refuses", TIMEOUT_SECONDS)
@@ -284,7 +284,7 @@ class Release:
         self._uninstall()
         stored = "cat ~/volumes/pvc-*/data/member.json"
         before = shell(stored)
-        install_chart("--wait=false")
+        install_chart("--wait=hookOnly")
         wait_for(lambda: len(self._pods()) == 3, "the pods exist", TIMEOUT_SECONDS)
         wait_for(lambda: all("insecure=true" in self._log(pod) for pod in self._pods()), "they refuse", TIMEOUT_SECONDS)
         assert shell(stored) == before
