@@ -82,7 +82,7 @@ def writes_that_all_succeed() -> Iterator[None]:
             yield
         finally:
             stopping.set()
-        assert len(client.get("0/", prefix=True).kvs) == writing.result() > 0
+        assert 0 < writing.result() == len(client.get("0/", prefix=True).kvs)
         print(f"{writing.result()} writes during the upgrade, none failed or lost")
 
 
