@@ -201,6 +201,7 @@ class Machines:
 
 @contextmanager
 def machines(folder: Path, quiet: Quiet, network: Network | None = None) -> Iterator[Machines]:
+    quiet.allow("unless the cluster is new")  # deploy.md announces this warning
     with program("kvstore") as programs:
         for name, text in STAND_INS.items():
             (programs / name).write_text(f"#!/bin/sh\n{text}\n")
