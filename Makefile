@@ -254,6 +254,10 @@ bench-both: $(DEV_READY) ## bench: the same rows for both builds, in turns
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build both --row "$(ROW)" $(ARGS)
 bench-large: $(DEV_READY) ## bench: one member with 30 GB of data and 2 GiB of memory (ARGS="--gigabytes 15")
 	$(BIN)/python -m bench.large $(ARGS)
+bench-comparison: $(DEV_READY) ## bench: the periodic comparison of three members with 2 GiB, under load (ARGS="--gibibytes 0.2")
+	$(BIN)/python -m bench.comparison $(ARGS)
+bench-deletes: $(DEV_READY) ## bench: a delete and a lease revocation of a million keys, and the pause of other clients
+	$(BIN)/python -m bench.deletes $(ARGS)
 bench-library: $(DEV_READY) ## bench: raft.Member beside PySyncObj: commands per second, failover, and lost commands
 	$(BIN)/python -m bench.library $(ARGS)
 
