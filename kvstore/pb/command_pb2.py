@@ -13,7 +13,6 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
-from kvstore.pb import auth_pb2 as authpb_dot_auth__pb2
 from kvstore.pb import rpc_pb2 as etcdserverpb_dot_rpc__pb2
 from kvstore.pb import history_pb2 as kvstore_dot_v1_dot_history__pb2
 from kvstore.pb import keys_pb2 as kvstore_dot_v1_dot_keys__pb2
@@ -21,7 +20,7 @@ from kvstore.pb import quota_pb2 as kvstore_dot_v1_dot_quota__pb2
 from kvstore.pb import tasks_pb2 as kvstore_dot_v1_dot_tasks__pb2
 
 
-DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x18kvstore/v1/command.proto\x12\nkvstore.v1\x1a\x11\x61uthpb/auth.proto\x1a\x16\x65tcdserverpb/rpc.proto\x1a\x18kvstore/v1/history.proto\x1a\x15kvstore/v1/keys.proto\x1a\x16kvstore/v1/quota.proto\x1a\x16kvstore/v1/tasks.proto\"S\n\x0cRequestBatch\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12%\n\x08requests\x18\x03 \x03(\x0b\x32\x13.kvstore.v1.Request\">\n\x0c\x45ncodedBatch\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12\x10\n\x08requests\x18\x03 \x03(\x0c\"\x0f\n\rEncodedFields\"\xcd\x0f\n\x07Request\x12\x0e\n\x06member\x18\x01 \x01(\x06\x12\x0c\n\x04\x62oot\x18\x02 \x01(\x04\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x15\n\rauth_revision\x18\x05 \x01(\x04\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x17\n\x0fidempotency_tag\x18\x07 \x01(\x0c\x12\'\n\x03put\x18\x10 \x01(\x0b\x32\x18.etcdserverpb.PutRequestH\x00\x12\x38\n\x0c\x64\x65lete_range\x18\x11 \x01(\x0b\x32 .etcdserverpb.DeleteRangeRequestH\x00\x12\'\n\x03txn\x18\x12 \x01(\x0b\x32\x18.etcdserverpb.TxnRequestH\x00\x12\x35\n\ncompaction\x18\x13 \x01(\x0b\x32\x1f.etcdserverpb.CompactionRequestH\x00\x12\x33\n\x0emember_publish\x18\x14 \x01(\x0b\x32\x19.kvstore.v1.MemberPublishH\x00\x12\x36\n\x0blease_grant\x18\x15 \x01(\x0b\x32\x1f.etcdserverpb.LeaseGrantRequestH\x00\x12/\n\x0clease_revoke\x18\x16 \x01(\x0b\x32\x17.kvstore.v1.LeaseRevokeH\x00\x12\x38\n\x10lease_checkpoint\x18\x17 \x01(\x0b\x32\x1c.kvstore.v1.LeaseCheckpointsH\x00\x12:\n\rmember_update\x18\x18 \x01(\x0b\x32!.etcdserverpb.MemberUpdateRequestH\x00\x12+\n\x05\x61larm\x18\x19 \x01(\x0b\x32\x1a.etcdserverpb.AlarmRequestH\x00\x12\x33\n\tdowngrade\x18\x1a \x01(\x0b\x32\x1e.etcdserverpb.DowngradeRequestH\x00\x12\x35\n\x0f\x63luster_version\x18\x1b \x01(\x0b\x32\x1a.kvstore.v1.ClusterVersionH\x00\x12\x36\n\x0b\x61uth_enable\x18  \x01(\x0b\x32\x1f.etcdserverpb.AuthEnableRequestH\x00\x12\x38\n\x0c\x61uth_disable\x18! \x01(\x0b\x32 .etcdserverpb.AuthDisableRequestH\x00\x12,\n\rauth_user_add\x18\" \x01(\x0b\x32\x13.kvstore.v1.UserAddH\x00\x12\x32\n\x10\x61uth_user_delete\x18# \x01(\x0b\x32\x16.kvstore.v1.UserDeleteH\x00\x12P\n\x19\x61uth_user_change_password\x18$ \x01(\x0b\x32+.etcdserverpb.AuthUserChangePasswordRequestH\x00\x12\x46\n\x14\x61uth_user_grant_role\x18% \x01(\x0b\x32&.etcdserverpb.AuthUserGrantRoleRequestH\x00\x12H\n\x15\x61uth_user_revoke_role\x18& \x01(\x0b\x32\'.etcdserverpb.AuthUserRevokeRoleRequestH\x00\x12\x39\n\rauth_role_add\x18\' \x01(\x0b\x32 .etcdserverpb.AuthRoleAddRequestH\x00\x12?\n\x10\x61uth_role_delete\x18( \x01(\x0b\x32#.etcdserverpb.AuthRoleDeleteRequestH\x00\x12R\n\x1a\x61uth_role_grant_permission\x18) \x01(\x0b\x32,.etcdserverpb.AuthRoleGrantPermissionRequestH\x00\x12T\n\x1b\x61uth_role_revoke_permission\x18* \x01(\x0b\x32-.etcdserverpb.AuthRoleRevokePermissionRequestH\x00\x12\x30\n\x0c\x61uthenticate\x18+ \x01(\x0b\x32\x18.kvstore.v1.AuthenticateH\x00\x12,\n\x06\x61\x63\x63\x65ss\x18/ \x01(\x0b\x32\x1a.kvstore.v1.AccessSettingsH\x00\x12\'\n\x04task\x18\x30 \x01(\x0b\x32\x17.kvstore.v1.TaskCommandH\x00\x12-\n\x07history\x18\x31 \x01(\x0b\x32\x1a.kvstore.v1.HistoryCommandH\x00\x12\x32\n\x03\x61\x63k\x18\x32 \x01(\x0b\x32#.kvstore.v1.TaskCompleteManyRequestH\x00\x12\x31\n\rfeature_level\x18\x33 \x01(\x0b\x32\x18.kvstore.v1.FeatureLevelH\x00\x12\'\n\x04time\x18\x34 \x01(\x0b\x32\x17.kvstore.v1.TimeCommandH\x00\x12\"\n\x04keys\x18\x35 \x01(\x0b\x32\x12.kvstore.v1.KeysOpH\x00\x12-\n\x0bkeys_expiry\x18\x36 \x01(\x0b\x32\x16.kvstore.v1.KeysExpiryH\x00\x12)\n\x05quota\x18\x38 \x01(\x0b\x32\x18.kvstore.v1.QuotaCommandH\x00\x12&\n\x07refusal\x18< \x01(\x0b\x32\x13.kvstore.v1.RefusalH\x00\x42\x04\n\x02op\"(\n\x07Refusal\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb4\x01\n\x0cMemberChange\x12\'\n\x02op\x18\x01 \x01(\x0e\x32\x1b.kvstore.v1.MemberChange.Op\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.etcdserverpb.Member\x12\x10\n\x08replaces\x18\x03 \x01(\x06\x12\x0f\n\x07lenders\x18\x04 \x03(\x06\"2\n\x02Op\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\x0b\n\x07PROMOTE\x10\x02\x12\n\n\x06UPDATE\x10\x03\"t\n\x07UserAdd\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\'\n\x07options\x18\x03 \x01(\x0b\x32\x16.authpb.UserAddOptions\x12\x16\n\x0ehashedPassword\x18\x04 \x01(\t\x12\x14\n\x0c\x63luster_keys\x18\x0f \x03(\x0cJ\x04\x08\x02\x10\x03\"0\n\nUserDelete\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0c\x63luster_keys\x18\x0f \x03(\x0c\",\n\x0e\x41\x63\x63\x65ssSettings\x12\x1a\n\x12workers_need_write\x18\x01 \x01(\x08\"\xdc\x01\n\rMemberPublish\x12\x0e\n\x06member\x18\x01 \x01(\x06\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x10\n\x08instance\x18\x04 \x01(\x06\x12*\n\ninvitation\x18\x05 \x01(\x0b\x32\x16.kvstore.v1.Invitation\x12\x1a\n\rvoters_wanted\x18\x06 \x01(\rH\x00\x88\x01\x01\x12,\n\x08timeline\x18\x07 \x01(\x0b\x32\x1a.kvstore.v1.TimelineChangeB\x10\n\x0e_voters_wanted\"0\n\x0eTimelineChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08replaces\x18\x02 \x01(\t\"7\n\nInvitation\x12\x0c\n\x04hash\x18\x01 \x01(\x0c\x12\r\n\x05until\x18\x02 \x01(\x03\x12\x0c\n\x04made\x18\x03 \x01(\x03\"(\n\x0bLeaseRevoke\x12\x0b\n\x03ids\x18\x01 \x03(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\"!\n\x0e\x43lusterVersion\x12\x0f\n\x07version\x18\x01 \x01(\t\"N\n\x0c\x46\x65\x61tureLevel\x12\r\n\x05level\x18\x01 \x01(\r\x12\r\n\x05\x65poch\x18\x02 \x01(\x06\x12\x0e\n\x06origin\x18\x03 \x01(\x06\x12\x10\n\x08revision\x18\x04 \x01(\x03\"\\\n\x0bTimeCommand\x12\x14\n\ncorrect_to\x18\x01 \x01(\x10H\x00\x12\x31\n\rmove_schedule\x18\x02 \x01(\x0b\x32\x18.kvstore.v1.ScheduleTimeH\x00\x42\x04\n\x02op\"<\n\x0cScheduleTime\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05timer\x18\x02 \x01(\x04\x12\x0f\n\x07next_ms\x18\x03 \x01(\x03\"B\n\x0fTimeCorrections\x12/\n\x0b\x63orrections\x18\x01 \x03(\x0b\x32\x1a.kvstore.v1.TimeCorrection\"@\n\x0eTimeCorrection\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12\x0e\n\x06offset\x18\x03 \x01(\x10\"T\n\x10LeaseCheckpoints\x12\x32\n\x0b\x63heckpoints\x18\x01 \x03(\x0b\x32\x1d.etcdserverpb.LeaseCheckpoint\x12\x0c\n\x04term\x18\x02 \x01(\x04\"+\n\x0c\x41uthenticate\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x0c\"t\n\x0b\x45ntryRecord\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0c\n\x04time\x18\x03 \x01(\x10\x12#\n\x07origins\x18\x04 \x03(\x0b\x32\x12.kvstore.v1.Origin\x12\x15\n\rfile_revision\x18\x05 \x01(\x03\"Y\n\x06Origin\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0b\n\x03sub\x18\x02 \x01(\r\x12\x0e\n\x06member\x18\x03 \x01(\x06\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"\xf3\x03\n\x0eHistoryCommand\x12+\n\x06\x62udget\x18\x01 \x01(\x0b\x32\x19.kvstore.v1.HistoryBudgetH\x00\x12\x10\n\x06\x66orget\x18\x02 \x01(\x03H\x00\x12\x33\n\rforget_by_key\x18\x03 \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizonH\x00\x12$\n\x05\x65rase\x18\x04 \x01(\x0b\x32\x13.kvstore.v1.ErasureH\x00\x12\x16\n\x0cunread_bytes\x18\n \x01(\x04H\x00\x12\x33\n\rprune_dropped\x18\x0b \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizonH\x00\x12&\n\x04keep\x18\x0c \x01(\x0b\x32\x16.kvstore.v1.KeptPrefixH\x00\x12\x16\n\x0cstop_keeping\x18\r \x01(\x0cH\x00\x12+\n\tkept_size\x18\x0e \x01(\x0b\x32\x16.kvstore.v1.KeptPrefixH\x00\x12,\n\nbacklogged\x18\x10 \x01(\x0b\x32\x16.kvstore.v1.FullTopicsH\x00\x12\'\n\x05large\x18\x11 \x01(\x0b\x32\x16.kvstore.v1.FullTopicsH\x00\x12\x1c\n\x0f\x65xpected_digest\x18\x0f \x01(\x06H\x01\x88\x01\x01\x42\x04\n\x02opB\x12\n\x10_expected_digest\"\xf6\x02\n\x0cHistoryState\x12\x16\n\x0e\x66irst_revision\x18\x01 \x01(\x03\x12)\n\x06\x62udget\x18\x02 \x01(\x0b\x32\x19.kvstore.v1.HistoryBudget\x12+\n\x07horizon\x18\x03 \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizon\x12\x19\n\x0cunread_bytes\x18\n \x01(\x04H\x00\x88\x01\x01\x12\'\n\x06topics\x18\x0b \x03(\x0b\x32\x17.kvstore.v1.TopicLimits\x12*\n\x06pruned\x18\x0c \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizon\x12$\n\x04kept\x18\r \x03(\x0b\x32\x16.kvstore.v1.KeptPrefix\x12)\n\nbacklogged\x18\x0e \x03(\x0b\x32\x15.kvstore.v1.FullTopic\x12$\n\x05large\x18\x0f \x03(\x0b\x32\x15.kvstore.v1.FullTopicB\x0f\n\r_unread_bytes\"3\n\nFullTopics\x12%\n\x06topics\x18\x01 \x03(\x0b\x32\x15.kvstore.v1.FullTopic\"1\n\tFullTopic\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x14\n\x0csubscription\x18\x02 \x01(\t\"Y\n\x0eHistoryHorizon\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x11\n\trevisions\x18\x02 \x03(\x03\x12&\n\x06topics\x18\x03 \x03(\x0b\x32\x16.kvstore.v1.TopicStart\".\n\nTopicStart\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x03\x42\x18P\x01Z\x14kvstore/v1;kvstorev1b\x06proto3')
+DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x18kvstore/v1/command.proto\x12\nkvstore.v1\x1a\x16\x65tcdserverpb/rpc.proto\x1a\x18kvstore/v1/history.proto\x1a\x15kvstore/v1/keys.proto\x1a\x16kvstore/v1/quota.proto\x1a\x16kvstore/v1/tasks.proto\"S\n\x0cRequestBatch\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12%\n\x08requests\x18\x03 \x03(\x0b\x32\x13.kvstore.v1.Request\">\n\x0c\x45ncodedBatch\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12\x10\n\x08requests\x18\x03 \x03(\x0c\"\x0f\n\rEncodedFields\"\xcd\x0f\n\x07Request\x12\x0e\n\x06member\x18\x01 \x01(\x06\x12\x0c\n\x04\x62oot\x18\x02 \x01(\x04\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x15\n\rauth_revision\x18\x05 \x01(\x04\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x17\n\x0fidempotency_tag\x18\x07 \x01(\x0c\x12\'\n\x03put\x18\x10 \x01(\x0b\x32\x18.etcdserverpb.PutRequestH\x00\x12\x38\n\x0c\x64\x65lete_range\x18\x11 \x01(\x0b\x32 .etcdserverpb.DeleteRangeRequestH\x00\x12\'\n\x03txn\x18\x12 \x01(\x0b\x32\x18.etcdserverpb.TxnRequestH\x00\x12\x35\n\ncompaction\x18\x13 \x01(\x0b\x32\x1f.etcdserverpb.CompactionRequestH\x00\x12\x33\n\x0emember_publish\x18\x14 \x01(\x0b\x32\x19.kvstore.v1.MemberPublishH\x00\x12\x36\n\x0blease_grant\x18\x15 \x01(\x0b\x32\x1f.etcdserverpb.LeaseGrantRequestH\x00\x12/\n\x0clease_revoke\x18\x16 \x01(\x0b\x32\x17.kvstore.v1.LeaseRevokeH\x00\x12\x38\n\x10lease_checkpoint\x18\x17 \x01(\x0b\x32\x1c.kvstore.v1.LeaseCheckpointsH\x00\x12:\n\rmember_update\x18\x18 \x01(\x0b\x32!.etcdserverpb.MemberUpdateRequestH\x00\x12+\n\x05\x61larm\x18\x19 \x01(\x0b\x32\x1a.etcdserverpb.AlarmRequestH\x00\x12\x33\n\tdowngrade\x18\x1a \x01(\x0b\x32\x1e.etcdserverpb.DowngradeRequestH\x00\x12\x35\n\x0f\x63luster_version\x18\x1b \x01(\x0b\x32\x1a.kvstore.v1.ClusterVersionH\x00\x12\x36\n\x0b\x61uth_enable\x18  \x01(\x0b\x32\x1f.etcdserverpb.AuthEnableRequestH\x00\x12\x38\n\x0c\x61uth_disable\x18! \x01(\x0b\x32 .etcdserverpb.AuthDisableRequestH\x00\x12,\n\rauth_user_add\x18\" \x01(\x0b\x32\x13.kvstore.v1.UserAddH\x00\x12\x32\n\x10\x61uth_user_delete\x18# \x01(\x0b\x32\x16.kvstore.v1.UserDeleteH\x00\x12P\n\x19\x61uth_user_change_password\x18$ \x01(\x0b\x32+.etcdserverpb.AuthUserChangePasswordRequestH\x00\x12\x46\n\x14\x61uth_user_grant_role\x18% \x01(\x0b\x32&.etcdserverpb.AuthUserGrantRoleRequestH\x00\x12H\n\x15\x61uth_user_revoke_role\x18& \x01(\x0b\x32\'.etcdserverpb.AuthUserRevokeRoleRequestH\x00\x12\x39\n\rauth_role_add\x18\' \x01(\x0b\x32 .etcdserverpb.AuthRoleAddRequestH\x00\x12?\n\x10\x61uth_role_delete\x18( \x01(\x0b\x32#.etcdserverpb.AuthRoleDeleteRequestH\x00\x12R\n\x1a\x61uth_role_grant_permission\x18) \x01(\x0b\x32,.etcdserverpb.AuthRoleGrantPermissionRequestH\x00\x12T\n\x1b\x61uth_role_revoke_permission\x18* \x01(\x0b\x32-.etcdserverpb.AuthRoleRevokePermissionRequestH\x00\x12\x30\n\x0c\x61uthenticate\x18+ \x01(\x0b\x32\x18.kvstore.v1.AuthenticateH\x00\x12,\n\x06\x61\x63\x63\x65ss\x18/ \x01(\x0b\x32\x1a.kvstore.v1.AccessSettingsH\x00\x12\'\n\x04task\x18\x30 \x01(\x0b\x32\x17.kvstore.v1.TaskCommandH\x00\x12-\n\x07history\x18\x31 \x01(\x0b\x32\x1a.kvstore.v1.HistoryCommandH\x00\x12\x32\n\x03\x61\x63k\x18\x32 \x01(\x0b\x32#.kvstore.v1.TaskCompleteManyRequestH\x00\x12\x31\n\rfeature_level\x18\x33 \x01(\x0b\x32\x18.kvstore.v1.FeatureLevelH\x00\x12\'\n\x04time\x18\x34 \x01(\x0b\x32\x17.kvstore.v1.TimeCommandH\x00\x12\"\n\x04keys\x18\x35 \x01(\x0b\x32\x12.kvstore.v1.KeysOpH\x00\x12-\n\x0bkeys_expiry\x18\x36 \x01(\x0b\x32\x16.kvstore.v1.KeysExpiryH\x00\x12)\n\x05quota\x18\x38 \x01(\x0b\x32\x18.kvstore.v1.QuotaCommandH\x00\x12&\n\x07refusal\x18< \x01(\x0b\x32\x13.kvstore.v1.RefusalH\x00\x42\x04\n\x02op\"(\n\x07Refusal\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb4\x01\n\x0cMemberChange\x12\'\n\x02op\x18\x01 \x01(\x0e\x32\x1b.kvstore.v1.MemberChange.Op\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.etcdserverpb.Member\x12\x10\n\x08replaces\x18\x03 \x01(\x06\x12\x0f\n\x07lenders\x18\x04 \x03(\x06\"2\n\x02Op\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\x0b\n\x07PROMOTE\x10\x02\x12\n\n\x06UPDATE\x10\x03\"\x99\x01\n\x07UserAdd\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x07options\x18\x03 \x01(\x0b\x32\x1b.kvstore.v1.UserAdd.Options\x12\x16\n\x0ehashedPassword\x18\x04 \x01(\t\x12\x14\n\x0c\x63luster_keys\x18\x0f \x03(\x0c\x1a\x1e\n\x07Options\x12\x13\n\x0bno_password\x18\x01 \x01(\x08J\x04\x08\x02\x10\x03\"0\n\nUserDelete\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0c\x63luster_keys\x18\x0f \x03(\x0c\",\n\x0e\x41\x63\x63\x65ssSettings\x12\x1a\n\x12workers_need_write\x18\x01 \x01(\x08\"\xdc\x01\n\rMemberPublish\x12\x0e\n\x06member\x18\x01 \x01(\x06\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x10\n\x08instance\x18\x04 \x01(\x06\x12*\n\ninvitation\x18\x05 \x01(\x0b\x32\x16.kvstore.v1.Invitation\x12\x1a\n\rvoters_wanted\x18\x06 \x01(\rH\x00\x88\x01\x01\x12,\n\x08timeline\x18\x07 \x01(\x0b\x32\x1a.kvstore.v1.TimelineChangeB\x10\n\x0e_voters_wanted\"0\n\x0eTimelineChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08replaces\x18\x02 \x01(\t\"7\n\nInvitation\x12\x0c\n\x04hash\x18\x01 \x01(\x0c\x12\r\n\x05until\x18\x02 \x01(\x03\x12\x0c\n\x04made\x18\x03 \x01(\x03\"(\n\x0bLeaseRevoke\x12\x0b\n\x03ids\x18\x01 \x03(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\"!\n\x0e\x43lusterVersion\x12\x0f\n\x07version\x18\x01 \x01(\t\"N\n\x0c\x46\x65\x61tureLevel\x12\r\n\x05level\x18\x01 \x01(\r\x12\r\n\x05\x65poch\x18\x02 \x01(\x06\x12\x0e\n\x06origin\x18\x03 \x01(\x06\x12\x10\n\x08revision\x18\x04 \x01(\x03\"\\\n\x0bTimeCommand\x12\x14\n\ncorrect_to\x18\x01 \x01(\x10H\x00\x12\x31\n\rmove_schedule\x18\x02 \x01(\x0b\x32\x18.kvstore.v1.ScheduleTimeH\x00\x42\x04\n\x02op\"<\n\x0cScheduleTime\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05timer\x18\x02 \x01(\x04\x12\x0f\n\x07next_ms\x18\x03 \x01(\x03\"B\n\x0fTimeCorrections\x12/\n\x0b\x63orrections\x18\x01 \x03(\x0b\x32\x1a.kvstore.v1.TimeCorrection\"@\n\x0eTimeCorrection\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04time\x18\x02 \x01(\x10\x12\x0e\n\x06offset\x18\x03 \x01(\x10\"T\n\x10LeaseCheckpoints\x12\x32\n\x0b\x63heckpoints\x18\x01 \x03(\x0b\x32\x1d.etcdserverpb.LeaseCheckpoint\x12\x0c\n\x04term\x18\x02 \x01(\x04\"+\n\x0c\x41uthenticate\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x0c\"t\n\x0b\x45ntryRecord\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0c\n\x04time\x18\x03 \x01(\x10\x12#\n\x07origins\x18\x04 \x03(\x0b\x32\x12.kvstore.v1.Origin\x12\x15\n\rfile_revision\x18\x05 \x01(\x03\"Y\n\x06Origin\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0b\n\x03sub\x18\x02 \x01(\r\x12\x0e\n\x06member\x18\x03 \x01(\x06\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"\xf3\x03\n\x0eHistoryCommand\x12+\n\x06\x62udget\x18\x01 \x01(\x0b\x32\x19.kvstore.v1.HistoryBudgetH\x00\x12\x10\n\x06\x66orget\x18\x02 \x01(\x03H\x00\x12\x33\n\rforget_by_key\x18\x03 \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizonH\x00\x12$\n\x05\x65rase\x18\x04 \x01(\x0b\x32\x13.kvstore.v1.ErasureH\x00\x12\x16\n\x0cunread_bytes\x18\n \x01(\x04H\x00\x12\x33\n\rprune_dropped\x18\x0b \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizonH\x00\x12&\n\x04keep\x18\x0c \x01(\x0b\x32\x16.kvstore.v1.KeptPrefixH\x00\x12\x16\n\x0cstop_keeping\x18\r \x01(\x0cH\x00\x12+\n\tkept_size\x18\x0e \x01(\x0b\x32\x16.kvstore.v1.KeptPrefixH\x00\x12,\n\nbacklogged\x18\x10 \x01(\x0b\x32\x16.kvstore.v1.FullTopicsH\x00\x12\'\n\x05large\x18\x11 \x01(\x0b\x32\x16.kvstore.v1.FullTopicsH\x00\x12\x1c\n\x0f\x65xpected_digest\x18\x0f \x01(\x06H\x01\x88\x01\x01\x42\x04\n\x02opB\x12\n\x10_expected_digest\"\xf6\x02\n\x0cHistoryState\x12\x16\n\x0e\x66irst_revision\x18\x01 \x01(\x03\x12)\n\x06\x62udget\x18\x02 \x01(\x0b\x32\x19.kvstore.v1.HistoryBudget\x12+\n\x07horizon\x18\x03 \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizon\x12\x19\n\x0cunread_bytes\x18\n \x01(\x04H\x00\x88\x01\x01\x12\'\n\x06topics\x18\x0b \x03(\x0b\x32\x17.kvstore.v1.TopicLimits\x12*\n\x06pruned\x18\x0c \x01(\x0b\x32\x1a.kvstore.v1.HistoryHorizon\x12$\n\x04kept\x18\r \x03(\x0b\x32\x16.kvstore.v1.KeptPrefix\x12)\n\nbacklogged\x18\x0e \x03(\x0b\x32\x15.kvstore.v1.FullTopic\x12$\n\x05large\x18\x0f \x03(\x0b\x32\x15.kvstore.v1.FullTopicB\x0f\n\r_unread_bytes\"3\n\nFullTopics\x12%\n\x06topics\x18\x01 \x03(\x0b\x32\x15.kvstore.v1.FullTopic\"1\n\tFullTopic\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x14\n\x0csubscription\x18\x02 \x01(\t\"Y\n\x0eHistoryHorizon\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x11\n\trevisions\x18\x02 \x03(\x03\x12&\n\x06topics\x18\x03 \x03(\x0b\x32\x16.kvstore.v1.TopicStart\".\n\nTopicStart\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x03\x42\x18P\x01Z\x14kvstore/v1;kvstorev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -29,64 +28,66 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvstore.v1.command_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'P\001Z\024kvstore/v1;kvstorev1'
-  _globals['_REQUESTBATCH']._serialized_start=180
-  _globals['_REQUESTBATCH']._serialized_end=263
-  _globals['_ENCODEDBATCH']._serialized_start=265
-  _globals['_ENCODEDBATCH']._serialized_end=327
-  _globals['_ENCODEDFIELDS']._serialized_start=329
-  _globals['_ENCODEDFIELDS']._serialized_end=344
-  _globals['_REQUEST']._serialized_start=347
-  _globals['_REQUEST']._serialized_end=2344
-  _globals['_REFUSAL']._serialized_start=2346
-  _globals['_REFUSAL']._serialized_end=2386
-  _globals['_MEMBERCHANGE']._serialized_start=2389
-  _globals['_MEMBERCHANGE']._serialized_end=2569
-  _globals['_MEMBERCHANGE_OP']._serialized_start=2519
-  _globals['_MEMBERCHANGE_OP']._serialized_end=2569
-  _globals['_USERADD']._serialized_start=2571
-  _globals['_USERADD']._serialized_end=2687
-  _globals['_USERDELETE']._serialized_start=2689
-  _globals['_USERDELETE']._serialized_end=2737
-  _globals['_ACCESSSETTINGS']._serialized_start=2739
-  _globals['_ACCESSSETTINGS']._serialized_end=2783
-  _globals['_MEMBERPUBLISH']._serialized_start=2786
-  _globals['_MEMBERPUBLISH']._serialized_end=3006
-  _globals['_TIMELINECHANGE']._serialized_start=3008
-  _globals['_TIMELINECHANGE']._serialized_end=3056
-  _globals['_INVITATION']._serialized_start=3058
-  _globals['_INVITATION']._serialized_end=3113
-  _globals['_LEASEREVOKE']._serialized_start=3115
-  _globals['_LEASEREVOKE']._serialized_end=3155
-  _globals['_CLUSTERVERSION']._serialized_start=3157
-  _globals['_CLUSTERVERSION']._serialized_end=3190
-  _globals['_FEATURELEVEL']._serialized_start=3192
-  _globals['_FEATURELEVEL']._serialized_end=3270
-  _globals['_TIMECOMMAND']._serialized_start=3272
-  _globals['_TIMECOMMAND']._serialized_end=3364
-  _globals['_SCHEDULETIME']._serialized_start=3366
-  _globals['_SCHEDULETIME']._serialized_end=3426
-  _globals['_TIMECORRECTIONS']._serialized_start=3428
-  _globals['_TIMECORRECTIONS']._serialized_end=3494
-  _globals['_TIMECORRECTION']._serialized_start=3496
-  _globals['_TIMECORRECTION']._serialized_end=3560
-  _globals['_LEASECHECKPOINTS']._serialized_start=3562
-  _globals['_LEASECHECKPOINTS']._serialized_end=3646
-  _globals['_AUTHENTICATE']._serialized_start=3648
-  _globals['_AUTHENTICATE']._serialized_end=3691
-  _globals['_ENTRYRECORD']._serialized_start=3693
-  _globals['_ENTRYRECORD']._serialized_end=3809
-  _globals['_ORIGIN']._serialized_start=3811
-  _globals['_ORIGIN']._serialized_end=3900
-  _globals['_HISTORYCOMMAND']._serialized_start=3903
-  _globals['_HISTORYCOMMAND']._serialized_end=4402
-  _globals['_HISTORYSTATE']._serialized_start=4405
-  _globals['_HISTORYSTATE']._serialized_end=4779
-  _globals['_FULLTOPICS']._serialized_start=4781
-  _globals['_FULLTOPICS']._serialized_end=4832
-  _globals['_FULLTOPIC']._serialized_start=4834
-  _globals['_FULLTOPIC']._serialized_end=4883
-  _globals['_HISTORYHORIZON']._serialized_start=4885
-  _globals['_HISTORYHORIZON']._serialized_end=4974
-  _globals['_TOPICSTART']._serialized_start=4976
-  _globals['_TOPICSTART']._serialized_end=5022
+  _globals['_REQUESTBATCH']._serialized_start=161
+  _globals['_REQUESTBATCH']._serialized_end=244
+  _globals['_ENCODEDBATCH']._serialized_start=246
+  _globals['_ENCODEDBATCH']._serialized_end=308
+  _globals['_ENCODEDFIELDS']._serialized_start=310
+  _globals['_ENCODEDFIELDS']._serialized_end=325
+  _globals['_REQUEST']._serialized_start=328
+  _globals['_REQUEST']._serialized_end=2325
+  _globals['_REFUSAL']._serialized_start=2327
+  _globals['_REFUSAL']._serialized_end=2367
+  _globals['_MEMBERCHANGE']._serialized_start=2370
+  _globals['_MEMBERCHANGE']._serialized_end=2550
+  _globals['_MEMBERCHANGE_OP']._serialized_start=2500
+  _globals['_MEMBERCHANGE_OP']._serialized_end=2550
+  _globals['_USERADD']._serialized_start=2553
+  _globals['_USERADD']._serialized_end=2706
+  _globals['_USERADD_OPTIONS']._serialized_start=2670
+  _globals['_USERADD_OPTIONS']._serialized_end=2700
+  _globals['_USERDELETE']._serialized_start=2708
+  _globals['_USERDELETE']._serialized_end=2756
+  _globals['_ACCESSSETTINGS']._serialized_start=2758
+  _globals['_ACCESSSETTINGS']._serialized_end=2802
+  _globals['_MEMBERPUBLISH']._serialized_start=2805
+  _globals['_MEMBERPUBLISH']._serialized_end=3025
+  _globals['_TIMELINECHANGE']._serialized_start=3027
+  _globals['_TIMELINECHANGE']._serialized_end=3075
+  _globals['_INVITATION']._serialized_start=3077
+  _globals['_INVITATION']._serialized_end=3132
+  _globals['_LEASEREVOKE']._serialized_start=3134
+  _globals['_LEASEREVOKE']._serialized_end=3174
+  _globals['_CLUSTERVERSION']._serialized_start=3176
+  _globals['_CLUSTERVERSION']._serialized_end=3209
+  _globals['_FEATURELEVEL']._serialized_start=3211
+  _globals['_FEATURELEVEL']._serialized_end=3289
+  _globals['_TIMECOMMAND']._serialized_start=3291
+  _globals['_TIMECOMMAND']._serialized_end=3383
+  _globals['_SCHEDULETIME']._serialized_start=3385
+  _globals['_SCHEDULETIME']._serialized_end=3445
+  _globals['_TIMECORRECTIONS']._serialized_start=3447
+  _globals['_TIMECORRECTIONS']._serialized_end=3513
+  _globals['_TIMECORRECTION']._serialized_start=3515
+  _globals['_TIMECORRECTION']._serialized_end=3579
+  _globals['_LEASECHECKPOINTS']._serialized_start=3581
+  _globals['_LEASECHECKPOINTS']._serialized_end=3665
+  _globals['_AUTHENTICATE']._serialized_start=3667
+  _globals['_AUTHENTICATE']._serialized_end=3710
+  _globals['_ENTRYRECORD']._serialized_start=3712
+  _globals['_ENTRYRECORD']._serialized_end=3828
+  _globals['_ORIGIN']._serialized_start=3830
+  _globals['_ORIGIN']._serialized_end=3919
+  _globals['_HISTORYCOMMAND']._serialized_start=3922
+  _globals['_HISTORYCOMMAND']._serialized_end=4421
+  _globals['_HISTORYSTATE']._serialized_start=4424
+  _globals['_HISTORYSTATE']._serialized_end=4798
+  _globals['_FULLTOPICS']._serialized_start=4800
+  _globals['_FULLTOPICS']._serialized_end=4851
+  _globals['_FULLTOPIC']._serialized_start=4853
+  _globals['_FULLTOPIC']._serialized_end=4902
+  _globals['_HISTORYHORIZON']._serialized_start=4904
+  _globals['_HISTORYHORIZON']._serialized_end=4993
+  _globals['_TOPICSTART']._serialized_start=4995
+  _globals['_TOPICSTART']._serialized_end=5041
 # @@protoc_insertion_point(module_scope)

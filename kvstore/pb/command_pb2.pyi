@@ -3,7 +3,6 @@
 isort:skip_file
 Internal: the contents of log entries, and the records that the store keeps about them."""
 
-from kvstore.pb import auth_pb2 as _auth_pb2
 from collections import abc as _abc
 from kvstore.pb import rpc_pb2 as _rpc_pb2
 from google.protobuf import descriptor as _descriptor
@@ -378,6 +377,23 @@ class UserAdd(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class Options(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NO_PASSWORD_FIELD_NUMBER: _builtins.int
+        no_password: _builtins.bool
+        def __init__(
+            self,
+            *,
+            no_password: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["no_password", b"no_password"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     HASHEDPASSWORD_FIELD_NUMBER: _builtins.int
@@ -385,7 +401,7 @@ class UserAdd(_message.Message):
     name: _builtins.str
     hashedPassword: _builtins.str
     @_builtins.property
-    def options(self) -> _auth_pb2.UserAddOptions: ...
+    def options(self) -> Global___UserAdd.Options: ...
     @_builtins.property
     def cluster_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The names of the cluster keys that the proposing member trusts."""
@@ -394,7 +410,7 @@ class UserAdd(_message.Message):
         self,
         *,
         name: _builtins.str = ...,
-        options: _auth_pb2.UserAddOptions | None = ...,
+        options: Global___UserAdd.Options | None = ...,
         hashedPassword: _builtins.str = ...,
         cluster_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...

@@ -74,7 +74,7 @@ class AuthChanges:
         if op in _GROWING_OPS:
             _check_room(self._server.auth.table, request, keys)
         if isinstance(request, pb.AuthUserAddRequest):
-            options, hashed = request.options, request.hashedPassword
+            options, hashed = UserAdd.Options(no_password=request.options.no_password), request.hashedPassword
             request = UserAdd(name=request.name, options=options, hashedPassword=hashed, cluster_keys=keys)
         elif isinstance(request, pb.AuthUserDeleteRequest):
             request = UserDelete(name=request.name, cluster_keys=keys)

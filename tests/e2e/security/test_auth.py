@@ -264,7 +264,7 @@ async def test_certificate_does_not_authenticate_without_client_cert_auth(
         ("--auth-token=jwt,sign-method=RS256", "needs priv-key"),
         ("--auth-token=jwt,priv-key={file},sign-method=ES256", "not a key in PEM"),
         ("--auth-token=jwt,sign-method=none", "one of RS256"),
-        ("--auth-token=other", "neither simple nor jwt"),
+        ("--auth-token=other", "must begin with simple or jwt"),
         ("--bcrypt-cost=3", "between 4 and 31"),
         ("--auth-token-ttl=0", "at least 1"),
     ],
