@@ -12,8 +12,20 @@ from itertools import product
 import pytest
 
 from kvstore.client import SyncClient, errors, txn
+from kvstore.client.errors import Compacted
 from kvstore.tasks import App, NonRetryable, current, workflows
-from tests.crossings.entry_points import ANN, ENTRY_POINTS, REFUSALS, Blocking, Http, Kvctl, Site, encoded, numbers
+from tests.crossings.entry_points import (
+    ANN,
+    ENTRY_POINTS,
+    REFUSALS,
+    Backup,
+    Blocking,
+    Http,
+    Kvctl,
+    Site,
+    encoded,
+    numbers,
+)
 from tests.kvstore.tasks.workers import working
 from tests.support.cluster import Cluster
 from tests.support.waiting import until, wait_for
@@ -87,6 +99,11 @@ def watch_event(entry, key):
     entry.write("put", key, "1")
     entry.cross()
     (stored,) = entry.site.root.get(key).kvs
+    if type(entry) is Backup:  # no watch crosses the jump of a restore
+        with pytest.raises(Compacted), entry.site.root.watch(key, start_revision=stored.mod_revision) as watch:
+            watch.next(timeout=30)
+        entry.write("put", key, "1")
+        (stored,) = entry.site.root.get(key).kvs
     with entry.site.root.watch(key, start_revision=stored.mod_revision) as watch:
         assert [event.kv for event in watch.next(timeout=30).events] == [stored]
         entry.write("put", key, "2")
