@@ -73,6 +73,7 @@ def isolate(folder: Path) -> None:
 
 def run(folder: Path, scenarios: list[str], *, admission_only: bool) -> None:
     isolate(folder)
+    os.environ.update(KVCTL_DIAL_TIMEOUT="30s", KVCTL_COMMAND_TIMEOUT="30s")  # for TLS on a busy machine
     network = Network()
     certificates = Certificates(folder)
     with control_plane(folder, certificates) as api:

@@ -13,13 +13,14 @@ from tests.support.cluster import clean_environment
 from tests.support.waiting import WAIT_SECONDS, wait_for
 
 ALL_PROTOCOLS = 3  # ETH_P_ALL
+PATIENT = ("--dial-timeout=30s", "--command-timeout=30s")  # a TLS handshake is slow on a busy machine
 PROGRAMS = Path(sys.prefix, "bin")
 
 
 def refusals(enter: Sequence[str], host: str) -> list[str]:
     """Read, write and join without credentials, with and without TLS. Return the reasons for the refusals."""
     reasons = []
-    for scheme, flags in (("http", []), ("https", ["--insecure-skip-tls-verify"])):
+    for scheme, flags in (("http", []), ("https", ["--insecure-skip-tls-verify", *PATIENT])):
         for words in (["get", "--prefix", ""], ["put", "stranger", "1"]):
             command = [*enter, PROGRAMS / "kvctl", f"--endpoints={scheme}://{host}:2379", *flags, *words]
             done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, check=False)
