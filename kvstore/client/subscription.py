@@ -160,17 +160,17 @@ class Subscription:
 
     async def _take_turn(self) -> None:
         """Wait for the lock, and then read the subscription, which may have changed meanwhile."""
-        is_first_turn = self._subscriber_or_none is None
+        earlier = self._subscriber_or_none
         turn = await self._candidate.wait_for_turn()
 
         stored = await self._session.retry(self._registration.read)
-        if stored is None and not is_first_turn:
-            _check_not_deleted(self._subscriber.turn, turn)
+        if stored is None and earlier is not None:
+            _check_not_deleted(earlier.turn, turn)
         request = self._registration.effective_request(stored)
 
         if request.only_new and turn.committed_offset == NO_OFFSET:
             await turn.advance((turn.start_revision, END_OF_REVISION))  # skip all existing changes
-        self._subscriber_or_none = Subscriber(self._calls, self._tasks, turn, request, is_first_turn=is_first_turn)
+        self._subscriber_or_none = Subscriber(self._calls, self._tasks, turn, request, earlier)
         await self._subscriber.open()
 
     @property

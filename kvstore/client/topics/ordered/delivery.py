@@ -88,9 +88,12 @@ class Delivery:
 
     def _deliver(self, change: Change) -> Change:
         """Make the change the `current_change`, and move the position to it."""
-        self._position.previous = self._position.delivered
+        position = self._position
+        position.previous = position.delivered
         self.current_change = change
-        self._position.delivered = change.event.kv.mod_revision, change.sub  # `offset_of`, inlined for speed
+        position.delivered = offset = change.event.kv.mod_revision, change.sub  # `offset_of`, inlined for speed
+        if offset <= position.held_until:
+            position.repeated = offset
         return change
 
     async def restart(self) -> None:

@@ -5,6 +5,9 @@ earlier changes.
 
 Delivery *rewinds* after a failure or a seek. Suppose that the program has received changes 5, 6 and 7, and reports that
 5 has failed. All three are delivered again. Until then, 6 and 7 are *withdrawn*: committing either would skip 5.
+
+A later turn begins with such a rewind. If a restore has lost 6 and 7, delivery goes from 5 to a far higher offset, and
+they stay withdrawn.
 """
 
 from typing import final
@@ -28,23 +31,30 @@ def offset_before(change: Change) -> Offset:
 class Position:
     """The position of delivery during one turn, which is the time for which a subscriber holds the lock."""
 
-    def __init__(self, committed: Offset, *, is_first_turn: bool) -> None:
+    def __init__(self, committed: Offset, earlier: "Position | None") -> None:
+        """earlier: the position of the program's previous turn, if it had one."""
         self.delivered = committed  # the offset of the last change that was delivered or skipped
         self.previous = committed  # the value of `delivered` before the last delivery
         self.newest_dead_letter: Offset | None = None
-        self._has_rewound = not is_first_turn  # a later turn begins by rewinding to the committed offset
-        self._end_of_earlier_turns = NO_OFFSET if is_first_turn else committed
+        self._has_rewound = earlier is not None
+        self._end_of_earlier_turns = NO_OFFSET if earlier is None else committed
+        # The program may hold changes of earlier turns up to this offset. They have come again up to `repeated`.
+        self.held_until: Offset = NO_OFFSET if earlier is None else max(earlier._furthest, earlier.delivered)
+        self.repeated = committed
+        self._furthest: Offset = self.held_until  # the highest offset from which delivery has rewound
 
     def skip_to(self, offset: Offset) -> None:
         self.delivered = max(offset, self.delivered)
 
     def rewind_one(self) -> None:
         self._has_rewound = True
+        self._furthest = max(self._furthest, self.delivered)
         self.delivered = self.previous
 
     def rewind_to(self, offset: Offset) -> None:
         if offset < self.delivered:
             self._has_rewound = True
+            self._furthest = max(self._furthest, self.delivered)
         self.delivered = offset
 
     def may_have_delivered(self, change: Change) -> bool:
@@ -58,4 +68,5 @@ class Position:
             return True
         if not self._has_rewound:
             return False
-        return offset <= self._end_of_earlier_turns or offset > self.delivered
+        is_not_repeated = self.repeated < offset <= self.held_until
+        return offset <= self._end_of_earlier_turns or offset > self.delivered or is_not_repeated

@@ -45,18 +45,23 @@ class Subscriber:
     """
 
     def __init__(
-        self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first_turn: bool
+        self,
+        calls: Calls,
+        tasks: TaskCalls,
+        turn: Turn,
+        request: TaskSetSubscriptionRequest,
+        earlier: "Subscriber | None",
     ) -> None:
         """Start watching the lock, and receiving retried dead letters.
 
         request: holds the stored subscription, whose ID is 0 if the cluster has not registered it.
-        is_first_turn: this is the program's first turn, so it holds no changes from an earlier one.
+        earlier: the subscriber of the previous turn, whose changes the program may still hold.
         """
         self.turn = turn
         self._calls = calls
         self._subscription = request.subscription
         self._is_registered = self._subscription.id != 0
-        self._position = Position(turn.committed_offset, is_first_turn=is_first_turn)
+        self._position: Position = Position(turn.committed_offset, None if earlier is None else earlier._position)
         self._redelivery = Redelivery(turn, tasks, self._subscription.name)
         self._done_mutex = asyncio.Lock()  # a later commit must know whether the `done` before it has failed
 
