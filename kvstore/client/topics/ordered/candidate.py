@@ -1,7 +1,7 @@
 """Waits for the lock of an ordered subscription. The time for which a subscriber then holds it is a *turn*.
 
 The lock needs a session, which is a lease that is kept alive. A standby may wait for days. If its lease expires
-meanwhile, it continues to wait with a new session.
+meanwhile, it continues to wait with a new session. If a restore has deleted its lock key, it queues up again.
 """
 
 import asyncio
@@ -47,7 +47,10 @@ class Candidate:
                 self.session.raise_if_client_closed()
                 needs_new_session = self.is_entered and await turn.is_lease_lost()
                 if not needs_new_session:
-                    await self._registration.raise_if_deleted()  # a deletion is the more precise error
+                    # Only the loss of its lock shows that an unregistered subscription was deleted.
+                    exists = await self._registration.read() is not None
+                    if exists and self.is_entered:
+                        continue
                     raise
             await self._replace_session()
 

@@ -69,9 +69,6 @@ class Registration:
         except NotFound:
             raise NotFound(DELETED) from None
 
-    async def raise_if_deleted(self) -> None:
-        await self.read()
-
     def effective_request(self, stored: pb.Subscription | None) -> pb.TaskSetSubscriptionRequest:
         """Return the program's request, with the stored keys and options in place of its own, if there are any."""
         if stored is None:

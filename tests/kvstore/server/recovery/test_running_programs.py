@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from kvstore.client import Client, txn
+from kvstore.common.offsets import lock_prefix
 from kvstore.embedded import Member
 from tests.kvstore.server.recovery.support import restore
 
@@ -49,4 +50,22 @@ async def test_lost_message_cannot_be_committed_after_newer_ones_were_delivered(
                     assert await orders.done(new, [txn.put("done/new", "")])
                     done = await client.get("done/", prefix=True)
                     assert [kv.key for kv in done.kvs] == [b"done/new", b"done/saved"]
+                    await client.close()
+
+
+async def test_standby_subscriber_goes_on_waiting(tmp_path: Path) -> None:
+    async def stand_by() -> bytes:
+        async with standby.subscribe("mail", topic="orders", ttl=600) as orders:
+            return (await anext(aiter(orders))).event.kv.value
+
+    with Member() as old:
+        async with asyncio.timeout(PATIENCE), Client(old.address) as client, Client(old.address) as standby:
+            async with client.subscribe("mail", topic="orders", ttl=600):
+                await client.publish("orders", "saved")
+                waiting = asyncio.create_task(stand_by())
+                while len((await client.get(lock_prefix("mail"), prefix=True)).kvs) < 2:
+                    await asyncio.sleep(0.01)
+                await back_up(client, tmp_path)
+                async with restored_in_place_of(old, tmp_path):
+                    assert await waiting == b"saved"
                     await client.close()
