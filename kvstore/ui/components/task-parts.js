@@ -97,7 +97,7 @@ export function taskTable(tasks, queues = [], heading = "Task") {
       html`<a data-row href=${address(viewOf(task), { id })}>${callOf(status)}</a>`,
       [
         stateBadge(status),
-        status.is_pruned ? html`<small title="Only its ID is kept, for lack of space">pruned</small>` : "",
+        status.is_pruned ? html`<small title="Its arguments were deleted for lack of space">pruned</small>` : "",
       ],
       html`${awaited && html`<div>waits for ${awaited}</div>`}
       ${state === "RUNNING" && progress ? shownText(progress) : ""}

@@ -8,6 +8,7 @@ import { groupOf } from "./reserved.js";
 export const NOT_FOUND = 5;
 export const PERMISSION_DENIED = 7;
 export const FAILED_PRECONDITION = 9;
+export const OUT_OF_RANGE = 11;
 const PAGE_MAX = 1000;
 
 export const isFinished = ({ state }) => ["DONE", "FAILED", "CANCELLED"].includes(state);

@@ -11,7 +11,7 @@ import { mayChangeQueue } from "../lib/permissions.js";
 import { button, confirmButton } from "../lib/presses.js";
 import { GROUP_QUEUE, TOPIC_KEYS } from "../lib/reserved.js";
 import { address, every, screen } from "../lib/screen.js";
-import { Listing } from "../lib/tasks.js";
+import { Listing, NOT_FOUND, OUT_OF_RANGE, unless } from "../lib/tasks.js";
 import { countFolders } from "../lib/tree.js";
 import { perform } from "../lib/writes.js";
 import { block, decode, headerList, preview } from "../components/content.js";
@@ -20,7 +20,7 @@ import { foldedError } from "../components/task-parts.js";
 import { asOf, badge, empty, loading, matches, readOnly, searchField, showMore, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
-const PAGE = 25; // each dead letter needs its own history request
+const PAGE = 25; // each dead letter needs requests of its own
 const DEAD_LETTER_REQUESTS = 10; // bounds a search that finds little
 const TOPICS_PAGE = 200;
 const MESSAGES_PAGE = 50;
@@ -98,16 +98,22 @@ async function readDeadLetters(signal) {
   Object.assign(found, { deadLetters, more: more || tasks.length > limit, readAt: Date.now() });
 }
 
-/** Look up a task's message in history, once. `message` is null if it has been pruned. */
+/** Look up a task's message, once: its copy, or else in history. `message` is null if it has been pruned. */
 async function withMessage({ task, error, attempt: attempts = 0, time_ms: failedAt }, signal) {
   const key = fromBase64(task.payload);
   const [revision, sub] = offsetOf(task);
   if (!found.bodies.has(task.id)) {
-    const { changes } = await readChanges([[key, ""]], { from_revision: revision, to_revision: revision }, signal);
-    const change = changes.find((one) => (one.sub ?? 0) === Number(sub));
+    const { status } = await call("tasks/get", { id: task.id, is_exact: true }, signal).catch(unless([NOT_FOUND], {}));
+    const change = status?.change ?? (await changeAt(key, revision, sub, signal));
     found.bodies.set(task.id, change ? decode(key, keyValue(change.event.kv).value) : null);
   }
   return { id: task.id, key, revision, message: found.bodies.get(task.id), attempts, error: error ?? "", failedAt };
+}
+
+async function changeAt(key, revision, sub, signal) {
+  const reading = readChanges([[key, ""]], { from_revision: revision, to_revision: revision }, signal);
+  const { changes = [] } = await reading.catch(unless([OUT_OF_RANGE], {}));
+  return changes.find((one) => (one.sub ?? 0) === Number(sub));
 }
 
 export function view() {
