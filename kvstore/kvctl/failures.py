@@ -135,6 +135,8 @@ def _next_step(error: errors.ClientError) -> str:
         return step
     if isinstance(error, errors.NotConnected) and "certificate" in error.message:  # so a member has responded
         return "nothing was sent"
+    if error.message.startswith(table.NO_ROOM):  # the member has given its own advice
+        return ""
     for cls in type(error).__mro__:
         if cls in _NEXT_STEPS_BY_CLASS:
             return _NEXT_STEPS_BY_CLASS[cls]

@@ -68,6 +68,11 @@ def test_definite_rejection_is_not_reported_as_an_unknown_outcome(error: KvError
     assert failure.code is ExitCode.ERROR
 
 
+def test_a_refusal_that_names_its_cause_gets_no_other_advice() -> None:
+    message = f'{table.NO_ROOM}the subscription "mail" has too many unread messages'
+    assert str(explain(from_status(table.NO_SPACE.code, message, mutation=True))) == message
+
+
 @pytest.mark.slow
 def test_error_names_the_missing_leader_when_there_is_no_quorum(tmp_path: Path) -> None:
     with Cluster("kvstore", tmp_path) as cluster:
