@@ -20,7 +20,7 @@ APP_OPTIONS: Final = (*CLIENT_OPTIONS, "defaults")
 TASK_OPTIONS: Final = ("retries", "backoff", "backoff_max", "run_timeout", "start_timeout", "keep")
 BACKEND_OPTIONS: Final = ("prefix", "hooks", "enqueue_on_commit", "name", "schedules")
 OPTIONS: Final = ("endpoints", *APP_OPTIONS, *BACKEND_OPTIONS, *TASK_OPTIONS)
-FAILED_KEEP_SECONDS: Final = 7 * 86400  # how long the cluster keeps a dead-lettered task by default
+FAILED_KEEP_SECONDS: Final = 7 * 86400  # a dead letter that is older has only its last error
 
 _APPS: Final[dict[str, App]] = {}  # the shared apps, by their endpoints and options
 
@@ -55,7 +55,7 @@ class Options:
         except (ValueError, TypeError) as error:
             raise ImproperlyConfigured(f"{where}: {error}") from None
 
-        # How long the records of attempts are needed. Without `keep`, that is as long as a dead-lettered task stays.
+        # How long the records of attempts are kept.
         keep_seconds = duration_ms("keep", values.get("keep", 0)) / 1000
         self.keep_seconds = keep_seconds or FAILED_KEEP_SECONDS
 
