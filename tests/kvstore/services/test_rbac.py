@@ -20,8 +20,12 @@ from kvstore.auth.settings import AuthSettings, JwtOptions
 from kvstore.auth.table import Identity
 from kvstore.errors import (
     PERMISSION_DENIED,
+    STRANGER,
+    KvError,
 )
+from kvstore.pb.rpc_pb2 import AuthDisableRequest
 from kvstore.rpc import FRONTS
+from kvstore.server.auth import callers as callers_module
 from tests.compat.conformance.etcd import BIN, wait_healthy
 from tests.kvstore.services import rbac
 from tests.kvstore.services.member import RunningMember
@@ -131,6 +135,30 @@ async def channels() -> AsyncIterator[list[Any]]:
     yield made
     for channel in made:
         await channel.close()
+
+
+async def test_stranger_gets_only_the_open_methods_while_authentication_is_off(
+    tmp_path: Path, channels: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peers: list[str] = []  # only the first connection counts as local
+    monkeypatch.setattr(callers_module, "is_local_peer", lambda peer: peers.append(peer) or peer == peers[0])
+    async with RunningMember(tmp_path / "state", auth=AuthSettings(bcrypt_cost=4, refuses_strangers=True)) as member:
+        channels += [make_channel(member.url), make_channel(member.url)]
+        local, stranger = channels
+        side = Side(Simple(local, member.server).as_root)
+        await rbac.set_up(side.root, PASSWORD)
+        await rbac.before_cell(side)
+        await side.root(rbac.AUTH, "AuthDisable", AuthDisableRequest())
+
+        served = []
+        for case in [case for case in CASES if case.needs != rbac.OPEN and not case.nesting]:
+            try:
+                outcome_text = str(await case.call(stranger, (), side))
+            except (grpc.aio.AioRpcError, KvError) as error:
+                outcome_text = str(error)
+            if STRANGER.message not in outcome_text:
+                served.append(f"{case.id}: {outcome_text}")
+        assert served == []
 
 
 EXPIRED = {case.id for case in share(CASES, 40, "RBAC_SEED")}
