@@ -19,9 +19,9 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from itertools import count, islice, takewhile
-from typing import IO, Final, NoReturn
+from typing import IO, Any, Final, NoReturn
 
 from kvstore.client import txn
 from kvstore.common.sizes import REQUEST_BYTES_CEILING
@@ -188,29 +188,59 @@ def operation(line: str) -> txn.AnyRequest:
     return parsers[subcommand](arguments)
 
 
+_SWITCH: Final = {"action": "store_true"}
+_KEYS: Final = {"key": {}, "range_end": {"nargs": "?"}, "--prefix": _SWITCH, "--from-key": _SWITCH}
+# The arguments of each operation, as `add_argument` takes them.
+_ARGUMENTS: Final[dict[str, dict[str, dict[str, Any]]]] = {
+    "put": {
+        "key": {},
+        "value": {"nargs": "?", "default": ""},
+        "--lease": {"default": "0"},
+        "--ttl": {},
+        **dict.fromkeys(("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl"), _SWITCH),
+    },
+    "get": {
+        **_KEYS,
+        "--keys-only": _SWITCH,
+        "--count-only": _SWITCH,
+        "--rev": {"type": int, "default": 0},
+        "--limit": {"type": int, "default": 0},
+        "--sort-by": {"default": ""},
+        "--order": {"default": ""},
+        "--consistency": {"choices": ("l", "s"), "default": "l"},  # linearizable or serializable
+    },
+    "del": {**_KEYS, "--prev-kv": _SWITCH},
+    "increment": {
+        "key": {},
+        "--ttl": {},
+        "--by": {"type": int, "default": 1},
+        "--minimum": {"type": int},
+        "--maximum": {"type": int},
+    },
+    "ttl": {"key": {}},
+    "expire": {"key": {}, "--persist": _SWITCH, "ttl": {"nargs": "?"}},
+    "append": {"stream": {}, "events": {"nargs": "*"}, "--expected": {"type": int}},
+    "task signal": {"id": {}, "name": {}, "value": {"nargs": "?", "default": "null"}},
+}
+
+
 class _Parser(argparse.ArgumentParser):
     """A parser that raises Failure instead of exiting the process."""
-
-    def __init__(self, subcommand: str) -> None:
-        super().__init__(subcommand, add_help=False)
-
-    def add_switches(self, *flags: str) -> None:
-        for flag in flags:
-            self.add_argument(flag, action="store_true")
 
     def error(self, message: str) -> NoReturn:
         raise Failure(f"invalid txn request: {self.prog}: {message:.200}; see `kvctl {self.prog} --help`")
 
 
-def _parse_put(arguments: list[str]) -> txn.AnyRequest:
-    parser = _Parser("put")
-    parser.add_argument("key")
-    parser.add_argument("value", nargs="?", default="")
-    parser.add_argument("--lease", default="0")
-    parser.add_argument("--ttl")
-    parser.add_switches("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl")
-    options = parser.parse_args(arguments)
+@cache  # building a parser takes many times as long as parsing a line
+def _parser(subcommand: str) -> _Parser:
+    parser = _Parser(subcommand, add_help=False)
+    for name, details in _ARGUMENTS[subcommand].items():
+        parser.add_argument(name, **details)
+    return parser
 
+
+def _parse_put(arguments: list[str]) -> txn.AnyRequest:
+    options = _parser("put").parse_args(arguments)
     return txn.put(
         os.fsencode(options.key),
         os.fsencode(options.value),
@@ -224,16 +254,7 @@ def _parse_put(arguments: list[str]) -> txn.AnyRequest:
 
 
 def _parse_get(arguments: list[str], line: str) -> txn.AnyRequest:
-    parser = _Parser("get")
-    parser.add_argument("key")
-    parser.add_argument("range_end", nargs="?")
-    parser.add_switches("--prefix", "--from-key", "--keys-only", "--count-only")
-    parser.add_argument("--rev", type=int, default=0)
-    parser.add_argument("--limit", type=int, default=0)
-    parser.add_argument("--sort-by", default="")
-    parser.add_argument("--order", default="")
-    parser.add_argument("--consistency", choices=("l", "s"), default="l")  # linearizable or serializable
-    options = parser.parse_args(arguments)
+    options = _parser("get").parse_args(arguments)
 
     first, end = _key_range("get", options)
     if options.sort_by.lower() not in SORT_BY or options.order.lower() not in ORDERS:
@@ -252,11 +273,7 @@ def _parse_get(arguments: list[str], line: str) -> txn.AnyRequest:
 
 
 def _parse_delete(arguments: list[str]) -> txn.AnyRequest:
-    parser = _Parser("del")
-    parser.add_argument("key")
-    parser.add_argument("range_end", nargs="?")
-    parser.add_switches("--prefix", "--from-key", "--prev-kv")
-    options = parser.parse_args(arguments)
+    options = _parser("del").parse_args(arguments)
 
     first, end = _key_range("del", options)
     return txn.delete(first, end, prev_kv=options.prev_kv)
@@ -274,13 +291,7 @@ def _key_range(subcommand: str, options: argparse.Namespace) -> tuple[bytes, byt
 
 
 def _parse_increment(arguments: list[str]) -> txn.AnyRequest:
-    parser = _Parser("increment")
-    parser.add_argument("key")
-    parser.add_argument("--ttl")
-    parser.add_argument("--by", type=int, default=1)
-    parser.add_argument("--minimum", type=int)
-    parser.add_argument("--maximum", type=int)
-    options = parser.parse_args(arguments)
+    options = _parser("increment").parse_args(arguments)
 
     key = os.fsencode(options.key)
     ttl = parse_ttl(options.ttl, "increment: --ttl")
@@ -288,36 +299,22 @@ def _parse_increment(arguments: list[str]) -> txn.AnyRequest:
 
 
 def _parse_ttl_query(arguments: list[str]) -> txn.AnyRequest:
-    parser = _Parser("ttl")
-    parser.add_argument("key")
-    options = parser.parse_args(arguments)
+    options = _parser("ttl").parse_args(arguments)
     return txn.ttl(os.fsencode(options.key))
 
 
 def _parse_expire(arguments: list[str]) -> txn.AnyRequest:
-    parser = _Parser("expire")
-    parser.add_argument("key")
-    parser.add_switches("--persist")
-    parser.add_argument("ttl", nargs="?")
-    options = parser.parse_args(arguments)
+    options = _parser("expire").parse_args(arguments)
     return txn.expire(os.fsencode(options.key), new_ttl(options.ttl, options.persist))
 
 
 def _parse_append(arguments: list[str]) -> txn.AnyRequest:
-    parser = _Parser("append")
-    parser.add_argument("stream")
-    parser.add_argument("events", nargs="*")
-    parser.add_argument("--expected", type=int)
-    options = parser.parse_intermixed_args(arguments)
+    options = _parser("append").parse_intermixed_args(arguments)
     return txn.append(os.fsencode(options.stream), *map(os.fsencode, options.events), expected=options.expected)
 
 
 def _parse_signal(arguments: list[str]) -> txn.AnyRequest:
-    parser = _Parser("task signal")
-    parser.add_argument("id")
-    parser.add_argument("name")
-    parser.add_argument("value", nargs="?", default="null")
-    options = parser.parse_args(arguments)
+    options = _parser("task signal").parse_args(arguments)
 
     signal = txn.signal(options.id, options.name, json_value("signal", options.value))
     signal.is_exact = False  # refuse an id that several queues have

@@ -51,9 +51,10 @@ def test_settings_file(tmp_path: Path, kind: str) -> None:
         (f"{KVCTL} txn </dev/zero", "the transaction is larger than 64 MiB"),
         (f"{KVCTL} txn /dev/zero", "the transaction is larger than 64 MiB"),
         (f"(echo; yes 'put a b' 2>&-) | {KVCTL} txn", "more than 100,000 lines"),
+        (f"(echo; yes 'put a b' 2>&- | head -n 50000; echo x) | {KVCTL} txn", "it must begin with put"),
         (f"(printf '\\nput a \"'; head -c 60000000 /dev/zero) | {KVCTL} txn", "a quote is not closed"),
     ],
-    ids=["value", "line", "file", "lines", "quote"],
+    ids=["value", "line", "file", "lines", "last line", "quote"],
 )
 def test_input_of_kvctl(command: str, reason: str) -> None:
     assert reason in refusal(command)
