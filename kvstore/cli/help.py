@@ -30,7 +30,15 @@ class _HelpMixin:
 
 
 class Command(_HelpMixin, TyperCommand):
-    """A command with this module's help."""
+    """A command with this module's help, whose errors do not repeat a key in PEM."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except Exception as error:  # typer does not export its error for an unknown option
+            if getattr(error, "option_name", "").startswith("-----"):
+                ctx.fail("an argument is PEM text, which may be a secret; give a file's path, or put -- before a value")
+            raise
 
 
 class Group(_HelpMixin, TyperGroup):
