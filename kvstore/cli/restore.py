@@ -103,8 +103,8 @@ def restore(
 
     [bold]kvstore restore --from s3://backups/prod --at "2026-12-24 18:00" --data-dir data/a[/bold]
 
-    [bold]kvstore restore --from backup.db --name a --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
-    --initial-advertise-peer-urls http://10.0.0.1:2380[/bold]
+    [bold]kvstore restore --from backup.db --name a --initial-cluster a=https://10.0.0.1:2380,b=https://10.0.0.2:2380
+    --initial-advertise-peer-urls https://10.0.0.1:2380[/bold]
     """
     from kvstore.cli.restore_report import print_caveats, print_summary
     from kvstore.cli.restorer import Restorer

@@ -74,7 +74,7 @@ async def member_add(
 
     Example:
 
-    kvctl member add m4 --peer-urls=http://10.0.0.4:2380 --learner
+    kvctl member add m4 --peer-urls=https://10.0.0.4:2380 --learner
     """
     urls = split_urls(peer_urls)
     result = await session.client.member_add(urls, learner=learner)
@@ -97,7 +97,7 @@ async def member_add(
 def split_urls(text: str) -> list[str]:
     urls = [url for url in text.split(",") if url]
     if not urls:
-        raise usage("--peer-urls is empty; use for example http://10.0.0.4:2380")
+        raise usage("--peer-urls is empty; use for example https://10.0.0.4:2380")
     return urls
 
 
@@ -215,7 +215,7 @@ async def member_update(
 
     Example:
 
-    kvctl member update m3 --peer-urls=http://10.0.0.9:2380
+    kvctl member update m3 --peer-urls=https://10.0.0.9:2380
     """
     urls = split_urls(peer_urls)
     target = await member_id(session.client, member)
