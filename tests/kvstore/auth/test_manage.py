@@ -154,9 +154,7 @@ def test_password_change_user_deletion_and_auth_disable_invalidate_tokens(change
 
 
 def test_user_created_without_a_password_cannot_be_given_one(changes: AuthChanges) -> None:
-    from kvstore.pb.auth_pb2 import UserAddOptions
-
-    assert manage.user_add(changes, user("carl", options=UserAddOptions(no_password=True))) is None
+    assert manage.user_add(changes, user("carl", options=UserAdd.Options(no_password=True))) is None
     request = pb.AuthUserChangePasswordRequest(name="carl", hashedPassword=HASHED)
     assert manage.user_change_password(changes, request) is None
     assert changes.table.users["carl"].password == b""
