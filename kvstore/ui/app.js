@@ -29,6 +29,7 @@ const LOOPBACK = /^(localhost|127\..*|\[::1\])$/;
 let name = "";
 let query = {};
 let leaving = new AbortController();
+let isBroken = false; // the view could not open its URL, and still holds the previous page
 let isListOpen = false;
 let copied = "";
 let loginError = "";
@@ -45,8 +46,14 @@ async function go() {
   Object.assign(screen, { poll: null, search: "", problems: [] });
   // What was typed into a form but not applied would look like a part of the next page.
   for (const form of document.querySelectorAll("main form:not(.editor, .login, [role=search])")) form.reset();
+  isBroken = false;
   update();
-  await attempt(() => VIEWS[name].open(query, signal));
+  await attempt(() =>
+    VIEWS[name].open(query, signal).catch((error) => {
+      isBroken = true;
+      throw new Error(`This URL is invalid. ${error.message}`);
+    }),
+  );
 }
 
 function frame() {
@@ -71,7 +78,7 @@ function frame() {
       </div>
     </header>
     <main class=${staleness() && !session.mustLogIn ? "stale" : ""}>
-      ${session.mustLogIn ? logInForm() : [banners(), VIEWS[name].view()]}
+      ${session.mustLogIn ? logInForm() : [banners(), isBroken ? nothing : VIEWS[name].view()]}
     </main>
     <footer>${session.mustLogIn ? nothing : commands()}</footer>
   `;
@@ -95,11 +102,7 @@ function banner(text, button = nothing) {
     <span>${text}</span>
     <button @click=${go}>Reload</button>
     ${button}
-    ${
-      text.includes("permission denied")
-        ? html`<button @click=${changeUser}>Log in as another user</button>`
-        : nothing
-    }
+    ${text.includes("permission denied") ? html`<button @click=${changeUser}>Log in as another user</button>` : nothing}
   </p>`;
 }
 

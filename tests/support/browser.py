@@ -12,6 +12,8 @@ import json
 import shutil
 import subprocess
 import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -50,6 +52,7 @@ class Browser:
         self.requests: list[str] = []  # the URLs that pages have requested
         self.complaints: list[str] = []  # errors on the console, such as Content-Security-Policy violations
         self.prompts: list[str] = []  # the types of the browser's own dialogs, each of which is accepted
+        self._loads = 0
         self._number = 0
         self._process = subprocess.Popen(
             [PROGRAM, *FLAGS, f"--user-data-dir={folder}", "about:blank"],
@@ -84,6 +87,8 @@ class Browser:
     def _note(self, method: str, found: dict[str, Any]) -> None:
         if method == "Network.requestWillBeSent":
             self.requests.append(found["request"]["url"])
+        elif method == "Page.loadEventFired":
+            self._loads += 1
         elif method == "Page.javascriptDialogOpening":
             self.prompts.append(found["type"])
             accept = {"id": 0, "method": "Page.handleJavaScriptDialog", "params": {"accept": True}}
@@ -97,6 +102,13 @@ class Browser:
 
     def open(self, url: str) -> None:
         self.ask("Page.navigate", url=url)
+
+    @contextmanager
+    def reloading(self) -> Iterator[None]:
+        """Wait after the block until the page has loaded itself anew. No script can run while it does."""
+        before = self._loads
+        yield
+        wait_for(lambda: self.ask("Browser.getVersion") and self._loads > before, "the new page", LOAD_SECONDS)
 
     def run(self, script: str) -> Any:
         """Return the value of a JavaScript expression. A promise is awaited."""

@@ -41,7 +41,7 @@ export class Editor {
   load(kv, folder = "") {
     const value = kv?.value ?? "";
     this.kv = kv;
-    this.conflict = null; // after a refused save: {current, diff}, where `current` is null for a deleted key
+    this.conflict = null; // after a refused save: {current, diff, draft}, where `current` is null for a deleted key
     this.file = null; // the bytes of the chosen file
     this.isLong = value.length > LONG_BYTES;
     this.setFields({ key: folder, value: this.isLong ? "" : value });
@@ -79,7 +79,8 @@ export class Editor {
 
   /** Return what the user would lose by leaving, or "". */
   loss() {
-    if (this.isSaving) return "The save has not been confirmed yet. If it fails after you have left, your edit is lost.";
+    if (this.isSaving)
+      return "The save has not been confirmed yet. If it fails after you have left, your edit is lost.";
     return this.differsFrom(this.saved) ? "Your edit has not been saved." : "";
   }
 
@@ -126,13 +127,21 @@ export class Editor {
   keyField() {
     return html`<label>
       Key
-      <input name="key" spellcheck="false" ?readonly=${"key" in this.locked} .value=${this.key} @input=${this.onInput} />
+      <input
+        name="key"
+        spellcheck="false"
+        ?readonly=${"key" in this.locked}
+        .value=${this.key}
+        @input=${this.onInput}
+      />
     </label>`;
   }
 
   escapesNote() {
     if (Object.keys(this.locked).length)
-      return html`<p class="warning">Some of these bytes can be shown only as escapes. To edit them, check Use escapes.</p>`;
+      return html`<p class="warning">
+        Some of these bytes can be shown only as escapes. To edit them, check Use escapes.
+      </p>`;
     const hasHidden = !this.isEscaped && text(utf8(this.key + this.value)) === null;
     return hasHidden ? html`<p class="note">This text has invisible characters. Use escapes shows them.</p>` : nothing;
   }
@@ -159,9 +168,7 @@ export class Editor {
           Use escapes
           <small><code>\\xff</code> byte, <code>\\u202e</code> character, <code>\\\\</code> backslash</small>
         </label>
-        <button type="button" ?disabled=${!mayFormat} @click=${this.onFormat}>
-          Format JSON
-        </button>
+        <button type="button" ?disabled=${!mayFormat} @click=${this.onFormat}>Format JSON</button>
       </div>`;
   }
 
@@ -192,16 +199,16 @@ export class Editor {
 
   conflictNotice() {
     if (!this.conflict) return nothing;
-    const { current, diff: changes } = this.conflict;
+    const { current, diff: changes, draft } = this.conflict;
     if (!current) {
       return html`<p class="problem" role="alert">
         <b>Not saved.</b> The key was deleted or expired while you were editing.
       </p>`;
     }
+    const effect = this.differsFrom(draft) ? "Your last save would have made" : "Overwriting will make";
     return html`<div class="problem" role="alert">
       <b>Not saved.</b> ${this.kv ? "The key was modified while you were editing" : "The key already exists"} (revision
-      ${count(current.mod_revision)}).
-      ${changes ? ["Overwriting will make this change:", changes] : "It has the same value."}
+      ${count(current.mod_revision)}). ${changes ? [`${effect} this change:`, changes] : "It has the same value."}
     </div>`;
   }
 
@@ -277,13 +284,17 @@ export class Editor {
   }
 
   async write(key, base, value, ttl) {
-    const typedLease = this.lease;
+    const [draft, typedLease] = [this.draft(), this.lease];
     const lease = base && typedLease === this.leaseBefore ? undefined : idOf(typedLease);
     if (!base && this.expiry && ttl === undefined) throw new Error("The key had a TTL. Enter a new TTL, or remove it.");
     const isOnlyTtl = ttl !== undefined && lease === undefined && value === base.value;
-    const { succeeded, revision, current } = await compareAndSwap(key, base, isOnlyTtl ? { ttl } : { value, lease, ttl });
+    const { succeeded, revision, current } = await compareAndSwap(
+      key,
+      base,
+      isOnlyTtl ? { ttl } : { value, lease, ttl },
+    );
     const changes = current && current.value !== value && diff(key, current.value, value);
-    this.conflict = succeeded ? null : { current, diff: changes };
+    this.conflict = succeeded ? null : { current, diff: changes, draft };
     if (!succeeded) return;
     // What the user has typed meanwhile is an edit of what was saved.
     this.kv = isOnlyTtl ? base : { key, value, mod_revision: revision };

@@ -27,7 +27,8 @@ export function retryAllButton(queue, reload, filters = null) {
   if (!mayChangeQueue(utf8(queue))) return nothing;
   if (retrying.has(queue)) return html`<button disabled>Retried ${count(retrying.get(queue))} …</button>`;
   const retry = () => retryAll(queue, filters).then(() => reload());
-  const question = html`Retry dead letters of <b><bdi>${shownText(groupOf(queue) ?? queue)}</bdi></b>?`;
+  const question = html`Retry dead letters of <b><bdi>${shownText(groupOf(queue) ?? queue)}</bdi></b
+    >?`;
   const confirmation = filters ? "Retry all that match the filters" : "Retry all dead letters, whatever the filters";
   return confirmButton("Retry all", question, confirmation, retry);
 }

@@ -10,7 +10,7 @@ import { moment, parseMoment, shown } from "../lib/format.js";
 import { mayChangeQueue, mayChangeSomeQueue } from "../lib/permissions.js";
 import { pressed } from "../lib/presses.js";
 import { groupOf } from "../lib/reserved.js";
-import { address, attempt, restUntil, update } from "../lib/screen.js";
+import { address, attempt, isResting, restUntil, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, isMessage, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
 import { BulkAction, CANCELLATION, DELETION } from "./bulk-action.js";
 import { retryAllButton } from "./queues.js";
@@ -19,7 +19,6 @@ import { asOf, empty, loading, readOnly, showMore, tabs } from "./widgets.js";
 
 const PAGE = 50;
 const REQUESTS = 10; // for one page of the list; each scans up to 20,000 tasks
-const LIVE_MS = 10_000; // a list that rests for longer says how old it is
 const INVALID_ARGUMENT = 3;
 const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text", "key", "astray"];
 const UNITS = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
@@ -164,10 +163,18 @@ export class TaskList {
       update();
     };
     const onReset = () => ((this.isEdited = false), update());
-    const clear = html`<a class="button" href=${address(this.name)} @click=${({ target }) => target.closest("form").reset()}
+    const clear = html`<a
+      class="button"
+      href=${address(this.name)}
+      @click=${({ target }) => target.closest("form").reset()}
       >Clear</a
     >`;
-    return html`<form class="filters" @submit=${pressed((form) => this.apply(form))} @input=${onInput} @reset=${onReset}>
+    return html`<form
+      class="filters"
+      @submit=${pressed((form) => this.apply(form))}
+      @input=${onInput}
+      @reset=${onReset}
+    >
       ${field("text", group === null ? "ID or argument" : "ID or key", "such as 1042")}
       ${
         group === null
@@ -234,7 +241,8 @@ export class TaskList {
       }
       <div class="bar results">
         <span class="note grow"
-          >${isById ? "By ID." : "Newest first."} ${this.dueAt > Date.now() + LIVE_MS && !isReading ? refresh : nothing}</span
+          >${isById ? "By ID." : "Newest first."}
+          ${isResting(this.readAt, this.dueAt) && !isReading ? refresh : nothing}</span
         >
         ${this.buttons(noun)}
       </div>

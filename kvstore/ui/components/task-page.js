@@ -162,7 +162,8 @@ export class TaskPage {
     if (!mayChangeQueue(queueOf(task))) return [readOnly(`this ${noun}`), backLink];
 
     const confirmed = (label, confirmation, work) => {
-      const question = html`${label} ${callOf(status)}, which has the ID <span class="mono">${shownText(task.id)}</span>?`;
+      const question = html`${label} ${callOf(status)}, which has the ID
+        <span class="mono">${shownText(task.id)}</span>?`;
       return confirmButton(label, question, confirmation, work);
     };
     const resume = () =>
@@ -174,7 +175,9 @@ export class TaskPage {
     const what = task.is_workflow ? "run with its journal and its descendants" : `task with its ${parts}`;
     return [
       ["FAILED", "CANCELLED"].includes(state) ? retry : nothing,
-      status.is_astray || !isFinished(status) ? confirmed(`Cancel ${noun}`, `Cancel this ${noun}`, act("cancel")) : nothing,
+      status.is_astray || !isFinished(status)
+        ? confirmed(`Cancel ${noun}`, `Cancel this ${noun}`, act("cancel"))
+        : nothing,
       isFinished(status) ? confirmed("Delete", `Delete this ${what}`, () => this.remove(status, back)) : nothing,
       backLink,
     ];

@@ -17,7 +17,7 @@ export const session = { user: "", token: "", mustLogIn: false, refusal: "" };
 /** What a stream of the current view has last said that it may lack. */
 export const incomplete = { warning: "" };
 
-export class ApiError extends Error {
+class ApiError extends Error {
   constructor({ error, message = error, code, grpc_code: grpcCode = code }) {
     super(message);
     this.code = grpcCode;
@@ -33,7 +33,9 @@ export const isOutage = (error) => error instanceof ApiError && error.code === U
 /** Await a step of a request. The browser reports a broken connection as a TypeError, as it does a fault of ours. */
 const overNetwork = (promise) =>
   promise.catch((error) => {
-    throw error instanceof TypeError ? new ApiError({ message: "This member is unreachable.", code: UNAVAILABLE }) : error;
+    throw error instanceof TypeError
+      ? new ApiError({ message: "This member is unreachable.", code: UNAVAILABLE })
+      : error;
   });
 
 /** Return the body of the response to a request. */

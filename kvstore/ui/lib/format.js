@@ -41,6 +41,7 @@ export function size(bytes) {
   let value = Number(bytes);
   let unit = 0;
   for (; value >= 1024 && unit < UNITS.length - 1; unit++) value /= 1024;
+  if (value === 1 && !unit) return "1 byte";
   return `${unit && value < 10 ? value.toFixed(1) : Math.round(value)} ${UNITS[unit]}`;
 }
 

@@ -30,6 +30,7 @@ function arrive(go) {
 export function navigateWith(go) {
   addEventListener("hashchange", async () => {
     closeDialog();
+    if (!history.state) history.replaceState(mark(), "");
     const wanted = location.hash;
     if (wanted === shown) return;
     if (!loss() || (await mayLeave())) arrive(go);

@@ -5,6 +5,7 @@ import { isOutage, session } from "./api.js";
 const PROBLEMS_MAX = 5;
 const STALE_MS = 10_000;
 const REST = 20; // a slow read is repeated only after this many times as long
+const REST_MAX_MS = 30_000;
 
 export const screen = {
   problems: [], // {text, isOutage}: the errors that are shown until the user's next action, or in another view
@@ -60,7 +61,10 @@ export async function attempt(work) {
 }
 
 /** Return when a read that began at this time, and has just ended, may be repeated. */
-export const restUntil = (began) => Date.now() + REST * (Date.now() - began);
+export const restUntil = (began) => Date.now() + Math.min(REST * (Date.now() - began), REST_MAX_MS);
+
+/** True if data that is read again at this time should say how old it is. */
+export const isResting = (readAt, dueAt) => dueAt - readAt > STALE_MS;
 
 /**
  * Run `work` repeatedly until the signal aborts. Each view reads through this, so it says when it is out of date, and

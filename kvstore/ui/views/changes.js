@@ -41,7 +41,6 @@ export async function open(query, signal) {
   opened.in ??= "";
   recordCommand();
   reload();
-  await Promise.all([from.show(opened.from ?? null, signal), to.show(opened.to ?? null, signal)]);
 }
 
 function visit(parameters) {
@@ -71,6 +70,7 @@ function reload() {
   every(POLL_MS, signal, async () => {
     // This also detects a hung member, whose stream would only look idle.
     const revision = await currentRevision(signal);
+    await Promise.all([from.show(opened.from ?? null, signal), to.show(opened.to ?? null, signal)]);
     if (!list.isDone) {
       const newest = await nextPage();
       Object.assign(list, { isDone: true, isLive: !isDiff() && !opened.to, readAt: Date.now() });
@@ -151,8 +151,8 @@ function changeOf({ event, time, user, member, request_id: request, sub = 0, ttl
 function ttlNotes({ ttl, ttlChanges }) {
   const note = (text) => html`<div class="note">TTL ${text}</div>`;
   const later = ({ ttl_ms: set, user, time = 0, follows_gap: gap }) =>
-    html`${gap ? "[...] " : nothing}${set ? `set to ${interval(Number(set))}` : "removed"} ${user ? html`by <bdi>${user}</bdi>` : nothing}
-    ${relativeTime(milliseconds(time))}`;
+    html`${gap ? "[...] " : nothing}${set ? `set to ${interval(Number(set))}` : "removed"}
+    ${user ? html`by <bdi>${user}</bdi>` : nothing} ${relativeTime(milliseconds(time))}`;
   return [...(ttl ? [interval(Number(ttl))] : []), ...ttlChanges.map(later)].map(note);
 }
 

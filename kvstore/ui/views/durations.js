@@ -79,8 +79,7 @@ export function view() {
   return html`
     <div class="bar">
       <h1>Durations by task name</h1>
-      ${searchField("Search by name", read)}
-      ${button("Refresh", () => refresh(state.signal))}
+      ${searchField("Search by name", read)} ${button("Refresh", () => refresh(state.signal))}
     </div>
     <p class="note">
       These are samples, taken at ${moment(state.now)}. Each figure is the median of the last ${SAMPLE} completed tasks

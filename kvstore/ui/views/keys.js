@@ -11,7 +11,7 @@ import { rangesOf } from "../lib/history.js";
 import { mayWriteAll, mayWriteUnder } from "../lib/permissions.js";
 import { button } from "../lib/presses.js";
 import { isInternal } from "../lib/reserved.js";
-import { address, attempt, every, parsed, restUntil, update } from "../lib/screen.js";
+import { address, attempt, every, isResting, parsed, restUntil, update } from "../lib/screen.js";
 import { countFolders, readLevel, search } from "../lib/tree.js";
 import { write } from "../lib/writes.js";
 import { Timeline } from "../components/timeline.js";
@@ -21,7 +21,6 @@ import { asOf, empty, loading, readOnly, showMore } from "../components/widgets.
 const FOUND_MAX = 500;
 const DEBOUNCE_MS = 200;
 const POLL_MS = 2000;
-const LIVE_MS = 10_000; // a list that rests for longer says how old it is
 
 export const title = "Keys";
 
@@ -58,7 +57,7 @@ export async function open(query, signal) {
 /** filter: {begins}, a prefix of the names, or {part}, the text of a search. */
 function newList(filter) {
   list?.reading.abort();
-  list = { begins: "", part: "", ...filter, rows: [], next: null, looked: 0, isDone: false };
+  list = { begins: "", part: "", ...filter, rows: [], next: null, looked: 0, isDone: false, isCut: true };
   Object.assign(list, { revision: null, readAt: Date.now(), dueAt: 0, reading: new AbortController(), work: null });
   update();
 }
@@ -66,13 +65,13 @@ function newList(filter) {
 async function keepCurrent(signal) {
   const revision = await currentRevision(signal);
   if (signal.aborted || list.part || (opened.at && list.isDone) || Date.now() < list.dueAt) return;
-  if (revision !== list.revision) await readRows(list.rows.length, revision);
+  if (revision !== list.revision) await readRows({ revision });
 }
 
 /** Update the list after a write. A search keeps its results. */
 function changed(deleted) {
   list.rows = list.rows.filter(({ path, isFolder }) => isFolder || path !== deleted);
-  if (!list.part) attempt(() => readRows(list.rows.length));
+  if (!list.part) attempt(readRows);
 }
 
 function visit(parameters) {
@@ -92,19 +91,24 @@ function recordList() {
   );
 }
 
-/** Read at least `length` rows, after any read that is under way. from: where to continue the rows that are shown. */
-function readRows(length, revision = null, from = undefined) {
+/** Read the rows again, or their next page, after any read that is under way. revision: the store's, if it is known. */
+function readRows({ revision = null, isNextPage = false } = {}) {
   const [own, folder, at] = [list, opened.in, point()];
   const { signal } = own.reading;
   const read = async () => {
     const began = Date.now();
     const counts = new Map(own.rows.map((row) => [row.path, row.count]));
-    const rows = from ? own.rows.filter(({ path }) => path < from) : [];
-    let next = from;
+    const rows = isNextPage ? [...own.rows] : [];
+    let next = isNextPage ? own.next : undefined;
+    if (next === null) return;
     do next = await readLevel({ folder, begins: own.begins, from: next, at, signal }, (row) => rows.push(row));
-    while (next !== null && rows.length < length);
+    while (next !== null && rows.length < own.rows.length);
     // Counting takes longer, so the last counts stay meanwhile. They are optional.
-    Object.assign(own, { rows: rows.map((row) => ({ ...row, count: counts.get(row.path) ?? null })), next, isDone: true });
+    Object.assign(own, {
+      rows: rows.map((row) => ({ ...row, count: counts.get(row.path) ?? null })),
+      next,
+      isDone: true,
+    });
     update();
     await countFolders(rows, at, signal).catch(() => {});
     Object.assign(own, { rows, revision, readAt: began, dueAt: restUntil(began) });
@@ -116,7 +120,7 @@ function readRows(length, revision = null, from = undefined) {
 async function filter(begins) {
   newList({ begins });
   recordList();
-  await readRows(0);
+  await readRows();
 }
 
 async function searchInside(part) {
@@ -128,8 +132,9 @@ async function searchInside(part) {
       own.rows.push(...found.slice(0, room).map((path) => ({ path, isFolder: false, count: null })));
       own.looked = looked;
       update();
-      if (own.rows.length === FOUND_MAX) break;
+      if (own.rows.length === FOUND_MAX) return;
     }
+    own.isCut = false;
   } finally {
     own.isDone = true;
   }
@@ -168,7 +173,7 @@ async function deleteFolder(folder) {
   const isOld = { ...keys, target: "CREATE", result: "LESS", create_revision: String(BigInt(header.revision) + 1n) };
   const { succeeded } = await write("kv/txn", { compare: [isOld], success: [{ request_delete_range: keys }] });
   if (succeeded) record(kvctl(["del", "--prefix"], folder));
-  if (list) await Promise.all([readRows(0), value.read(point())]);
+  if (list) await Promise.all([readRows(), value.read(point())]);
   if (!succeeded) throw new Error("Nothing was deleted, because the folder has gained a key since they were counted.");
 }
 
@@ -234,17 +239,20 @@ function row({ path, isFolder, count: keys }) {
 function ending() {
   const { begins, dueAt, isDone, looked, next, part, readAt, reading, rows } = list;
   if (part && !isDone) {
-    return html`<p class="note">Searched ${count(looked)} keys … <button @click=${() => reading.abort()}>Stop</button></p>`;
+    return html`<p class="note">
+      Searched ${count(looked)} keys … <button @click=${() => reading.abort()}>Stop</button>
+    </p>`;
   }
   if (part) {
-    const found = `${rows.length === FOUND_MAX ? "First " : ""}${count(rows.length)} found in ${count(looked)} keys.`;
+    const found = `${count(rows.length)} found in ${count(looked)} keys${list.isCut ? ", and there may be more" : ""}.`;
     return html`<p class="note">${found} ${opened.at ? nothing : asOf(readAt, () => searchInside(part))}</p>`;
   }
   if (!isDone) return loading();
-  const isResting = !opened.at && dueAt > readAt + LIVE_MS;
   return [
-    next === null ? nothing : showMore(() => readRows(0, null, next)),
-    isResting ? html`<p class="note">${asOf(readAt, () => readRows(rows.length))}</p>` : nothing,
-    rows.length ? nothing : empty(`${opened.in || begins ? "No matching keys" : "No keys"}${opened.at ? " at that time" : ""}.`),
+    next === null ? nothing : showMore(() => readRows({ isNextPage: true })),
+    !opened.at && isResting(readAt, dueAt) ? html`<p class="note">${asOf(readAt, () => readRows())}</p>` : nothing,
+    rows.length
+      ? nothing
+      : empty(`${opened.in || begins ? "No matching keys" : "No keys"}${opened.at ? " at that time" : ""}.`),
   ];
 }

@@ -56,8 +56,8 @@ export function view() {
     ${users.length ? table(USER_COLUMNS, users.map(userCells)) : empty("No user has a quota.")}
     <p class="note">
       An empty field keeps the limit, and 0 means no limit. Finished is the MiB that the finished tasks under a prefix
-      of queues may keep. Each member limits users by itself, and the usage of users
-      is that of this member. Refused writes are counted since this member started.
+      of queues may keep. Each member limits users by itself, and the usage of users is that of this member. Refused
+      writes are counted since this member started.
     </p>
     ${topics.length ? [html`<h2 class="section">Topic limits</h2>`, table(TOPIC_COLUMNS, topics.map(topicCells))] : nothing}
   `;

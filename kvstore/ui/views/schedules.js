@@ -1,6 +1,6 @@
 // The Schedules view: recurring tasks, with their next and last runs.
 
-import { html, nothing } from "../lit-html.js";
+import { html } from "../lit-html.js";
 import { call, callPages } from "../lib/api.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
@@ -8,11 +8,13 @@ import { count, interval, shownText } from "../lib/format.js";
 import { mayChangeQueue } from "../lib/permissions.js";
 import { button, confirmButton } from "../lib/presses.js";
 import { address, every } from "../lib/screen.js";
+import { FAILED_PRECONDITION } from "../lib/tasks.js";
 import { perform } from "../lib/writes.js";
 import { exactTime } from "../components/task-parts.js";
 import { badge, empty, loading, matches, readOnly, searchField, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
+const PAUSE_TRIES = 5;
 const COLUMNS = {
   Schedule: "name",
   When: "",
@@ -69,20 +71,27 @@ function cells(schedule) {
 
 function buttons(schedule) {
   const name = schedule.qualified_name ?? schedule.name;
-  const remove = () => perform("tasks/schedule/delete", { name }, kvctl(["task", "schedule", "--delete"], utf8(name)), read);
-  const question = html`Delete the schedule <b><bdi>${shownText(schedule.name)}</bdi></b>?`;
+  const remove = () =>
+    perform("tasks/schedule/delete", { name }, kvctl(["task", "schedule", "--delete"], utf8(name)), read);
+  const question = html`Delete the schedule <b><bdi>${shownText(schedule.name)}</bdi></b
+    >?`;
   return html`${button(schedule.paused ? "Resume" : "Pause", () => setPaused(schedule, !schedule.paused))}
   ${confirmButton("Delete", question, "Delete this schedule", remove)}`;
 }
 
 /** The request replaces the schedule, so it is a compare-and-swap. Each run changes the timer, so that is read anew. */
-async function setPaused(shown, paused) {
+async function setPaused(shown, paused, tries = PAUSE_TRIES) {
   const { schedules: found = [] } = await call("tasks/schedules", { name: shown.name });
   const schedule = found.find(({ task }) => task?.queue === shown.task?.queue);
   if (!schedule) throw new Error("The schedule has been deleted or moved to another queue.");
   const queue = shown.qualified_name ? [quoted(utf8(`--queue=${shown.task.queue}`))] : [];
   const command = kvctl(["task", "schedule", paused ? "--pause" : "--resume", ...queue], utf8(shown.name));
-  await perform("tasks/schedule", { schedule: { ...schedule, paused }, if_timer: schedule.timer }, command, read);
+  try {
+    await perform("tasks/schedule", { schedule: { ...schedule, paused }, if_timer: schedule.timer }, command, read);
+  } catch (error) {
+    if (error.code !== FAILED_PRECONDITION || tries === 1) throw error;
+    await setPaused(shown, paused, tries - 1);
+  }
 }
 
 /** The ID of a scheduled task ends with "@" and the time for which it was scheduled. */

@@ -235,7 +235,8 @@ function deadLetters() {
 function deadLetter({ id, key, revision, message, attempts, error, failedAt }) {
   const act = (path, flag) => () =>
     perform(path, { id }, kvctl(["subscription", "dead-letters", flag], opened.name, utf8(id)), readDeadLetters);
-  const question = html`Delete the dead letter of <span class="mono">${keyName(key)}</span>, revision ${count(revision)}?`;
+  const question = html`Delete the dead letter of <span class="mono">${keyName(key)}</span>, revision
+    ${count(revision)}?`;
   const buttons = html`${button("Retry", act("tasks/retry", "--retry"), "primary")}
   ${confirmButton("Delete", question, "Delete this dead letter", act("tasks/cancel", "--discard"))}`;
   return html`<section class="panel">

@@ -81,7 +81,8 @@ def test_nothing_outlives_a_logout(browser, root):
     browser.wait_text("new secret", ".value")
     go(browser, "#/keys?in=hidden/&key=hidden/password&reloaded")
     browser.wait_text("new secret", ".value")
-    browser.click("button", "Log out")
+    with browser.reloading():
+        browser.click("button", "Log out")
 
     def leaks():
         return [word for word in ("secret", "hidden/") if word in browser.run(EVERYTHING)]
@@ -95,6 +96,25 @@ def test_nothing_outlives_a_logout(browser, root):
     go(browser, "#/keys?in=hidden/&key=hidden/password")
     browser.wait_text("permission denied", ".banner")
     assert "secret" not in browser.run(EVERYTHING)
+
+
+def test_draft_outlives_an_expired_login_but_not_a_logout(browser, root):
+    root.put("public/draft", "old")
+    log_in(browser, "bob")
+    open_key(browser, "public/draft")
+    browser.click("button", "Edit")
+    browser.fill("textarea", "secret draft")
+    root.auth.user_change_password("bob", "pw")  # ends his logins
+    browser.wait("document.querySelector('[name=user]').readOnly")
+    assert "secret" not in browser.run(EVERYTHING)
+    log_in(browser, "bob")
+    assert browser.wait("document.querySelector('textarea').value") == "secret draft"
+    browser.click("button", "Log out")
+    with browser.reloading():
+        browser.click("dialog button", "Leave")
+    log_in(browser, "ann")
+    go(browser, "#/keys?in=public/&key=public/draft")
+    browser.wait_text("old", ".value")
 
 
 def test_user_who_may_only_read_is_told_so_and_refused(browser, root):

@@ -306,6 +306,14 @@ def test_error_stays_in_its_view(browser):
     assert not browser.text(".banner")
 
 
+def test_invalid_url_does_not_show_the_previous_page(browser):
+    go(browser, "#/tasks")
+    browser.wait_text("Delete finished", "main")
+    go(browser, "#/tasks?queue=%ff")
+    browser.wait_text("This URL is invalid", ".banner")
+    assert "Delete finished" not in browser.text("main")
+
+
 def test_keys_follow_changes(browser, client):
     client.put("live/old", "first", ttl=9000)
     open_key(browser, "live/old")
@@ -325,11 +333,20 @@ def test_search_of_dead_letters_notices_an_outage(browser, client):
     browser.wait_text("Out of date since", ".banner")
 
 
-def test_metrics_count_every_kind_of_write(browser, client):
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda client: client.put("counted", "1", ttl=600),
+        lambda client: client.increment("counted"),
+        lambda client: submit(client, "counted", "counted"),
+    ],
+    ids=["ttl", "increment", "submission"],
+)
+def test_metrics_count_every_kind_of_write(browser, client, write):
     go(browser, "#/metrics")
 
     def shows_writes():
-        client.put("counted", "1", ttl=600)
+        write(client)
         return browser.text("figure:first-child b") not in ("", "\u2013", "0.0/s")
 
     wait_for(shows_writes, "a rate of writes", 60)
@@ -429,7 +446,11 @@ def test_schedule_is_paused_and_resumed(browser, client):
     [before] = client.tasks.schedules()
     go(browser, "#/schedules")
     for label, then, is_paused in (("Pause", "Resume", True), ("Resume", "Pause", False)):
+        browser.hold("tasks/schedule")
         browser.click("td button", label)
+        browser.wait("held")
+        client.tasks.set_schedule("nightly", before.task, cron=before.cron)  # changes the timer, as a run does
+        browser.restore()
         browser.wait_text(then, "td.actions")
         [after] = client.tasks.schedules()
         assert (after.paused, after.task, after.cron) == (is_paused, before.task, before.cron)
