@@ -51,7 +51,8 @@ VIEWS = {  # name: the URL fragment, and a text that appears when the view has l
     "metrics": ("metrics", "peak"),
     "conflict": ("keys?in=config/web/&key=config/web/replicas", "Version"),
 }
-DOCS = {"keys": "light", "changes": "dark", "diff": "light", "tasks": "light", "run": "light", "messages": "light"}
+# The run comes first, because its wait soon dwarfs its other bars.
+DOCS = {"run": "light", "keys": "light", "changes": "dark", "diff": "light", "tasks": "light", "messages": "light"}
 LOOKS = {
     "light": {"width": 1280, "height": 720},
     "dark": {"width": 1280, "height": 720, "dark": True},
@@ -176,6 +177,8 @@ def show(browser: Browser, client: SyncClient, view: str, **values: str) -> None
     browser.open("about:blank")
     browser.open(f"http://127.0.0.1:{PORT}/ui/#/{fragment.format(**values)}")
     browser.wait_text(text)
+    if view in ("keys", "tasks"):  # on a busy machine, a list rests after its first read
+        browser.wait("document.querySelector('[data-row]') && !document.body.innerText.includes('Refresh')")
     if view == "conflict":
         browser.click("button", "Edit")
         browser.fill("textarea", "5")

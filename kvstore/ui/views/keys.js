@@ -64,8 +64,9 @@ function newList(filter) {
 
 async function keepCurrent(signal) {
   const revision = await currentRevision(signal);
-  if (signal.aborted || list.part || (opened.at && list.isDone) || Date.now() < list.dueAt) return;
-  if (revision !== list.revision) await readRows({ revision });
+  if (signal.aborted || list.part || (opened.at && list.isDone)) return;
+  if (revision === list.revision) list.readAt = Date.now();
+  else if (Date.now() >= list.dueAt) await readRows({ revision });
 }
 
 /** Update the list after a write. A search keeps its results. */

@@ -75,6 +75,8 @@ def test_double_click_confirms_nothing(browser, client):
         ("tasks?id=twice-open", "Cancel task"),
     ]:
         go(browser, f"#/{page}")
+        if "queue=" in page:
+            browser.wait_text("twice", ".queues")  # this table moves the buttons when it appears
         browser.double_click("main button", label)
         browser.wait("!!document.querySelector('dialog[open] .danger')")
         browser.press("Enter", 13)
@@ -153,6 +155,8 @@ def test_selection_is_that_of_kvctl(browser, client, member):
         browser.click("dialog button", f"{verb} 2")
         browser.wait_text(f"{done} 2.", "main")
     assert states(client, "mail") == {"jo": "waiting", "bob": "waiting", "child": "waiting", "late": "cancelled"}
+    browser.open("about:blank")
+    browser.run("1")  # receive the browser's pending events
     browser.complaints.clear()  # Chromium logs that no task has the text as its ID
 
 
@@ -442,18 +446,20 @@ def test_folder_is_deleted_unless_it_has_gained_a_key(browser, client):
 
 
 def test_schedule_is_paused_and_resumed(browser, client):
-    client.tasks.set_schedule("nightly", make_task("report", [7], {}, {"queue": "reports"}), cron="0 3 * * *")
+    task = make_task("report", [7], {}, {"queue": "reports"})
+    client.tasks.set_schedule("nightly", task, cron="0 3 * * *")
     [before] = client.tasks.schedules()
     go(browser, "#/schedules")
     for label, then, is_paused in (("Pause", "Resume", True), ("Resume", "Pause", False)):
         browser.hold("tasks/schedule")
         browser.click("td button", label)
         browser.wait("held")
-        client.tasks.set_schedule("nightly", before.task, cron=before.cron)  # changes the timer, as a run does
+        client.tasks.set_schedule("nightly", task, cron="0 3 * * *")  # changes the timer, as a run does
         browser.restore()
         browser.wait_text(then, "td.actions")
         [after] = client.tasks.schedules()
         assert (after.paused, after.task, after.cron) == (is_paused, before.task, before.cron)
+    browser.complaints.clear()  # Chromium logs the refusals of the first tries
 
 
 def test_deleted_key_leads_to_its_history(browser, client):
