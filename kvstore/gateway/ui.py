@@ -11,8 +11,8 @@ It cancels and deletes tasks through ui_bulk.py.
 
 import asyncio
 import hashlib
-import importlib
 import re
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, final
 
@@ -84,8 +84,15 @@ class _BulkAction:
         if Request(scope).headers.get("content-type") != "application/json":
             await refuse(scope, send, 415, "the content type must be application/json")
             return
-        bulk = await asyncio.to_thread(importlib.import_module, "kvstore.gateway.ui_bulk")
-        await bulk.serve(self._action, self._methods, scope, receive, send)
+        serve = await asyncio.to_thread(_load_bulk_actions)
+        await serve(self._action, self._methods, scope, receive, send)
+
+
+def _load_bulk_actions() -> Callable[[str, LocalMethods, Scope, Receive, Send], Awaitable[None]]:
+    """This imports the client, which takes too long for the event loop."""
+    from kvstore.gateway.ui_bulk import serve
+
+    return serve
 
 
 async def _to_folder(request: Request) -> Response:

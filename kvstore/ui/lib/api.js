@@ -158,7 +158,8 @@ const posting = (request, headers = {}) => ({
 });
 
 async function send(url, options) {
-  const headers = { ...options.headers, ...(session.token && { authorization: session.token }) };
+  const { token } = session;
+  const headers = { ...options.headers, ...(token && { authorization: token }) };
   const response = await overNetwork(fetch(url, { ...options, headers }));
   if (response.ok) return response;
   const body = await overNetwork(response.text());
@@ -169,7 +170,7 @@ async function send(url, options) {
   } catch {
     error = new ApiError({ message: body.trim() || response.statusText });
   }
-  throw noted(error);
+  throw token === session.token ? noted(error) : error; // a late refusal must not undo a login
 }
 
 /** Show the login form if that is what the error asks for. */
