@@ -97,7 +97,8 @@ class ContainerMember(Member):
 
     def command(self) -> list[str]:
         if self.program == PROGRAM:
-            inside = [IMAGE]
+            # An older release lacks the module of the image's entry point.
+            inside = ["--entrypoint=kvstore", IMAGE, "serve"] if "PYTHONPATH" in self.environment else [IMAGE]
         # Run etcd in the base image, since it rejects flags that kvstore's image also sets as environment variables.
         else:
             program = (f"--volume={self.program[0]}:/program:ro", "--entrypoint=/program")

@@ -33,9 +33,17 @@ MACHINES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("program", "end"), [(PROGRAM, IMAGE), (["/usr/bin/etcd"], BASE)], ids=["kvstore", "etcd"])
+@pytest.mark.parametrize(
+    ("program", "code", "end"),
+    [
+        (PROGRAM, None, IMAGE),
+        (PROGRAM, Path("/older"), f"--entrypoint=kvstore {IMAGE} serve"),
+        (["/usr/bin/etcd"], None, BASE),
+    ],
+    ids=["kvstore", "other code", "etcd"],
+)
 def test_container_member_is_started_with_docker_run(
-    program: list[str], end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    program: list[str], code: Path | None, end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Containers, "enter", lambda *_: [])
     monkeypatch.setattr(os, "chown", lambda *_: None)
@@ -43,6 +51,7 @@ def test_container_member_is_started_with_docker_run(
     network.engine.client = ["echo", "docker"]
     member = network.member("m1", tmp_path, 1, 2)
     member.program = program
+    network.use_code(member, code)
     member.arguments = ["--name=m1"]
     member.start()
     assert member.wait_exit() == 0
