@@ -11,6 +11,7 @@ etcd reads a duration without a unit as nanoseconds, while the command line read
 5000000000 is nanoseconds, 5 is seconds, and 5000000 is rejected as ambiguous.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from io import BytesIO
@@ -32,6 +33,8 @@ FILE_BYTES_MAX: Final = 1 << 20  # also with its aliases expanded
 DEPTH_MAX: Final = 20
 _NODE_BYTES: Final = 32  # what a value counts besides its text, since it takes time to parse
 _TYPED_CHARACTERS_MAX: Final = 64  # a longer text is no number
+# An unquoted password that begins with * or ! reads as an alias or a tag, which PyYAML's errors name.
+_NAME_IN_ERROR: Final = re.compile(r"""(?:(?<=alias)|(?<=tag)|(?<=handle)) (['"]).*?\1""")
 
 _TYPED_KINDS: Final = ("bool", "int", "duration")  # every other kind of setting is text
 _TYPED_FLAGS: Final = (
@@ -139,7 +142,8 @@ def read_mapping(path: Path, option: str) -> dict[str, object]:
     except OSError as error:
         raise SettingsError(f"{option}: {shown_path(path)} cannot be read: {error.strerror}") from None
     except (yaml.YAMLError, ValueError, OverflowError) as error:  # the last two are for impossible escapes
-        raise SettingsError(f"{option}: {path} is not YAML: {' '.join(str(error).split())}") from None
+        reason = _NAME_IN_ERROR.sub("", " ".join(str(error).split()))
+        raise SettingsError(f"{option}: {path} is not YAML: {reason}") from None
     if not isinstance(document, dict | None):
         raise SettingsError(f"{option}: {path} must contain `name: value` lines")
     return {str(key): value for key, value in (document or {}).items()}

@@ -8,6 +8,8 @@ import pytest
 
 from kvstore.client import SyncClient, errors
 from kvstore.rpc import ChannelTls
+from kvstore.settings.file import read_mapping
+from kvstore.settings.values import SettingsError
 from tests.support.certificates import KeyFiles
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
@@ -59,3 +61,12 @@ def test_clients_do_not_repeat_a_token_or_a_key(tmp_path: Path) -> None:
     command = [shared_kvctl(), f"--endpoints={url}", f"--token-file={SECRET}", "get", "a"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert "--token-file: (a hidden name" in done.stderr
+
+
+@pytest.mark.parametrize("password", ["*{}", "!{}", "!{}!a", "!a'{}"])
+def test_password_that_looks_like_yaml_is_not_repeated(tmp_path: Path, password: str) -> None:
+    path = tmp_path / "kvctl.yaml"
+    path.write_text(f"password: {password.format('c2VjcmV0')}\n")
+    with pytest.raises(SettingsError, match=r"is not YAML: .* line 1, column 11") as raised:
+        read_mapping(path, "--config")
+    assert "c2VjcmV0" not in str(raised.value)
