@@ -9,7 +9,8 @@ from typing import Final
 HIDDEN: Final = "REDACTED"
 
 # Match secret flags by pattern rather than by list, because a program that embeds a member has its own flags.
-_SECRET_FLAG: Final = re.compile(r"--?[\w-]*(token|password|passwd|secret|credentials?|key)", re.IGNORECASE)
+# The flag of a secret's file may hold the secret itself by mistake.
+_SECRET_FLAG: Final = re.compile(r"--?[\w-]*(token|password|passwd|secret|credentials?|key)(-file)?", re.IGNORECASE)
 _SUFFIX: Final = re.compile(r"\.[a-z]{2,5}")
 _URL_LOGIN: Final = re.compile(r"(?<=://)[^\s/\"']+(?=@)")
 _URL_SECRET: Final = re.compile(

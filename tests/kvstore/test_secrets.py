@@ -16,7 +16,8 @@ from tests.support.cluster import Cluster
     [
         ("--join-token=hush --name=m1", "--join-token=REDACTED --name=m1"),
         ("-join-token hush --name m1", "-join-token REDACTED --name m1"),
-        ("--db-password -hush --key-file a.key", "--db-password REDACTED --key-file a.key"),
+        ("--db-password -hush --cert-file a.crt", "--db-password REDACTED --cert-file a.crt"),
+        ("--backup-key-file=0123abcd", "--backup-key-file=REDACTED"),
         ("--backup-url=s3://id:hu@sh@bucket/a@b", "--backup-url=s3://REDACTED@bucket/a@b"),
         ("https://host/a?region=eu&X-Amz-Signature=hush&b=c", "https://host/a?region=eu&X-Amz-Signature=REDACTED&b=c"),
     ],
