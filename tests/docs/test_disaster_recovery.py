@@ -38,12 +38,12 @@ def test_each_recovery_procedure_works_as_documented(tmp_path: Path, quiet: Quie
         check(site, "red")
 
         site.paste(ALL, f"{PAGE}force-a-new-cluster")
-        site.paste("m3", f"{PAGE}restore-from-a-data-directory", "restored 1 keys .* revision 1000000003 ")
+        site.paste("m3", f"{PAGE}restore-from-a-data-directory", r"restored 1 keys .* revision \d{15} ")
         check(site, "red")
 
         site.paste(ALL, f"{PAGE}restore-to-a-point-in-time")
         site.run("m3", "cd /var/lib/kvstore; rm -r data*; ls -d backups/log/* | tail -n +2 | xargs rm -r")
-        site.paste("m3", f"{PAGE}restore-to-a-point-in-time:2", "revision 1000000002 ", edits={"'latest'": "2"})
+        site.paste("m3", f"{PAGE}restore-to-a-point-in-time:2", "at revision 2 ", edits={"'latest'": "2"})
         check(site, "green")
     assert {block for block in page_blocks() if block.startswith(PAGE)} <= site.pasted
 
@@ -63,6 +63,7 @@ def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty
         site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
         load, lost_at = asyncio.run(lose_disks_under_load(site))
 
+        site.run(ALL, "echo KVSTORE_BACKUP_ON_BOOTSTRAP=warn >>/etc/kvstore/kvstore.env")  # by default they refuse
         site.paste(ALL, "deploy#3-start")
         site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
         site.run(ALL, "cat $MACHINE/journal", "bootstrapping an EMPTY cluster")

@@ -87,11 +87,11 @@ def find_a_stopped_member(site: Machines) -> None:
     site.paste("m3", "troubleshooting#a-member-is-down", "is healthy")
 
 
-def restore(site: Machines, source: str, token: str) -> None:
+def restore(site: Machines, source: str, token: str, revision: str) -> None:
     for name in set(ALL.split()) - {source}:
         shutil.copy(site.all[source].root / BACKUP, site.all[name].root / BACKUP)
     site.paste(ALL, "backup-restore#restore-a-cluster")
-    shows = "restored 1 keys .* revision 2 "
+    shows = f"restored 1 keys .* revision {revision} "
     site.paste(ALL, "backup-restore#restore-a-cluster:2", shows, edits={"restored-1": token})
     site.paste("m1", "backup-restore#restore-a-cluster:3", THREE_HEALTHY)
     site.run(ALL, "kvctl get config/color", "green")
@@ -106,7 +106,7 @@ def back_up_and_restore(site: Machines) -> None:
     site.paste("m1", "backup-restore#schedule-backups", r"member: m\d, file: ")
     site.paste("m1", "backup-restore#schedule-backups:2", r"(?s)nightly.*done")
     site.run("m1", "kvctl put config/color lost")
-    restore(site, "m1", "restored-1")
+    restore(site, "m1", "restored-1", "2")
 
 
 def prepare_to_join(site: Machines, name: str) -> None:
@@ -150,7 +150,7 @@ def lose_the_majority(site: Machines) -> None:
     site.run(ALL, "echo KVSTORE_QUOTA_BACKEND_BYTES=500000 >>/etc/kvstore/kvstore.env")
     # Turn off compaction at the quota, or the cluster would free space before `repair` does.
     site.run(ALL, "echo KVSTORE_AUTO_COMPACTION_AT_QUOTA=false >>/etc/kvstore/kvstore.env")
-    restore(site, "m3", "restored-2")
+    restore(site, "m3", "restored-2", r"\d{15}")  # the first restore has jumped
 
 
 def repair(site: Machines) -> None:
