@@ -20,8 +20,6 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any, Final, cast, final
 
-from google.protobuf.json_format import ParseDict, ParseError
-
 from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError, from_status
@@ -34,6 +32,7 @@ from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.common.slots import Slots
 from kvstore.errors import STOPPED, Code, KvError, retry_after
 from kvstore.gateway.json.body import Body, Disconnected, while_connected
+from kvstore.gateway.json.mapping import parse
 from kvstore.gateway.json.origin import origin_of
 from kvstore.gateway.json.responses import HTTP_STATUS, JSON, Receive, Scope, Send, error_document, respond
 from kvstore.gateway.json.routes import ROUTES
@@ -41,13 +40,16 @@ from kvstore.pb.tasks_pb2 import TaskListRequest, TaskListResponse
 from kvstore.rpc.server.local import LocalMethods, Origin
 
 LISTED_MAX: Final = 100_000  # the most tasks that one action reads, since it keeps their ids
+READ_BYTES_MAX: Final = 128 * 2**20  # of all its responses, since it may keep whole tasks and journals
 BODY_BYTES_MAX: Final = 8 * 2**20  # enough for that many ids of the usual length
+BODY_MARKS_MAX: Final = 3 * LISTED_MAX  # commas and opening brackets; millions of values would take seconds to parse
 REASONS_MAX: Final = 10
 PROGRESS_SECONDS: Final = 0.5
 PATIENCE_SECONDS: Final = 30.0  # for how long a request is repeated, as while the cluster elects a leader
 REPEAT_SECONDS: Final = 0.2
 
-_SLOTS: Final = Slots(each=2, total=8)
+_BUSY: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: too many such actions are under way; wait, or use kvctl")
+_SLOTS: Final = Slots(each=2, total=4, refusal=_BUSY)
 _RESPONSES: Final = {route.method: route.response for route in ROUTES.values()}
 
 
@@ -60,6 +62,8 @@ class _Order:
     @staticmethod
     def parse(body: bytes) -> "_Order":
         """Raises KvError."""
+        if sum(map(body.count, b",[{")) > BODY_MARKS_MAX:
+            raise KvError(Code.INVALID_ARGUMENT, "kvstore: the request has too many values")
         try:
             match json.loads(body):
                 case {"id": str(id_), **rest} if id_.encode() and not rest:
@@ -68,14 +72,14 @@ class _Order:
                     return _Order(_filters(filters), None, "")
                 case {"filters": dict(filters), "among": list(among), **rest} if not rest:
                     return _Order(_filters(filters), frozenset(among), "")
-        except (ValueError, TypeError, RecursionError, ParseError) as error:
+        except (ValueError, TypeError, RecursionError) as error:
             raise KvError(Code.INVALID_ARGUMENT, f"kvstore: invalid request: {str(error)[:200]}") from None
         raise KvError(Code.INVALID_ARGUMENT, "kvstore: give either `id`, or `filters` and optionally `among`")
 
 
 def _filters(document: dict[str, Any]) -> TaskFilters:
     filters: dict[str, Any] = {}
-    for field, value in ParseDict(document, TaskListRequest()).ListFields():
+    for field, value in parse(TaskListRequest, json.dumps(document).encode(), is_strict=True).ListFields():
         if field.name in ("since_ms", "until_ms"):
             filters[field.name.removesuffix("_ms")] = value / 1000
         elif field.name in TaskFilters.__annotations__:
@@ -106,6 +110,7 @@ class _LocalCalls:
     def __init__(self, methods: LocalMethods, origin: Origin) -> None:
         self._methods = methods
         self._origin = origin
+        self._read_bytes = 0
         self.listed = 0
         self.changed = 0
 
@@ -113,8 +118,10 @@ class _LocalCalls:
         response = await self._send(pick(_ENDPOINT), request)
         if isinstance(response, TaskListResponse):
             self.listed += len(response.tasks)
-        if self.listed > LISTED_MAX:
-            raise InvalidOption(f"the web UI reads at most {LISTED_MAX:,} tasks; narrow the filters, or use kvctl")
+        self._read_bytes += response.ByteSize()
+        if self.listed > LISTED_MAX or self._read_bytes > READ_BYTES_MAX:
+            limits = f"{LISTED_MAX:,} tasks and {READ_BYTES_MAX >> 20} MiB"
+            raise InvalidOption(f"the web UI reads at most {limits}; narrow the filters, or use kvctl")
         return response
 
     async def repeat(self, pick: Callable[[Any], str], request: Any, _timeout: float | None) -> Any:
