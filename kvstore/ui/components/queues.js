@@ -3,10 +3,11 @@
 import { html, nothing } from "../lit-html.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
+import { ask } from "../lib/dialog.js";
 import { count, plural, shownText } from "../lib/format.js";
 import { unfinished } from "../lib/navigation.js";
 import { mayAdminister, mayChangeQueue } from "../lib/permissions.js";
-import { button, confirmButton } from "../lib/presses.js";
+import { button } from "../lib/presses.js";
 import { groupOf } from "../lib/reserved.js";
 import { messageOf, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, Listing, NOT_FOUND, unless } from "../lib/tasks.js";
@@ -26,31 +27,34 @@ export function countLink(number, href, tone = "") {
 export function retryAllButton(queue, reload, filters = null) {
   if (!mayChangeQueue(utf8(queue))) return nothing;
   if (retrying.has(queue)) return html`<button disabled>Retried ${count(retrying.get(queue))} …</button>`;
-  const retry = () => retryAll(queue, filters).then(() => reload());
-  const question = html`Retry dead letters of <b><bdi>${shownText(groupOf(queue) ?? queue)}</bdi></b
-    >?`;
-  const confirmation = filters ? "Retry all that match the filters" : "Retry all dead letters, whatever the filters";
-  return confirmButton("Retry all", question, confirmation, retry);
+  return button("Retry all", () => retryAll(queue, filters).then(() => reload()));
 }
 
-/**
- * Retry all dead letters, oldest first. Their IDs are read first, so that a task which fails again is not retried twice.
- * A run that has compensated needs a confirmation of its own.
- */
+/** Count the dead letters, ask, and retry those that were counted, oldest first. */
 async function retryAll(queue, filters) {
+  const [ids, listing] = [[], new Listing({ ...filters, queue, state: "FAILED" })];
+  let compensated = 0; // such a run needs a confirmation of its own
+  await listing.fill(Infinity, Infinity, undefined, () => {
+    for (const { task, has_compensated: hasCompensated } of listing.tasks.splice(0)) {
+      if (hasCompensated) compensated += 1;
+      else ids.push(task.id);
+    }
+  });
+  const question = html`Retry the dead letters of <b><bdi>${shownText(groupOf(queue) ?? queue)}</bdi></b
+    >${filters ? " that match the filters" : ", whatever the filters"}?`;
+  if (ids.length) {
+    if (!(await ask(question, `Retry ${plural(ids.length, "dead letter")}`))) return;
+    await retryEach(queue, filters, listing.refusal ? ids : ids.reverse());
+  }
+  if (compensated) throw new Error(`Skipped ${plural(compensated, "run")} with compensation. Open each to resume it.`);
+}
+
+async function retryEach(queue, filters, ids) {
   retrying.set(queue, 0);
   unfinished.add(queue);
-  let compensated = 0;
   const refusals = [];
   try {
-    const [ids, listing] = [[], new Listing({ ...filters, queue, state: "FAILED" })];
-    await listing.fill(Infinity, Infinity, undefined, () => {
-      for (const { task, has_compensated: hasCompensated } of listing.tasks.splice(0)) {
-        if (hasCompensated) compensated += 1;
-        else ids.push(task.id);
-      }
-    });
-    for (const id of listing.refusal ? ids : ids.reverse()) {
+    for (const id of ids) {
       try {
         // Somebody may delete a dead letter meanwhile.
         await write("tasks/retry", { id, is_exact: true }).catch(unless([NOT_FOUND]));
@@ -71,7 +75,6 @@ async function retryAll(queue, filters) {
     retrying.delete(queue);
     unfinished.delete(queue);
   }
-  if (compensated) throw new Error(`Skipped ${plural(compensated, "run")} with compensation. Open each to resume it.`);
   if (refusals.length) throw new Error(`Skipped ${plural(refusals.length, "dead letter")}. ${refusals[0]}`);
 }
 

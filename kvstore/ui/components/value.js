@@ -21,6 +21,7 @@ const INITIAL_BYTES = 16_384; // how much of a long value is shown until the use
 
 const state = {
   key: undefined,
+  at: null, // {revision}, or null for now
   kv: null,
   content: null, // the result of contentOf(), cached because a long value takes a while
   isLoaded: false,
@@ -48,13 +49,13 @@ export const closeEditor = () => setEditor(null);
 
 export function open(key, at) {
   newestRead += 1;
-  Object.assign(state, { key, kv: null, isLoaded: false, isRaw: state.isRaw && key === state.key });
+  Object.assign(state, { key, at, kv: null, isLoaded: false, isRaw: state.isRaw && key === state.key });
   if (key !== undefined) record(at ? kvctl(["history", "state", "--at", at.revision], key) : kvctl(["get"], key));
 }
 
 /** Bring the panel up to date. The value is read only if it has changed, since it may be large. */
-export async function read(at = null, signal = undefined) {
-  const [{ key, kv: known, isLoaded }, number] = [state, ++newestRead];
+export async function read(signal = undefined) {
+  const [{ key, at, kv: known, isLoaded }, number] = [state, ++newestRead];
   if (key === undefined || (at && isLoaded)) return;
   const get = async (keysOnly) => (await range(key, "", { at, keysOnly, signal })).kvs[0] ?? null;
   const isSame = known && (await get(true))?.mod_revision === known.mod_revision;

@@ -50,7 +50,7 @@ export async function open(query, signal) {
   }
   value.open(query.key, point());
   await every(POLL_MS, signal, () =>
-    Promise.all([timeline.show(query.at ?? null, signal), value.read(point(), signal), keepCurrent(signal)]),
+    Promise.all([timeline.show(query.at ?? null, signal), value.read(signal), keepCurrent(signal)]),
   );
 }
 
@@ -71,6 +71,7 @@ async function keepCurrent(signal) {
 
 /** Update the list after a write. A search keeps its results. */
 function changed(deleted) {
+  if (!list || opened.at) return; // the user has moved on during the write
   list.rows = list.rows.filter(({ path, isFolder }) => isFolder || path !== deleted);
   if (!list.part) attempt(readRows);
 }
@@ -174,7 +175,7 @@ async function deleteFolder(folder) {
   const isOld = { ...keys, target: "CREATE", result: "LESS", create_revision: String(BigInt(header.revision) + 1n) };
   const { succeeded } = await write("kv/txn", { compare: [isOld], success: [{ request_delete_range: keys }] });
   if (succeeded) record(kvctl(["del", "--prefix"], folder));
-  if (list) await Promise.all([readRows(), value.read(point())]);
+  if (list) await Promise.all([readRows(), value.read()]);
   if (!succeeded) throw new Error("Nothing was deleted, because the folder has gained a key since they were counted.");
 }
 
@@ -183,7 +184,7 @@ export function view() {
     <div class="timelines">${timeline.view(rangesOf(opened.in))}</div>
     <div class="bar">
       ${crumbs()}
-      <form role="search" @submit=${onSearchInside}>
+      <form role="search" autocomplete="off" @submit=${onSearchInside}>
         <input
           type="search"
           name="search"

@@ -70,7 +70,6 @@ function grant(form) {
 function cells([ID, { TTL: left = "0", grantedTTL: granted = "0", keys = [] }]) {
   const name = id(ID);
   if (Number(left) < 0) return [name, "expired", "–", "–", nothing];
-  const revoke = () => perform("lease/revoke", { ID }, kvctl(["lease", "revoke", name]), read);
   const confirmation = keys.length ? `Revoke and delete ${plural(keys.length, "key")}` : "Revoke this lease";
   return [
     name,
@@ -79,7 +78,16 @@ function cells([ID, { TTL: left = "0", grantedTTL: granted = "0", keys = [] }]) 
     html`${keys.length ? keys.slice(0, KEYS_MAX).map((key) => html`<div>${keyLink(fromBase64(key))}</div>`) : "–"}
     ${keys.length > KEYS_MAX ? html`<small>and ${count(keys.length - KEYS_MAX)} more</small>` : nothing}`,
     keys.every((key) => mayWrite(fromBase64(key)))
-      ? confirmButton("Revoke", `Revoke the lease ${name}?`, confirmation, revoke)
+      ? confirmButton("Revoke", `Revoke the lease ${name}?`, confirmation, () => revoke(ID, keys))
       : readOnly("its keys"),
   ];
+}
+
+/** A revocation cannot have a condition, so the keys are read again after the confirmation. */
+async function revoke(ID, shownKeys) {
+  const [{ keys = [] }, confirmed] = [await call("lease/timetolive", { ID, keys: true }), new Set(shownKeys)];
+  if (keys.every((key) => confirmed.has(key)))
+    return perform("lease/revoke", { ID }, kvctl(["lease", "revoke", id(ID)]), read);
+  await read();
+  throw new Error("Not revoked. The lease has gained a key since it was shown.");
 }

@@ -233,12 +233,14 @@ function deadLetters() {
 }
 
 function deadLetter({ id, key, revision, message, attempts, error, failedAt }) {
-  const act = (path, flag) => () =>
-    perform(path, { id }, kvctl(["subscription", "dead-letters", flag], opened.name, utf8(id)), readDeadLetters);
+  const command = (flag) => kvctl(["subscription", "dead-letters", flag], opened.name, utf8(id));
+  const retry = () => perform("tasks/retry", { id }, command("--retry"), readDeadLetters);
+  const removal = { id, dismiss: true, if_state: "FAILED" }; // somebody may retry it meanwhile
+  const remove = () => perform("tasks/cancel", removal, command("--discard"), readDeadLetters);
   const question = html`Delete the dead letter of <span class="mono">${keyName(key)}</span>, revision
     ${count(revision)}?`;
-  const buttons = html`${button("Retry", act("tasks/retry", "--retry"), "primary")}
-  ${confirmButton("Delete", question, "Delete this dead letter", act("tasks/cancel", "--discard"))}`;
+  const buttons = html`${button("Retry", retry, "primary")}
+  ${confirmButton("Delete", question, "Delete this dead letter", remove)}`;
   return html`<section class="panel">
     <div class="bar">
       <h2>

@@ -1,9 +1,7 @@
 """What an operator relies on in every view of the web UI. These tests run in CI, and share a member and a browser."""
 
 import json
-import urllib.request
 from contextlib import suppress
-from urllib.error import HTTPError
 
 import pytest
 
@@ -160,24 +158,47 @@ def test_selection_is_that_of_kvctl(browser, client, member):
     browser.complaints.clear()  # Chromium logs that no task has the text as its ID
 
 
-@pytest.mark.parametrize(
-    ("kind", "body", "status"),
-    [
-        ("text/plain", '{"filters": {}, "among": ["guarded"]}', 415),  # as a form of another site would send it
-        ("application/json", '{"filters": {"queu": "other"}, "among": ["guarded"]}', 400),
-        ("application/json", '{"filters": {"limit": 1}, "among": ["guarded"]}', 400),
-        ("application/json", '{"filters": {}, "among": [["guarded"]]}', 400),
-        ("application/json", '{"among": ["guarded"]}', 400),
-        ("application/json", "{", 400),
-    ],
-)
-def test_invalid_bulk_request_changes_nothing(client, member, kind, body, status):
-    submit(client, "guarded", "guarded")
-    request = urllib.request.Request(f"{member.client_url}/ui/tasks/cancel", body.encode(), {"content-type": kind})
-    with pytest.raises(HTTPError, match=str(status)) as caught:
-        urllib.request.urlopen(request)
-    caught.value.close()
-    assert states(client, "guarded") == {"guarded": "waiting"}
+def test_dead_letter_that_has_been_retried_is_not_deleted(browser, client):
+    fail_messages(client, "raced", 1)
+    [letter] = client.dead_letters("raced")
+    go(browser, "#/topics?name=raced")
+    browser.click(".panel button", "Delete")
+    browser.wait_text("Delete this dead letter", "dialog")
+    client.tasks.retry(letter.id)
+    browser.click("dialog button", "Delete this dead letter")
+    browser.wait("!document.querySelector('dialog, [aria-busy]')")
+    assert client.tasks.get(letter.id).state == "waiting"
+    browser.wait_text("it has not finished", ".banner")
+    browser.complaints.clear()  # Chromium logs the refusal
+
+
+def test_retry_takes_only_the_dead_letters_that_were_counted(browser, client):
+    fail_messages(client, "recounted", 2)
+    late, _ = client.dead_letters("recounted")
+    client.tasks.retry(late.id)
+    go(browser, "#/topics?name=recounted")
+    browser.click("button", "Retry all")
+    browser.wait("!!document.querySelector('dialog[open]')")
+    with client.consume("recounted", topic="recounted") as messages:
+        messages.failed(next(iter(messages)), "again", final=True)
+    browser.click("dialog .danger")
+    browser.wait("!document.querySelector('dialog, button:disabled')")
+    assert [letter.id for letter in client.dead_letters("recounted")] == [late.id]
+
+
+def test_lease_is_not_revoked_if_it_has_gained_a_key(browser, client, member):
+    lease = int(post(member, "lease/grant", TTL=600)["ID"])
+    go(browser, f"#/leases?id={lease:x}")
+    browser.click("button", "Revoke")
+    browser.wait_text("Revoke this lease", "dialog")
+    client.put("leased/late", "", lease=lease)
+    browser.click("dialog button", "Revoke this lease")
+    browser.wait("!document.querySelector('dialog, [aria-busy]')")
+    assert client.get("leased/late").count == 1
+    browser.wait_text("Not revoked", ".banner")
+    browser.click("button", "Revoke")
+    browser.click("dialog button", "Revoke and delete 1 key")
+    browser.wait_text("expired", "tbody")
 
 
 def test_filter_fields_show_the_filters_that_apply(browser, client):
@@ -398,6 +419,20 @@ def test_delete_whose_response_is_lost_is_not_shown_as_a_failure(browser, client
     browser.click("button", "Delete this key")
     browser.wait_text("may have been made", ".banner")
     browser.wait_text("does not exist", ".panel")
+
+
+def test_slow_delete_does_not_disturb_the_next_view(browser, client):
+    client.put("slow/deleted", "v")
+    open_key(browser, "slow/deleted")
+    browser.hold("keys/txn")
+    browser.click(".panel button", "Delete")
+    browser.click("button", "Delete this key")
+    browser.wait("held")
+    browser.click("header a", "Schedules")
+    browser.wait_text("Schedules", "h1")
+    browser.restore()
+    browser.wait_text("slow/deleted", "footer")
+    assert not browser.text(".banner")
 
 
 # Everything can be reached

@@ -622,7 +622,7 @@ def test_retry_all_retries_dead_letters_beyond_the_first_page(
     # Note at each retry whether the browser would ask before it closes the tab.
     asks = 'asked.push(!dispatchEvent(new Event("beforeunload", { cancelable: true })))'
     browser.run(f"asked = []; sent = fetch; fetch = (...all) => (/retry/.test(all[0]) && {asks}, sent(...all)); 1")
-    browser.click("button", "Retry all dead letters, whatever the filters")
+    browser.click("dialog button", "Retry 30 dead letters")
     browser.wait_text("No dead letters")
     assert browser.run("asked") == [True] * 30
     browser.wait(f"{asks} && !asked.pop()")

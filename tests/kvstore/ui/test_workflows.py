@@ -197,7 +197,6 @@ def test_run_that_has_compensated_is_resumed_only_after_a_confirmation(browser, 
     work_until(app, "refunded", "failed")
     go(browser, "#/tasks?queue=refunds")
     browser.click("button", "Retry all")
-    browser.click("button", "Retry all dead letters")
     browser.wait_text("Skipped 1 run with compensation", "body")
     go(browser, "#/tasks?id=refunded")
     browser.wait_text("resuming the run does not undo that", ".facts")
@@ -431,7 +430,7 @@ def test_bulk_actions_select_astray_runs_by_the_filters(browser, client, app):
     browser.click("dialog button", "Back")
     browser.click("main .bar a", "Astray")
     browser.click("button", "Retry all")
-    browser.click("button", "Retry all that match")
+    browser.click("dialog button", "Retry 1 dead letter")
     browser.wait_text("No matching runs", "main")
     assert [task.id for task in client.tasks.find_all(queue="strays", state="waiting")] == ["stray-acme"]
     go(browser, "#/runs?queue=strays&astray=1")
