@@ -91,6 +91,7 @@ export class Editor {
     const overwrite = (control) => control.form.reportValidity() && this.save(conflict.current, done);
     return html`<form
       class="editor"
+      autocomplete="off"
       @submit=${pressed(() => this.save(this.kv, done))}
       @keydown=${(event) => {
         if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) event.currentTarget.requestSubmit();

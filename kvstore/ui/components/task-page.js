@@ -201,7 +201,7 @@ export class TaskPage {
     const [, awaited = ""] = (isSuspended && /(?:^|; )signal (.*?)(?:; |$)/.exec(progress)) || [];
     return html`<details>
       <summary>Send a signal</summary>
-      <form class="inline signal" @submit=${pressed((form) => this.send(form))}>
+      <form class="inline signal" autocomplete="off" @submit=${pressed((form) => this.send(form))}>
         <input name="signal" aria-label="Signal name" placeholder="Name" required value=${awaited} />
         <input
           name="value"

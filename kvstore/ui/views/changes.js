@@ -166,7 +166,7 @@ export function view() {
         ["All changes", link({ show: undefined }), !isDiff()],
         ["Diff", link({ show: "diff" }), isDiff()],
       ])}
-      <form class="where" @submit=${onPrefix}>
+      <form class="where" autocomplete="off" @submit=${onPrefix}>
         <input
           name="prefix"
           aria-label="Key prefix"

@@ -118,7 +118,7 @@ function usage(used = 0, limit = 0, show) {
 }
 
 function prefixForm() {
-  return html`<form class="inline quota" @submit=${pressed(setPrefix)}>
+  return html`<form class="inline quota" autocomplete="off" @submit=${pressed(setPrefix)}>
     <input name="subject" aria-label="Prefix" placeholder="Prefix" required />
     ${limitField("mebibytes", "MiB")} ${limitField("keys", "Keys")} ${limitField("finished", "Finished")}
     <button>Set quota</button>
@@ -126,7 +126,7 @@ function prefixForm() {
 }
 
 function userForm() {
-  return html`<form class="inline quota" @submit=${pressed(setUser)}>
+  return html`<form class="inline quota" autocomplete="off" @submit=${pressed(setUser)}>
     <input name="subject" aria-label="User" placeholder="User or *" required />
     ${limitField("rate", "Requests/s")} ${limitField("watches", "Watches")}
     <button>Set quota</button>

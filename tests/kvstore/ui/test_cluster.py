@@ -85,13 +85,14 @@ def test_nothing_outlives_a_logout(browser, root):
         browser.click("button", "Log out")
 
     def leaks():
+        browser.run("document.querySelector('footer [aria-expanded=false]')?.click()")  # shows the older commands
+        browser.redraw()
         return [word for word in ("secret", "hidden/") if word in browser.run(EVERYTHING)]
 
     browser.wait("!!document.querySelector('.login')")
     assert leaks() == []
     log_in(browser, "ann")
     browser.run("new Promise(done => (addEventListener('hashchange', done), history.back()))")
-    browser.redraw()
     assert leaks() == []
     go(browser, "#/keys?in=hidden/&key=hidden/password")
     browser.wait_text("permission denied", ".banner")
