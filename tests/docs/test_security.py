@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(560)]
 ALL = "m1 m2 m3"
 BLOCKS = {name.removeprefix("security#"): text for name, text in page_blocks().items() if name.startswith("security#")}
 FROM_NOTHING = {"1-create-the-key", "2-start-the-members", "3-connect", "add-a-member"}
-UNDER_SYSTEMD = {"under-systemd", "replace-the-key", "replace-the-key:2", "permissions", "connect-from-python"}
+UNDER_SYSTEMD = {"replace-the-key", "replace-the-key:2", "permissions", "connect-from-python"}
 MOVE = {"move-a-running-cluster-to-tls", "move-a-running-cluster-to-tls:2", "move-a-running-cluster-to-tls:3"}
 PYTHON_GET = """python -c 'from kvstore.client import SyncClient
 with SyncClient(timeout=30) as client: print(client.get("color").kvs[0].value)'"""
@@ -94,8 +94,7 @@ def test_eight_commands_secure_three_members_and_two_add_a_fourth(site: Machines
 
 @pytest.mark.long
 def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines, quiet: Quiet) -> None:
-    site.paste("m1", "security#1-create-the-key")
-    site.paste(ALL, "security#under-systemd")
+    site.configure(ALL)
     site.paste(ALL, "deploy#3-start")
     site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
 
@@ -124,8 +123,7 @@ def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines,
         shutil.copy(site.all["m1"].root / "var/tmp/kvstore-backup.db", site.all[name].root / "var/tmp")
     site.paste(ALL, "backup-restore#restore-a-cluster")
     site.run(ALL, "rm ~/*.key")
-    site.paste("m1", "security#1-create-the-key")
-    site.paste(ALL, "security#under-systemd")
+    site.configure(ALL)
     site.paste(ALL, "backup-restore#restore-a-cluster:2")
     site.paste("m1", "backup-restore#restore-a-cluster:3", THREE_HEALTHY)
     site.run("m1", "kvctl get shop/status", "open")
