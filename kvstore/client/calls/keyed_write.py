@@ -147,6 +147,7 @@ class KeyedWrite(Write[Q, R]):
         if not self._may_have_been_applied:
             self.may_be_hedged = self._key_source.is_supported
             self._key = self._choose_key()
+            self._note_key_scope()  # a hedge may begin before this attempt is sent
         return super()._attempt(endpoint)
 
     def _choose_key(self) -> str | None:
@@ -162,23 +163,29 @@ class KeyedWrite(Write[Q, R]):
         if self._key is None:
             return super()._send_once(endpoint, seconds)
 
-        credentials = self._pool.credentials
-        has_user = credentials is not None and credentials.token != ""
         if self._retry_relies_on_key:
-            self._check_retry_is_recognised(has_user)
+            self._check_retry_is_recognised()
         if not self._may_have_been_applied:
-            self._cluster_id = self._key_source.cluster_id
-            self._has_user = has_user
+            self._note_key_scope()
 
         headers = self._headers() or []
         headers.append((IDEMPOTENCY_KEY, self._key))  # members parse a request faster if the key is last
         return self._method(endpoint)(self._request, timeout=seconds, metadata=headers)
 
-    def _check_retry_is_recognised(self, has_user: bool) -> None:
+    @property
+    def _is_logged_in(self) -> bool:
+        credentials = self._pool.credentials
+        return credentials is not None and credentials.token != ""
+
+    def _note_key_scope(self) -> None:
+        self._cluster_id = self._key_source.cluster_id
+        self._has_user = self._is_logged_in
+
+    def _check_retry_is_recognised(self) -> None:
         """Raise if a retry would count as a new write. Keys are remembered per cluster and per user."""
         if self._key_source.cluster_id != self._cluster_id:
             reason = "the cluster was replaced"
-        elif has_user != self._has_user:
+        elif self._is_logged_in != self._has_user:
             reason = "authentication was switched"
         else:
             return

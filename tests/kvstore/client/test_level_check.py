@@ -122,3 +122,17 @@ async def test_request_is_not_sent_to_a_server_that_has_no_levels() -> None:
         with pytest.raises(Unimplemented, match="etcd"):
             await submit(client)
         assert not member.arrived
+
+
+async def test_write_goes_to_another_member_while_its_level_is_queried() -> None:
+    class Hanging(Member):
+        async def Features(self, request: Any, context: Any) -> FeaturesResponse:
+            if self.queries:
+                await asyncio.Event().wait()
+            return await super().Features(request, context)
+
+    async with Hanging() as hanging, Member() as other, connect(hanging, other) as client:
+        await submit(client)
+        client._pool.preferred.link.level = 0  # as after another call's failure
+        await client._calls.mutate(lambda endpoint: endpoint.tasks.Submit, pb.TaskSubmitRequest(), None)
+        assert (len(hanging.arrived), len(other.arrived)) == (1, 1)
