@@ -93,7 +93,7 @@ class Delivery:
         self.current_change = change
         position.delivered = offset = change.event.kv.mod_revision, change.sub  # `offset_of`, inlined for speed
         if offset <= position.held_until:
-            position.repeated = offset
+            position.note_repeat(self._turn.committed_offset)
         return change
 
     async def restart(self) -> None:

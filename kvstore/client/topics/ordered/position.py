@@ -10,11 +10,13 @@ A later turn begins with such a rewind. If a restore has lost 6 and 7, delivery 
 they stay withdrawn.
 """
 
-from typing import final
+from typing import Final, final
 
 from kvstore.client.topics.ordered.stored_offset import NO_OFFSET
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
+
+_PRUNING_INTERVAL: Final = 1024  # in changes that are delivered again
 
 
 def offset_of(change: Change) -> Offset:
@@ -38,10 +40,18 @@ class Position:
         self.newest_dead_letter: Offset | None = None
         self._has_rewound = earlier is not None
         self._end_of_earlier_turns = NO_OFFSET if earlier is None else committed
-        # The program may hold changes of earlier turns up to this offset. They have come again up to `repeated`.
+        # The program may hold changes of earlier turns up to this offset.
         self.held_until: Offset = NO_OFFSET if earlier is None else max(earlier._furthest, earlier.delivered)
-        self.repeated = committed
+        self._repeated: set[Offset] = set()  # those that this turn has delivered too, from `_repeated_since` on
+        self._repeated_since = NO_OFFSET
         self._furthest: Offset = self.held_until  # the highest offset from which delivery has rewound
+
+    def note_repeat(self, committed: Offset) -> None:
+        """Note that the change just delivered is not beyond `held_until`."""
+        self._repeated.add(self.delivered)
+        if len(self._repeated) % _PRUNING_INTERVAL == 0:
+            self._repeated = {offset for offset in self._repeated if offset >= committed}
+            self._repeated_since = committed
 
     def skip_to(self, offset: Offset) -> None:
         self.delivered = max(offset, self.delivered)
@@ -68,5 +78,5 @@ class Position:
             return True
         if not self._has_rewound:
             return False
-        is_not_repeated = self.repeated < offset <= self.held_until
+        is_not_repeated = self._repeated_since <= offset <= self.held_until and offset not in self._repeated
         return offset <= self._end_of_earlier_turns or offset > self.delivered or is_not_repeated
