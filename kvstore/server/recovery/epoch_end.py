@@ -39,7 +39,8 @@ async def end_epoch(group: WriteGroup, seen: SeenRevisions, index: int, term: in
         raise RestoreError(f"revision {ended.jump_minimum} is too large; give a smaller --bump-revision")
 
     if is_alone and store.feature_level < levels.EPOCHS:
-        await jump(group, tasks.ledger, jump_target(ended, time.time_ns()), index, term)
+        tasks.begin_entry(group)
+        await jump(group, tasks.lifecycle, jump_target(ended, time.time_ns()), index, term)
         group.tasks = tasks.flush()
         group.set_epoch(Epoch(origin=ended.origin))
     else:

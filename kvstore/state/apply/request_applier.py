@@ -95,7 +95,7 @@ class RequestApplier:
         elif request.HasField("feature_level"):
             # Older versions left unused queues behind on some members. All members drop them at this same entry.
             self.tasks.ledger.remove_unused()
-            await epochs.begin_epoch(group, self.tasks.ledger, request.feature_level, entry.index, entry.term)
+            await epochs.begin_epoch(group, self.tasks.lifecycle, request.feature_level, entry.index, entry.term)
         elif request.history.HasField("erase") and isinstance(result, AppliedResult):
             # The stored responses may contain erased values.
             self.receipts.rows.drop_responses()

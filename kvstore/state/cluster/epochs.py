@@ -2,7 +2,8 @@
 
 Such a cluster has lost the end of its history, and cannot know which numbers were issued there. So it moves every
 counter that clients can see past them: the revision, which is the fencing token of locks and elections, the fencing
-tokens of tasks, and the revision of users and roles, which every JWT names.
+tokens of tasks, and the revision of users and roles, which every JWT names. It also ends the turns of
+subscribers and the attempts of workers, which may be ahead of the restored state.
 """
 
 from typing import Final
@@ -11,7 +12,9 @@ from kvstore.common import levels
 from kvstore.mvcc.group.write_group import WriteGroup
 from kvstore.mvcc.meta_rows import Epoch
 from kvstore.pb.command_pb2 import EntryRecord, FeatureLevel
+from kvstore.state.tasks.commands.workers import dismiss_all
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.topics.offsets import subscribers, unregistered
 
 # 100,000 revisions a second, which no cluster sustains. With a million, `--at` would take revisions for Unix times.
@@ -29,21 +32,23 @@ def jump_target(epoch: Epoch, now_ns: int) -> int:
     return max(target, epoch.jump_minimum)
 
 
-async def begin_epoch(group: WriteGroup, ledger: Ledger, request: FeatureLevel, index: int, term: int) -> None:
+async def begin_epoch(group: WriteGroup, tasks: Lifecycle, request: FeatureLevel, index: int, term: int) -> None:
     """Apply the epoch in a request for a feature level. Several members may propose one, and the first counts."""
     if group.feature_level < levels.EPOCHS or group.epoch.id or not request.epoch:
         return
     if group.epoch.awaits_jump:
-        await jump(group, ledger, request.revision, index, term)
+        await jump(group, tasks, request.revision, index, term)
     group.set_epoch(Epoch(origin=request.origin, id=request.epoch))
 
 
-async def jump(group: WriteGroup, ledger: Ledger, target: int, index: int, term: int) -> None:
+async def jump(group: WriteGroup, tasks: Lifecycle, target: int, index: int, term: int) -> None:
     """Move the counters to `target`, and compact. Like any compaction, this keeps the history and unread messages."""
+    ledger = tasks.ledger
     restored_revision = group.current_revision
     revision = max(target, restored_revision + 1)
     group.skip_to(revision - 1)
     await _fence_subscribers(group, ledger)
+    await dismiss_all(tasks, group)  # a run would go on after steps whose writes are lost
     if not group.end_request():
         group.skip_to(revision)
 

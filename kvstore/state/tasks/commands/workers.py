@@ -69,13 +69,30 @@ async def _stream_closed(lifecycle: Lifecycle, group: WriteGroup, request: TaskW
     if worker is None or worker.row.stream != request.stream:
         return
     # Unless its member has declared it gone, the worker may reconnect. It keeps its attempts, but gets no new ones.
-    if not request.is_gone:
+    if request.is_gone:
+        await _dismiss(lifecycle, group, request.worker)
+    else:
         register_worker(lifecycle.ledger, request.worker, worker.queues, capacity=0, stream=request.stream)
-        return
 
-    await end_lost_attempts(lifecycle, group, request.worker)
-    if worker.row.user:  # re-register without queues, so that the lease keeps its owner until it expires
-        register_worker(lifecycle.ledger, request.worker, (), capacity=0, stream=request.stream, user=worker.row.user)
+
+async def _dismiss(lifecycle: Lifecycle, group: WriteGroup, lease: int) -> None:
+    """End the attempts of a worker whose lease lives on."""
+    row = lifecycle.ledger.workers[lease].row
+    await end_lost_attempts(lifecycle, group, lease)
+    if row.user:  # re-register without queues, so that the lease keeps its owner until it expires
+        register_worker(lifecycle.ledger, lease, (), capacity=0, stream=row.stream, user=row.user)
+
+
+async def dismiss_all(lifecycle: Lifecycle, group: WriteGroup) -> None:
+    """End every attempt, as if all workers were gone. Works in time slices."""
+    workers = sorted(lifecycle.ledger.workers.items())
+    budget = group.budget()
+    for lease, worker in workers:  # first, or a task would pass from one to the next, and count each as a loss
+        register_worker(lifecycle.ledger, lease, worker.queues, capacity=0, stream=worker.row.stream)
+        await budget.pause_if_spent()
+    for lease, _ in workers:
+        await _dismiss(lifecycle, group, lease)
+        await budget.pause_if_spent()
 
 
 def _store_progress(lifecycle: Lifecycle, beats: Sequence[TaskBeat]) -> None:
