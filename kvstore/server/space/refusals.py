@@ -20,6 +20,7 @@ class Cause(NamedTuple):
     text: str
     key: bytes | None = None  # the key whose permissions decide who may see the text
     is_above_quota: bool = False  # the queue has a quota of its own, and stores more than that
+    is_unread: bool = False  # the store has room, but a topic has too many unread messages
 
 
 NO_LARGE_TENANT: Final = Cause(
@@ -55,6 +56,7 @@ def unread_messages(prefix: bytes, subscription: str) -> Cause:
         f'the subscription "{subscription}" has too many unread messages of the topic "{topic}"; start its consumers, '
         "delete it, or raise the limit with `kvctl history retention --unread-size SIZE`",
         SUBSCRIPTION_KEYS + subscription.encode(),
+        is_unread=True,
     )
 
 
@@ -62,8 +64,9 @@ def error_for(cause: Cause, demand: Demand, auth: AuthTable, user: str) -> KvErr
     """Return an error after which the senders of every release do the right thing."""
     is_hidden = cause.key is not None and not auth.readable(user, cause.key, cause.key + b"\0", or_writable=True)
     text = _HIDDEN if is_hidden else cause.text
-    if demand.is_report:
-        return rate_limited(text, RETRY_MS)  # a worker waits, and keeps the outcome that it wants to report
+    # After another error for a full topic, a consumer could report failures and dead-letter all its messages.
+    if demand.is_report or (cause.is_unread and demand.subscription):
+        return rate_limited(text, RETRY_MS)  # the sender waits, and keeps the outcome that it wants to report
     if not demand.is_new_work:
         return NO_SPACE  # no quota refuses work that is under way, and its sender waits only after this error
     return quota_exceeded(text) if cause.is_above_quota else KvError(Code.RESOURCE_EXHAUSTED, NO_ROOM + text)

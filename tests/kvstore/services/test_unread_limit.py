@@ -1,5 +1,7 @@
 """Only unread changes count towards their limit. At the limit, publishers are refused, and writers of keys are not."""
 
+import asyncio
+
 import pytest
 
 from kvstore.client import Client, errors, txn
@@ -11,6 +13,7 @@ from kvstore.server.space.jobs import SpaceJobs
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds, gaps, prune, publish, read
+from tests.support.waiting import until
 
 member = small_windows.member  # a fixture
 client = small_windows.client  # a fixture
@@ -87,15 +90,18 @@ async def test_deleting_the_subscription_admits_publishers_at_once(member, clien
 
 
 @both_kinds
-async def test_only_the_subscription_at_fault_may_publish_with_its_acknowledgement(member, client, kind):
+async def test_an_acknowledgement_that_publishes_waits_unless_its_subscription_is_at_fault(member, client, kind):
     await abandon(member, client, kind)
     await client.publish("clicks", "")
     writes = [txn.message("orders", "8")]
     async with getattr(client, kind)("mail", topic="orders") as messages:
         assert await messages.done(await anext(aiter(messages)), writes)
     async with getattr(client, kind)("stats", topic="clicks") as messages:
-        with pytest.raises(errors.NoSpace):
-            await messages.done(await anext(aiter(messages)), writes)
+        done = asyncio.create_task(messages.done(await anext(aiter(messages)), writes))
+        await until(lambda: member.server.reserve.refusals)
+        assert not done.done()
+        await client.tasks.delete_subscription("mail")
+        assert await done
 
 
 async def test_too_many_full_topics_are_refused_by_their_subscription(member, client, monkeypatch):
