@@ -45,7 +45,7 @@ def large_topic(prefix: bytes) -> Cause:
     topic = _topic_name(prefix)
     return Cause(
         f'the store is nearly full, and the topic "{topic}" keeps too many keys; delete some, or limit it with '
-        f"`kvctl topic limit {topic} --no-keep-keys --max-bytes SIZE`",
+        f"`kvctl quota set --prefix {_shown(prefix)} --max-bytes SIZE`",  # a topic's limit would delete the keys
         prefix,
     )
 

@@ -71,7 +71,7 @@ async def test_a_limit_deletes_the_keys_of_a_compared_topic(member, client):
 async def test_a_topic_that_keeps_most_of_the_store_is_refused_first_and_is_named(member, client):
     await client.publish("transfers", bytes(890_000), key="1", expected=0)
     await member.server.space.reclaim()
-    named = 'the topic "transfers" .* `kvctl topic limit transfers'
+    named = 'the topic "transfers" .* `kvctl quota set --prefix kvstore/topics/transfers/ '
     with pytest.raises(errors.NoSpace, match=named):
         await client.publish("transfers", bytes(20_000), key="2")
     await client.publish("clicks", bytes(20_000))
