@@ -3187,7 +3187,7 @@ Global___TasksUnfit: _TypeAlias = TasksUnfit  # noqa: Y015
 
 @_typing.final
 class TasksCopy(_message.Message):
-    """Gives dead letters copies of their messages, so that the history can be pruned. From feature level 12 on."""
+    """Gives failed messages copies of their changes, so that the history can be pruned. From feature level 12 on."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3213,7 +3213,7 @@ Global___TasksCopy: _TypeAlias = TasksCopy  # noqa: Y015
 
 @_typing.final
 class MessageCopy(_message.Message):
-    """The message of one dead letter."""
+    """The change of one dead letter or delayed message."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

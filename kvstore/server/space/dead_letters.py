@@ -1,4 +1,4 @@
-"""Gives dead letters copies of their messages, so that they hold back no history.
+"""Gives dead letters and delayed messages copies of their changes, so that they hold back no history.
 
 A copy is made only when its change is due for pruning, so most dead letters never get one. While the store has no room
 for it, the dead letter holds the history like an unread message.
@@ -26,7 +26,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import MessageCopy, Subscription, TaskCommand, TasksCopy
 from kvstore.server.replica import Replica
 from kvstore.server.space.subscription_progress import first_kept_revision
-from kvstore.server.space.unread import dead_letters_in_history
+from kvstore.server.space.unread import dead_letters_in_history, delayed_in_history
 from kvstore.state.command import Op
 from kvstore.state.tasks.tables.message_copies import COPIES, read_copy
 
@@ -35,7 +35,7 @@ BYTES_MAX: Final = 256 << 10  # a proposal ends once it has this size
 
 
 async def copy_due_messages(replica: Replica, policy_horizon: Horizon) -> None:
-    """Copy the dead letters' messages that the policy or the limits of their topics want pruned."""
+    """Copy the messages that the policy or the limits of their topics want pruned."""
     store = replica.store
     erasures = store.erasures
     is_erasing = store.erased < erasures  # a value may be erased, and not yet empty
@@ -45,18 +45,19 @@ async def copy_due_messages(replica: Replica, policy_horizon: Horizon) -> None:
     ledger = replica.tasks.ledger
     for subscription in list(ledger.subscriptions.values()):
         queue = ledger.queues.get(SUBSCRIPTION_QUEUE + subscription.name)
-        if queue is not None and queue.row.dead:
+        if queue is not None and (queue.row.dead or queue.row.delayed):
             with suppress(KvError):  # a refusal must not stop the pruning of other history
                 await _propose(replica, _due_copies(store, subscription, due), erasures)
 
 
 async def _due_copies(store: MvccStore, subscription: Subscription, due: Horizon) -> AsyncIterator[MessageCopy]:
     revisions = range(first_kept_revision(store.horizon, subscription), max([*due.revisions, *due.topics.values()]))
-    async for letter in dead_letters_in_history(store, subscription.name, revisions, store.background_budget()):
-        key = event_key(letter.event)
-        if letter.revision < due.highest(key, key + b"\0"):
-            change = change_of(Records(store), (letter.row, letter.event))
-            yield MessageCopy(id=letter.id, change=change.SerializeToString())
+    for find in (delayed_in_history, dead_letters_in_history):
+        async for message in find(store, subscription.name, revisions, store.background_budget()):
+            key = event_key(message.event)
+            if message.revision < due.highest(key, key + b"\0"):
+                change = change_of(Records(store), (message.row, message.event))
+                yield MessageCopy(id=message.id, change=change.SerializeToString())
 
 
 async def delete_erased_copies(replica: Replica, erasure: Erasure) -> None:

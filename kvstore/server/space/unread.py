@@ -15,6 +15,7 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.walk import walk
 from kvstore.pb.tasks_pb2 import FAILED, Delivery
+from kvstore.state.tasks.ledger.deliveries import NO_DELAY, is_running
 from kvstore.state.tasks.ledger.state import DELIVERIES
 from kvstore.state.tasks.reads import UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
@@ -28,7 +29,7 @@ class QueuedMessage(NamedTuple):
     delivery: Delivery
 
 
-class DeadLetter(NamedTuple):
+class StoredMessage(NamedTuple):
     id: str
     revision: int
     row: bytes  # of its event
@@ -52,7 +53,7 @@ async def queued_messages(store: MvccStore, name: str, budget: Budget) -> list[Q
             continue
         task_id = delivery.item
         revision = message_revision(task_id)
-        # The queue also has tasks that report gaps. Only a retried dead letter can have a copy.
+        # The queue also has tasks that report gaps. A message can have a copy if it has failed.
         if revision is not None and not has_copy(rows, task_id):
             messages.append(QueuedMessage(revision, delivery))
     return messages
@@ -74,21 +75,37 @@ def removable_messages(messages: list[QueuedMessage], retention_floor: int) -> l
 
 async def dead_letters_in_history(
     store: MvccStore, name: str, revisions: range, budget: Budget
-) -> AsyncGenerator[DeadLetter, None]:
+) -> AsyncGenerator[StoredMessage, None]:
     """Yield the subscription's dead letters of these revisions whose messages only the history has."""
     rows = TaskRows(store)
     async for id_, _ in _task_rows(store, UNSUCCESSFUL, name, budget):
-        offset = message_offset(id_)
-        if offset is None:
-            continue
-        revision, sub = offset
-        if revision not in revisions or has_copy(rows, id_):
-            continue
-        row = schema.event_row(revision, sub)
-        event = store.get(row)  # None for the report of a gap
-        if event is not None and not is_erased(event) and _is_dead_letter(rows, id_, SUBSCRIPTION_QUEUE + name):
-            yield DeadLetter(id_, revision, row, event)
+        message = _only_in_history(store, id_, revisions)
+        if message is not None and _is_dead_letter(rows, id_, SUBSCRIPTION_QUEUE + name):
+            yield message
         await budget.pause_if_spent()
+
+
+async def delayed_in_history(
+    store: MvccStore, name: str, revisions: range, budget: Budget
+) -> AsyncGenerator[StoredMessage, None]:
+    """Yield the subscription's messages of these revisions that wait for a retry, and that only the history has."""
+    async for delivery in queued(store, name, budget):
+        is_delayed = delivery.at != NO_DELAY and not (is_running(delivery) or delivery.is_behind)
+        if is_delayed and (message := _only_in_history(store, delivery.item, revisions)):
+            yield message
+        await budget.pause_if_spent()
+
+
+def _only_in_history(store: MvccStore, id_: str, revisions: range) -> StoredMessage | None:
+    offset = message_offset(id_)
+    if offset is None:
+        return None
+    revision, sub = offset
+    if revision not in revisions or has_copy(TaskRows(store), id_):
+        return None
+    row = schema.event_row(revision, sub)
+    event = store.get(row)  # None for the report of a gap
+    return None if event is None or is_erased(event) else StoredMessage(id_, revision, row, event)
 
 
 def _is_dead_letter(rows: TaskRows, id_: str, queue: str) -> bool:

@@ -31,7 +31,7 @@ from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.commands.clearing import begin_clearing
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.reads import is_dead_letter, queue_of
+from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.tables import consumer_groups
 from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, has_start
 from kvstore.state.tasks.tables.message_copies import delete_copy, has_copy, store_copy
@@ -157,7 +157,7 @@ def add_dead_letter(lifecycle: Lifecycle, request: TaskAddDeadLetterRequest, now
 
 
 def copy_messages(lifecycle: Lifecycle, write_group: WriteGroup, command: TasksCopy) -> None:
-    """Store or delete the copies of messages. A task that has stopped being a dead letter gets none."""
+    """Store or delete the copies of messages."""
     if lifecycle.level < levels.NO_EVICTION:
         return
     rows = lifecycle.rows
@@ -168,7 +168,7 @@ def copy_messages(lifecycle: Lifecycle, write_group: WriteGroup, command: TasksC
             continue
         if not copy.change:
             delete_copy(rows, lifecycle.ledger, queue, copy.id)
-        elif not may_be_erased and is_dead_letter(rows, copy.id) and not has_copy(rows, copy.id):
+        elif not may_be_erased and not has_copy(rows, copy.id):
             store_copy(rows, lifecycle.ledger, queue, copy.id, copy.change)
 
 

@@ -67,6 +67,28 @@ async def test_deleting_the_subscription_deletes_the_copies(member, client, is_r
     assert_index_matches(member.server.store)
 
 
+async def test_messages_that_were_read_after_a_delayed_one_do_not_count_as_unread(member, client):
+    await client.set_unread_retention(5000)
+    for value in ("7", "8"):
+        await client.publish("orders", value)
+    async with client.consume("mail", topic="orders") as messages:
+        delayed = await anext(aiter(messages))
+        await messages.failed(delayed, "tomorrow", delay=86_400)
+    for number in range(8):
+        await client.publish("orders", str(number).zfill(1000))
+    await read(client, "consume", 9)
+
+    assert await prune(member, client) == member.server.store.first_revision
+    await publish(client, range(1))
+    assert await read(client, "consume", 1) == [0]
+    member.server.clock += 86_401
+    assert await read(client, "consume", 1) == [7]
+    assert gaps(member) == 0
+    member.server.clock += 61
+    await until(lambda: read_copy(member.server.store, delayed.task) is None)
+    assert_index_matches(member.server.store)
+
+
 async def test_without_room_for_a_copy_the_dead_letter_holds_its_message(tmp_path):
     async with RunningMember(tmp_path, quota_backend_bytes=1_000_000) as member, Client(member.url) as client:
         await client.set_history_retention(0)

@@ -108,17 +108,6 @@ async def test_repeated_check_keeps_the_gap_for_a_seek_back(member, client, monk
         await read(client, "subscribe", 1)
 
 
-async def test_messages_awaiting_retry_are_not_pruned(member: RunningMember, client: Client) -> None:
-    await publish(client, range(1))
-    async with client.consume("mail", topic="orders", backoff=3600) as messages:
-        message = await anext(aiter(messages))
-        await messages.failed(message, "down")
-    await prune(member, client)
-    assert member.server.store.first_revision == message.change.revision
-    await client.tasks.cancel(message.task)
-    assert await prune(member, client) == member.server.store.first_revision
-
-
 async def test_prefix_retention_waits_only_for_subscriptions_to_that_prefix(
     member: RunningMember, client: Client
 ) -> None:
@@ -199,13 +188,14 @@ async def test_messages_of_a_deferred_key_are_kept_up_to_the_unread_limit(
         await messages.failed(await anext(reader), "down")
         await messages.done(await anext(reader))
     await prune(member, client)
-    assert member.server.store.first_revision == 2
+    assert member.server.store.first_revision == 3  # the message that waits for its retry has a copy
     await client.set_unread_retention(0)
     await prune(member, client)
     await publish(client, range(12, 14))
+    member.server.clock += 2 * 3600
     told: list[MessagesPruned] = []
-    assert await read(client, "consume", 2, on_gap=told.append) == [12, 13]
-    assert [gap.first_revision for gap in told] == [2]
+    assert await read(client, "consume", 3, on_gap=told.append) == [0, 12, 13]
+    assert [gap.first_revision for gap in told] == [3]
 
 
 @pytest.mark.parametrize(("stored", "has_missed"), [("4 0", False), ("3 0", True)])

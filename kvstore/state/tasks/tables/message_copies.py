@@ -1,9 +1,9 @@
-"""The copies of their messages that dead letters keep. From levels.NO_EVICTION on.
+"""The copies of their messages that dead letters and delayed messages keep. From levels.NO_EVICTION on.
 
     M ID      the Change of the message with this task id
 
-A message's task only refers to its change in the history. Before the history is pruned that far, the leader gives a
-dead letter a copy (server/space/dead_letters.py). It counts for the subscription's queue, and is deleted with the task.
+A message's task only refers to its change in the history. Before the history is pruned that far, the leader gives
+such a task a copy (server/space/dead_letters.py). It counts for the subscription's queue, and is deleted with the task.
 """
 
 from typing import Final
