@@ -8,7 +8,8 @@ A deleted key's version counts from 0 again, so a full store spares a topic whos
 (state/txn/compared_topics.py), or that has the policy `keep_keys`. If such a topic is large, the leader records that,
 and the reserve refuses its publishers before others.
 
-Keys are not stored in order of age. A first pass therefore adds up their sizes by age, and a second pass deletes.
+Keys are not stored in order of age. A first pass therefore adds up their sizes by *period*, which is a run of
+revisions, and a second pass deletes. Only periods with keys take memory, so the jump of a restore does not widen them.
 """
 
 from collections import Counter
@@ -38,7 +39,7 @@ log = structlog.get_logger(__name__)
 
 KEYS_MAX: Final = 500  # maximum number of keys per proposal
 BYTES_MAX: Final = 1 << 20  # maximum key and value bytes per proposal; its compares read all of them
-AGE_BITS: Final = 8  # ages are rounded to this many significant bits, to keep their histogram small
+PERIODS_MAX: Final = 2048  # if more periods have keys, each becomes twice as long
 # If a topic has this many keys, `delete_all` finds them through the recent events instead of scanning all keys.
 MANY_KEYS: Final = 256
 # After a search that finds little to delete, the next search waits for this many times the duration of that search.
@@ -48,7 +49,6 @@ SEARCH_PAUSE_FACTOR: Final = 10
 class _Key(NamedTuple):
     key: bytes
     revision: int
-    age: int  # in revisions, rounded
     size: int
 
 
@@ -63,15 +63,25 @@ class TopicKeys:
         self._replica = replica
         self._revision = replica.store.current_revision if revision is None else revision
         self._prefix = prefix
-        self._bytes_by_age: Counter[int] = Counter()  # the keys' total size, by age
+        self._period_revisions = 1
+        self._bytes_by_period: Counter[int] = Counter()
         self._spares_compared = prefix == TOPIC_KEYS
         self.kept_bytes: Counter[bytes] = Counter()  # by topic's prefix: the keys that the last scan has spared
 
     async def measure(self) -> int:
-        """Return the size of the keys, as the quota counts it, and remember their sizes by age for `delete_oldest`."""
+        """Return the size of the keys, as the quota counts it, and remember the sizes by period for `delete_oldest`."""
         async for topic_key in self._keys():
-            self._bytes_by_age[topic_key.age] += topic_key.size
-        return self._bytes_by_age.total()
+            self._bytes_by_period[topic_key.revision // self._period_revisions] += topic_key.size
+            if len(self._bytes_by_period) > PERIODS_MAX:
+                self._double_periods()
+        return self._bytes_by_period.total()
+
+    def _double_periods(self) -> None:
+        merged: Counter[int] = Counter()
+        for period, size in self._bytes_by_period.items():
+            merged[period // 2] += size
+        self._bytes_by_period = merged
+        self._period_revisions *= 2
 
     async def delete_all(self, min_revision: int) -> None:
         """Delete all these keys. None is older than `min_revision`, which is 0 if that is unknown. Raises KvError."""
@@ -87,19 +97,20 @@ class TopicKeys:
         return await self._delete_each(self._oldest_keys(size))
 
     async def _oldest_keys(self, size: int) -> AsyncGenerator[_Key, None]:
-        bytes_left_by_age = self._bytes_to_delete_by_age(size)
+        bytes_left_by_period = self._bytes_to_delete_by_period(size)
         async for topic_key in self._keys():
-            if bytes_left_by_age[topic_key.age] > 0:
-                bytes_left_by_age[topic_key.age] -= topic_key.size
+            period = topic_key.revision // self._period_revisions
+            if bytes_left_by_period[period] > 0:
+                bytes_left_by_period[period] -= topic_key.size
                 yield topic_key
 
-    def _bytes_to_delete_by_age(self, size: int) -> Counter[int]:
-        """Divide `size` among the ages, beginning with the oldest."""
+    def _bytes_to_delete_by_period(self, size: int) -> Counter[int]:
+        """Divide `size` among the periods, beginning with the oldest."""
         shares: Counter[int] = Counter()
         bytes_left = size
-        for age in sorted(self._bytes_by_age, reverse=True):
-            shares[age] = min(self._bytes_by_age[age], bytes_left)
-            bytes_left -= shares[age]
+        for period in sorted(self._bytes_by_period):
+            shares[period] = min(self._bytes_by_period[period], bytes_left)
+            bytes_left -= shares[period]
         return shares
 
     async def _delete_each(self, keys: AsyncGenerator[_Key, None]) -> int:
@@ -137,7 +148,7 @@ class TopicKeys:
                 if topic and keeps_keys(topic):
                     self.kept_bytes[topic] += size
                 elif topic and kv.mod_revision <= self._revision:
-                    yield _Key(kv.key, kv.mod_revision, _rounded(self._revision - kv.mod_revision), size)
+                    yield _Key(kv.key, kv.mod_revision, size)
 
     async def _keys_from_events(self, min_revision: int) -> AsyncGenerator[_Key, None]:
         """Find the keys through their events from revision `min_revision` on. Pruning keeps each key's newest event."""
@@ -155,8 +166,7 @@ class TopicKeys:
                 revision, _ = schema.split_event(row)
                 value = store.get_latest(key)
                 if value and KeyValue.FromString(value).mod_revision == revision:
-                    size = len(value) + KEY_OVERHEAD_BYTES
-                    yield _Key(key, revision, age=0, size=size)  # `delete_all` ignores the age
+                    yield _Key(key, revision, len(value) + KEY_OVERHEAD_BYTES)
 
     def _keeps_keys(self, topic: bytes) -> bool:
         store = self._replica.store
@@ -218,9 +228,3 @@ class TopicKeyReclaimer:
         if store.feature_level >= levels.NO_EVICTION and large != list(store.history.large):
             command = HistoryCommand(large=FullTopics(topics=large))
             await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
-
-
-def _rounded(age: int) -> int:
-    """Round down to AGE_BITS significant bits."""
-    low_bits = max(age.bit_length() - AGE_BITS, 0)
-    return age >> low_bits << low_bits

@@ -5,6 +5,7 @@ import pytest
 from kvstore.client import Client, errors, txn
 from kvstore.client.topics import VersionConflict
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.server.space import topic_keys
 from kvstore.server.space.topic_keys import TopicKeys
 from tests.kvstore.services.member import RunningMember
 
@@ -52,6 +53,17 @@ async def test_a_comparison_that_overtakes_the_deletion_in_the_log_saves_the_key
     monkeypatch.setattr(member.server, "propose_one", compare_first)
     assert await keys.delete_oldest(size) == 1
     assert await key_count(client, "transfers") == 2
+
+
+@pytest.mark.parametrize("periods_max", [2048, 4])
+async def test_the_oldest_keys_go_first_also_after_the_jump_of_a_restore(member, client, monkeypatch, periods_max):
+    monkeypatch.setattr(topic_keys, "PERIODS_MAX", periods_max)
+    for key in "hgfedcba":
+        await client.publish("clicks", "", key=key)
+    keys = TopicKeys(member.server, revision=2 * 10**14)
+    await keys.delete_oldest(await keys.measure() // 4)
+    left = (await client.get("kvstore/topics/clicks/", prefix=True)).kvs
+    assert b"".join(kv.key[-1:] for kv in left) == b"abcdef"
 
 
 async def test_a_comparison_without_a_write_changes_nothing(member, client):
