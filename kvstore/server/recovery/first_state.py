@@ -46,6 +46,7 @@ async def write_first_state(
 
     group = WriteGroup(store, emit_events=False)
     replace_members(group, new_id, members, next_lineage(store, timeline_ends), is_same_cluster=False)
+    alarms.drop_isolations(group)
     await end_epoch(group, seen, index, term, is_alone=len(members) == 1)
     group.commit(index, term)
     return FirstState(new_id, index, term)
@@ -62,6 +63,9 @@ def operator_notes(store: MvccStore) -> list[str]:
     for kind in sorted(alarms.raised(store)):
         name = AlarmType.Name(kind)  # type: ignore[arg-type]
         notes.append(f"the {name} alarm is still raised; `kvctl alarm disarm` clears it")
+    for member in table.members():
+        if member.id in alarms.isolated_members(store):
+            notes.append(f"the data of {member.name} was found to be wrong, so its directory is a bad source")
     return notes
 
 

@@ -32,6 +32,7 @@ from kvstore.server.recovery.log_tail import read_tail
 from kvstore.server.recovery.replay import open_store, replay
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.flags import DEFAULT_PEER_URLS
+from kvstore.state.cluster.alarms import drop_isolations, isolated_members
 from kvstore.state.cluster.members import ClusterTable, Member, replace_members
 from raft.errors import RaftError
 from raft.storage.segmented import SegmentedStorage
@@ -141,6 +142,8 @@ async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCo
         is_leftover_flag = (config.data_dir / FORCED_FILE).exists()
         if is_leftover_flag and former_members == [own] and not copy.unapplied_entries:
             return None
+        if own.id in isolated_members(store):
+            raise RestoreError("this member's data was found to be wrong, so prefer another survivor")
         if len(former_members) > 1:
             _refuse_repeated_force(config.data_dir)
         notes = operator_notes(store)
@@ -148,6 +151,7 @@ async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCo
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
         replace_members(group, identity.cluster_id, [own], next_lineage(store), is_same_cluster=True)
+        drop_isolations(group)
         await end_epoch(group, SeenRevisions(), copy.index, copy.term, is_alone=True)
         group.commit(copy.index, copy.term)
         return _Outcome(own, former_members, notes)

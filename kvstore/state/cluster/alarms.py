@@ -76,6 +76,12 @@ def isolated_members(rows: Rows) -> set[int]:
     return {_alarm_of(row).memberID for row, value in rows.cluster_rows(_ROWS, _ROWS_END) if value == _ISOLATES}
 
 
+def drop_isolations(group: WriteGroup) -> None:
+    """Disarm the alarms of comparisons. They are about one cluster's copies, and a new cluster may reuse the ids."""
+    for member in sorted(isolated_members(group)):
+        group.delete_cluster_row(alarm_row(AlarmMember(memberID=member, alarm=AlarmType.CORRUPT)))
+
+
 def _alarm_of(row: bytes) -> AlarmMember:
     kind, member = _ROW.unpack_from(row, len(_ROWS))
     return AlarmMember(memberID=member, alarm=kind)
