@@ -53,6 +53,7 @@ SELF_CALL: Final = "kvstore-stays"  # marks a member's calls to itself, which ha
 GO_CLIENT: Final = "client-api-version"  # etcd's Go client sends this with each call
 
 RANGE: Final = "/etcdserverpb.KV/Range"
+TXN: Final = "/etcdserverpb.KV/Txn"
 AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 
 OPERATOR_METHODS: Final = with_trait(Trait.OPERATOR)  # these calls are never diverted
@@ -96,7 +97,7 @@ class FitnessDiversion:
         """Return the error that sends this caller to another member, or None if the call is served here."""
         if not self.is_on:
             return None
-        if self._is_isolated() and method not in SERVED_IF_ISOLATED:
+        if self._is_isolated() and not _is_served_if_isolated(method, caller):
             caller.hang_up()
             return self._unavailable_error(caller, ISOLATED)
         if not self._server.floor.is_reached and not _is_served_below_floor(method, request):
@@ -180,6 +181,11 @@ class FitnessDiversion:
             if error is not None:
                 self._streams.pop(key, None)
                 stream.close(error)
+
+
+def _is_served_if_isolated(method: str, caller: Caller) -> bool:
+    # A call that waits for a lock fails here, and must withdraw its key. That key would block the other contenders.
+    return method in SERVED_IF_ISOLATED or (method == TXN and bool(caller.text(SELF_CALL)))
 
 
 def _is_served_below_floor(method: str, request: bytes) -> bool:
