@@ -13,6 +13,7 @@ from kvstore.gateway.health import alarms as health_alarms
 from kvstore.mvcc import range_hash
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import ListPeersResponse, OpenStateRequest, RepairRequest
+from kvstore.pb.v3lock_pb2 import LockRequest
 from kvstore.server.data.repair import NO_MAJORITY, mark
 from kvstore.server.maintenance import periodic_check
 from kvstore.server.maintenance.comparison import NOBODY
@@ -180,6 +181,39 @@ def test_dispute_is_settled_when_the_third_member_returns() -> None:
         await until(lambda: alarmed(leader) == {wrong.id})
 
     simulate(script)
+
+
+def test_call_that_waits_for_a_lock_at_a_wrong_member_leaves_the_queue() -> None:
+    async def script(world: World) -> None:
+        leader, wrong, _ = await start(world.members)
+        await diverge(world, wrong)
+        async with Client(leader.address) as client:
+            await client.put("lock/holder")
+            lease = (await client.lease_grant(600)).id
+            request = LockRequest(name=b"lock", lease=lease).SerializeToString()
+            with pytest.raises(KvError, match="is corrupt"):
+                await Link(wrong.address).call("/v3lockpb.Lock/Lock", request, 30)
+            await until(lambda: not leader.server.store.get_latest(b"lock/%x" % lease))
+
+    simulate(script)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_removing_a_learner_settles_a_dispute(size: int) -> None:
+    async def script(world: World) -> None:
+        leader, *others = await start(world.members)
+        learner = await join(world, vote_after=0.0)
+        await diverge(world, others[0] if others else learner)
+        if others:
+            await stop(world, learner)
+        await until(lambda: alarmed(leader) == {NOBODY} and rounds(world))
+        if not others:
+            await stop(world, learner)
+        async with Client(leader.address) as client:
+            await client.member_remove(learner.id)
+        await until(lambda: alarmed(leader) == {member.id for member in others[:1]})
+
+    simulate(script, members=size)
 
 
 def test_rounds_follow_starts_and_the_interval_and_nothing_else() -> None:

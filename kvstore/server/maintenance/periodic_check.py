@@ -65,6 +65,7 @@ class PeriodicCheck:
         self._task_hashes = task_hashes
         self._on_corrupt = on_corrupt
         self._boots: dict[int, int] = {}  # by member: its last start for which a round was scheduled
+        self._members: set[int] = set()  # as of the last poll
         self._due_at = math.inf
         self._retry_seconds = START_SECONDS
         self._began_at = replica.now()  # when the last round began
@@ -78,7 +79,7 @@ class PeriodicCheck:
             await asyncio.sleep(seconds_to_beat(min(POLL_SECONDS, interval)))
             if not self._replica.leads or not self._may_compare():
                 continue
-            if config.corrupt_check_time and self._note_starts():
+            if config.corrupt_check_time and (self._note_removals() | self._note_starts()):
                 self._retry_seconds = START_SECONDS
                 self._due_at = min(self._due_at, self._replica.now() + min(START_SECONDS, interval))
             if self._replica.now() < self._due_at and not self._is_due_after_compaction():
@@ -96,7 +97,9 @@ class PeriodicCheck:
         replica = self._replica
         config = replica.config
         is_requested = config.corrupt_check_time_given or config.compact_hash_check
-        return len(self._peers.table()) > 1 and (is_requested or replica.store.feature_level >= levels.WRONG_COPIES)
+        # A lone member has nothing to compare, but its round disarms the alarms that former members have left.
+        has_work = len(self._peers.table()) > 1 or bool(self._alarms.isolated and not self._alarms.is_isolated.is_set())
+        return has_work and (is_requested or replica.store.feature_level >= levels.WRONG_COPIES)
 
     def _connected(self) -> set[int]:
         return {member.id for member in self._peers.table() if self._peers.is_connected(member.id)}
@@ -108,6 +111,12 @@ class PeriodicCheck:
         has_news = not boots.items() <= self._boots.items()
         self._boots.update(boots)
         return has_news
+
+    def _note_removals(self) -> bool:
+        """Return whether a member was removed since the last call, which may have settled an alarm."""
+        before = self._members
+        self._members = {member.id for member in self._peers.table()}
+        return bool(self._alarms.isolated and before - self._members)
 
     def _is_due_after_compaction(self) -> bool:
         replica = self._replica
