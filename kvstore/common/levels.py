@@ -63,6 +63,7 @@ DELETED_USERS: Final = 12
 # Also level 12: a worker needs write access to its queues, whatever the cluster's access settings say.
 WORKERS_WRITE: Final = 12
 # Also level 12: the CORRUPT alarm of a comparison stops only the member that it names.
+# The hash of the tasks covers the revision.
 WRONG_COPIES: Final = 12
 # Also level 12: a full store keeps results, and the keys of a topic that a write has compared. A dead letter stays,
 # with a copy of its message. Too many unread messages stop their publishers.

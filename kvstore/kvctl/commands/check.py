@@ -11,6 +11,7 @@ from zlib import crc32
 
 import typer
 
+from kvstore.errors import FUTURE_REVISION
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, escaped, quote, say
 from kvstore.kvctl.session import NoFields, Session
@@ -52,12 +53,17 @@ class _MemberReport:
         return "error" not in self.findings
 
     @property
+    def lacks_revision(self) -> bool:
+        """Whether the same log has brought this member to a lower revision than the one that has run the check."""
+        return self.findings.get("error") == FUTURE_REVISION.message
+
+    @property
     def is_corrupt(self) -> bool:
         if "wrong" in self.findings:
             return True
         # An alarm counts only if the member responded. Otherwise the member may already be down for a repair, which
         # must not be started twice.
-        return "alarm" in self.findings and self.was_compared
+        return "alarm" in self.findings and (self.was_compared or self.lacks_revision)
 
     @property
     def was_fully_compared(self) -> bool:
@@ -145,10 +151,13 @@ async def _repair_one_from(client: "Client", name: str, reports: dict[int, _Memb
         raise Failure(f"{name} does not name exactly one member; see `kvctl member list`")
     source = reports[matches[0]]
     compared = {member_id: report for member_id, report in reports.items() if report.was_fully_compared}
+    if source.lacks_revision:
+        raise Failure(f"{name} has a lower revision than the member that has responded; give only its --endpoints")
     if not source.was_fully_compared:
         raise Failure(f"{name} could not be compared")
 
     differing = [member_id for member_id, report in compared.items() if not report.agrees_with(source)]
+    differing += [member_id for member_id, report in reports.items() if report.lacks_revision]
     if differing:
         await _repair(client, differing[:1], source=matches[0])
         say(f"{reports[differing[0]].name} is being repaired; repeat this when it serves again, until all agree")

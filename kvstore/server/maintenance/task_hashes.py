@@ -2,6 +2,9 @@
 
 Tasks have no revisions, so a revision cannot name the moment at which all members hash. Instead the comparing member
 proposes a *mark*, a log entry with a random id, and each member hashes its state immediately after that entry.
+
+The hash also covers the revision at the mark. Wrong data can make a txn take its other branch, and members whose
+revisions have drifted apart may be unable to hash their keys at the same one.
 """
 
 import asyncio
@@ -11,6 +14,7 @@ from struct import Struct
 from typing import Final, final
 from zlib import crc32
 
+from kvstore.common import levels
 from kvstore.errors import TIMEOUT, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import ReadView
@@ -26,9 +30,8 @@ _MARK: Final = Struct(">Q")
 _HASH: Final = Struct(">I")
 
 
-async def hash_tasks(view: ReadView) -> int:
+async def hash_tasks(view: ReadView, checksum: int = 0) -> int:
     budget = view.background_budget()
-    checksum = 0
     for kind in (schema.TASK, schema.RECEIPT, schema.QUOTA, schema.TTL, schema.DEADLINE):
         scan = view.scan(kind, schema.after(kind))
         while rows := scan.rows(_CHUNK):
@@ -56,7 +59,9 @@ class TaskHashes:
         if self._peers.is_suspect:  # it is replaying its log, or a read may end the process as it did before
             return
         view = self._replica.store.view()
-        hashing = asyncio.get_running_loop().create_task(hash_tasks(view))
+        covers_revision = self._replica.store.feature_level >= levels.WRONG_COPIES
+        seed = crc32(schema.pack_u64(view.current_revision)) if covers_revision else 0
+        hashing = asyncio.get_running_loop().create_task(hash_tasks(view, seed))
         hashing.add_done_callback(lambda _: view.close())  # runs even if the task is cancelled before it starts
         self._hashing = {mark: hashing}
 

@@ -17,7 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import CheckRequest, CheckResponse
 from kvstore.pb.tasks_pb2 import Task, TaskGetRequest, TaskSubmitRequest
 from tests.e2e.calls import alarms, maintenance, refusal
-from tests.e2e.command_line import kvctl
+from tests.e2e.command_line import kvctl, tool
 from tests.e2e.startup_failures import flip_bits_of_tables
 from tests.support.cluster import READY, Cluster, Member
 from tests.support.waiting import wait_for
@@ -164,6 +164,50 @@ def test_a_corrupt_task_raises_the_alarm_and_kvctl_check_repairs_it(tmp_path: Pa
         wait_for(lambda: alarms(leader) == [], "the alarm is cleared")
         with SyncClient(damaged.client_url, timeout=30) as client:
             assert client.tasks.get("a").payload == b"right"
+
+
+def pay_if_right(cluster: Cluster, member: Member) -> None:
+    """Run a txn that creates a revision on all members but those whose k0 is wrong."""
+    compare = pb.Compare(key=b"k0", target=pb.Compare.VALUE, value=b"right")
+    txn = pb.TxnRequest(compare=[compare], success=[pb.RequestOp(request_put=pb.PutRequest(key=b"paid"))])
+    assert cluster.kv(member).Txn(txn, timeout=10).succeeded
+
+
+def test_member_that_a_wrong_value_has_left_a_revision_behind_is_found_and_repaired(tmp_path: Path) -> None:
+    with Cluster(3, tmp_path, flags=["--corrupt-check-time=300ms"]) as cluster:
+        filled(cluster)
+        leader = cluster.wait_leader()
+        damaged = next(member for member in cluster.members if member is not leader)
+        cluster.kv(damaged).Range(pb.RangeRequest(key=b"k0"), timeout=10)  # waits until it has the keys
+        assert damaged.stop() == 0
+        flip(damaged, "el")
+        pay_if_right(cluster, leader)
+        damaged.start()
+        damaged.wait_ready()
+        wait_for(lambda: alarms(leader) == [(damaged.member_id, pb.AlarmType.CORRUPT)], "the alarm")
+
+        repair = ("check", "--repair", f"--endpoints={leader.client_url}")
+        wait_for(lambda: tool("kvctl", *repair).returncode == 0, "the repair begins")
+        wait_for(lambda: damaged.log().count(READY) == 2 and alarms(leader) == [], "it serves again", 60)
+        with SyncClient(damaged.client_url, timeout=30) as client:
+            assert client.get("paid").count == 1
+
+
+def test_named_member_repairs_one_that_is_a_revision_behind(tmp_path: Path) -> None:
+    with Cluster(2, tmp_path, flags=["--corrupt-check-time=0"]) as cluster:
+        filled(cluster)
+        damaged, healthy = cluster.members
+        assert damaged.stop() == 0
+        flip(damaged, "el")
+        damaged.start()
+        damaged.wait_ready()
+        pay_if_right(cluster, healthy)
+
+        repair = ("check", "--repair", f"--from={healthy.name}", f"--endpoints={healthy.client_url}")
+        wait_for(lambda: tool("kvctl", *repair).returncode == 0, "the repair begins")
+        wait_for(lambda: damaged.log().count(READY) == 2, "it serves again", 60)
+        with SyncClient(damaged.client_url, timeout=30) as client:
+            assert client.get("paid").count == 1
 
 
 @pytest.mark.parametrize("kind", ["l", "el"])

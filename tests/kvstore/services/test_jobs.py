@@ -38,7 +38,7 @@ async def test_lease_renewal_that_completes_after_its_job_raises_no_error(
 async def test_newer_task_hash_request_cancels_the_older_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     go_on = asyncio.Event()
 
-    async def slow(_: object) -> int:
+    async def slow(*_: object) -> int:
         await go_on.wait()
         return 7
 
