@@ -34,7 +34,10 @@ T = TypeVar("T")
 
 
 LOGIN_SECONDS: Final = 5.0  # password hashing is slow on purpose, and the token goes through the Raft log
-REPEATS_WITHOUT_LOGIN_MAX: Final = 5  # a program's own channel may carry an outdated token, which no repeat renews
+REPEATS_WITHOUT_LOGIN_MAX: Final = 5  # of a call whose certificate the member may have ignored
+# Each change in a series, as `kvctl team set` makes, can overtake one try of a call with a certificate. There is a
+# limit because a program's own channel may carry an outdated token, which no repeat renews.
+ROLE_CHANGES_MAX: Final = 100
 REFUSAL_SECONDS: Final = 0.05  # the timeout of the call that finds out why a channel is failing
 _READY: Final = State.READY  # a constant, because looking up a member of an enum is slow
 
@@ -317,10 +320,12 @@ class Connection:
                 have_roles_changed = error == AUTH_OLD_REVISION
                 if self._credentials is not None and self._credentials.refused(error):
                     may_repeat = have_roles_changed or repeats < self._credentials.renewals_max
+                elif have_roles_changed:
+                    may_repeat = repeats < ROLE_CHANGES_MAX
                 else:
                     # A member ignores a certificate while authentication is off, which may have ended during the call.
                     may_be_ignored = error == USER_EMPTY and is_secure(self.url)
-                    may_repeat = (have_roles_changed or may_be_ignored) and repeats < REPEATS_WITHOUT_LOGIN_MAX
+                    may_repeat = may_be_ignored and repeats < REPEATS_WITHOUT_LOGIN_MAX
                 if not may_repeat:
                     raise
                 if have_roles_changed and _now() >= deadline:

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.client import txn
 from kvstore.client.calls import endpoint
-from kvstore.client.errors import DeadlineExceeded, Unauthenticated
+from kvstore.client.errors import DeadlineExceeded, InvalidRequest, Unauthenticated
 from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, USER_EMPTY
 from tests.kvstore.client.keyed_member import Member, answer, connect, fail
 
@@ -22,6 +22,14 @@ async def test_call_over_tls_is_repeated_if_authentication_is_turned_on_during_i
         stub = connection.kv
         connection.url = "https://member"
         await connection.call_with_login(lambda: stub.Put(txn.put("key")), timeout=30)
+
+
+async def test_call_without_a_token_outlasts_a_series_of_changes_of_roles_but_is_not_repeated_for_ever() -> None:
+    overtaken = fail(AUTH_OLD_REVISION)
+    async with Member(*[overtaken] * 20, answer, overtaken) as member, connect(member) as client:
+        await client.put("key")
+        with pytest.raises(InvalidRequest, match="revision of auth store is old"):
+            await client.put("key")
 
 
 async def test_attempt_times_out_if_roles_change_until_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
