@@ -7,7 +7,6 @@ These runs were made by hand, and no test repeats them:
   one and the image's have run only as local processes, here and in test_deploy_closed.py.
 """
 
-import json
 import os
 import re
 import shlex
@@ -17,7 +16,6 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -31,35 +29,10 @@ from kvstore.settings.config import resolve
 from kvstore.settings.exposure import check_closed
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.image import DEPLOY, DOCKERFILE, compose_services, image_command, image_variables
 from tests.support.waiting import WAIT_SECONDS, wait_for
 
-DEPLOY = Path(__file__).parent.parent / "deploy"
-DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
 PROGRAM = [sys.executable, "-u", "-m", "kvstore", "serve"]  # not forked, so its flags show in /proc
-
-
-def image_variables() -> dict[str, str]:
-    """Return the image's environment variables.
-
-    The image must have no CMD, because compose cannot remove one and its flags would override all variables.
-    """
-    assert not re.search(r"^CMD", DOCKERFILE, re.MULTILINE)
-    return dict(re.findall(r"\b(ETCD_\w+)=(\S+)", DOCKERFILE))
-
-
-def image_command(instruction: str) -> list[str]:
-    [command] = re.findall(rf"(?m)^{instruction} [^[]*(.*)", DOCKERFILE)
-    return json.loads(command)
-
-
-def compose_services(text: str = "", **variables: str) -> dict[str, Any]:
-    """Return the services of a compose file, by default ours, with `variables` in compose's own environment."""
-
-    def interpolated(found: re.Match[str]) -> str:
-        return json.dumps(variables.get(found[1], found[2])) if found[1] else "$"
-
-    text = text or (DEPLOY / "compose.yaml").read_text()
-    return yaml.safe_load(re.sub(r"\$\$|\$\{(\w+):-(.*?)\}", interpolated, text))["services"]
 
 
 def enter(folder: Path, entrypoint: list[str], **variables: str) -> tuple[int, dict[str, str], str]:

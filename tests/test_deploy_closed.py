@@ -20,11 +20,11 @@ from tests.docs.machines import HEALTHY, NAMES, THREE_HEALTHY, machines
 from tests.jepsen.network import Network
 from tests.jepsen.probe import missing, probe
 from tests.support.builds import build_of, git
+from tests.support.image import DOCKERFILE, compose_services, image_command
 from tests.support.quiet.plugin import Quiet
 from tests.support.releases import previous_release
 from tests.support.stranger import captured, packet_socket, refusals
 from tests.support.waiting import WAIT_SECONDS, wait_for
-from tests.test_deploy import DOCKERFILE, compose_services, image_command
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(560)]
 
