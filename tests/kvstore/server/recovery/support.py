@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 from urllib.request import urlopen
 
+import pytest
 from typer.testing import CliRunner
 
 from kvstore.backup.complete.bucket import Bucket
@@ -21,6 +22,8 @@ from kvstore.client import SyncClient
 from kvstore.debug.state import keys, open_state
 from kvstore.embedded import PEER_URL, Member
 from kvstore.kvctl.main import build
+from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.server.members.levels import first_level
 from tests.support.waiting import wait_for
 
 ALONE = ("--name=embedded", f"--initial-advertise-peer-urls={PEER_URL}")
@@ -60,6 +63,13 @@ def running(data_dir: Path, **settings: str) -> Iterator[SyncClient]:
     with Member(data_dir, bcrypt_cost="4", **settings) as member, SyncClient(member.address) as client:
         yield client
     wait_for_last_writes()
+
+
+@contextmanager
+def at_level_11() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(first_level, "level_request", lambda *_: FeatureLevel(level=11).SerializeToString())
+        yield
 
 
 def wait_for_last_writes() -> None:

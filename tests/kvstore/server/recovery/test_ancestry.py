@@ -1,8 +1,7 @@
 """What a running client and its logins do when another cluster appears at their address."""
 
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 
 import grpc
@@ -11,11 +10,9 @@ import pytest
 from kvstore.client import SyncClient
 from kvstore.client.errors import UnrelatedCluster
 from kvstore.embedded import Member
-from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.rpc_pb2 import AuthenticateRequest, RangeRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
-from kvstore.server.members.levels import first_level
-from tests.kvstore.server.recovery.support import restore
+from tests.kvstore.server.recovery.support import at_level_11, restore
 
 
 def port_of(member: Member) -> int:
@@ -25,13 +22,6 @@ def port_of(member: Member) -> int:
 def save(client: SyncClient, kind: str, file: Path) -> Path:
     file.write_bytes(b"".join(part.blob for part in getattr(client, kind)()))
     return file
-
-
-@contextmanager
-def at_level_11() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(first_level, "level_request", lambda *_: FeatureLevel(level=11).SerializeToString())
-        yield
 
 
 def assert_refuses_stranger(client: SyncClient, port: int) -> None:

@@ -18,8 +18,7 @@ from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Worker, current
 from kvstore.tasks.workflows import step
-from tests.kvstore.server.recovery.support import restore
-from tests.kvstore.server.recovery.test_ancestry import at_level_11
+from tests.kvstore.server.recovery.support import at_level_11, restore
 
 PATIENCE = 60
 
