@@ -57,7 +57,7 @@ def cluster_key_settings(values: Values, has_data: bool) -> ClusterKeySettings |
     for flag in _REPLACED_FLAGS:
         if values.text(flag) != SETTINGS[flag].default:
             raise values.error(flag, "conflicts with --cluster-key, which provides all certificates; omit it")
-    _check_urls(values, is_moving)
+    _check_urls(values, is_moving, has_data)
     for host in hosts:
         if not _is_host(host):
             raise values.error("tls-san", f"{host!r} is no host name or IP address; omit any scheme, port or brackets")
@@ -74,11 +74,12 @@ def _is_host(text: str) -> bool:
     return True
 
 
-def _check_urls(values: Values, is_moving: bool) -> None:
+def _check_urls(values: Values, is_moving: bool, has_data: bool) -> None:
+    or_move = ", or set --moving-to-cluster-key" if has_data else ""
     for flag in (*_CLIENT_FLAGS, *_PEER_FLAGS):
         for item in values.listed(flag):
             if "http://" in item and not is_moving:
-                raise values.error(flag, f"{item}: with --cluster-key, use https://, or set --moving-to-cluster-key")
+                raise values.error(flag, f"{item}: with --cluster-key, use https://{or_move}")
     for flag in (*_CLIENT_FLAGS, "tls-san"):
         for item in values.listed(flag):
             if not item.isascii() and not unix_path(item):

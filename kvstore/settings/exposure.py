@@ -9,19 +9,26 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore.common.urls import is_local, is_secure
+from kvstore.settings.clustering import has_data
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.values import SettingsError
 
-_SECURE_A_NEW_CLUSTER: Final = """\
+_ADVICE_WITHOUT_DATA: Final = """\
 To secure a new cluster, create a key once and copy it to every machine. Start each member with it, and with https://
 in its URLs. Then write credentials for the clients (docs/operations/security.md):
 
     kvstore key create cluster.key
     kvstore serve --cluster-key cluster.key --advertise-client-urls https://THIS_HOST:2379 ...
-    kvstore key credentials cluster.key root root"""
-_RUN_OPEN: Final = """\
+    kvstore key credentials cluster.key root root
+
 To run open to everyone who reaches its ports, set --insecure or KVSTORE_INSECURE=true. A cluster that has run without
 TLS needs that until it has moved to TLS (docs/operations/security.md#move-a-running-cluster-to-tls)."""
+# The commands above would turn a single member's authentication on, and so lock out its clients.
+_ADVICE_WITH_DATA: Final = """\
+This member has data, which is unchanged. If it has run with these settings, add KVSTORE_INSECURE=true or --insecure.
+It then stays open to everyone who reaches its ports.
+
+To secure it without locking out its clients, see docs/operations/security.md#move-a-running-cluster-to-tls."""
 
 
 def check_closed(config: ServerConfig) -> None:
@@ -29,9 +36,9 @@ def check_closed(config: ServerConfig) -> None:
     problems = [] if config.insecure else list(_problems(config))
     if problems:
         listed = "".join(f"\n    {problem}" for problem in problems)
+        advice = _ADVICE_WITH_DATA if has_data(config.data_dir) else _ADVICE_WITHOUT_DATA
         raise SettingsError(
-            f"refusing to start, because this member would be open to other machines:\n{listed}\n\n"
-            f"{_SECURE_A_NEW_CLUSTER}\n\n{_RUN_OPEN}"
+            f"refusing to start, because this member would be open to other machines:\n{listed}\n\n{advice}"
         )
 
 

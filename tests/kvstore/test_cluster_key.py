@@ -172,8 +172,11 @@ def test_plain_url_needs_the_setting_for_a_move(tmp_path: Path, flag: str, text:
 
 
 def test_new_member_cannot_claim_to_move(tmp_path: Path) -> None:
+    settings = {"cluster-key": "k", "data-dir": str(tmp_path)}
     with pytest.raises(SettingsError, match=r"^--moving-to-cluster-key: only a member with data"):
-        resolve({"cluster-key": "k", "data-dir": str(tmp_path), "moving-to-cluster-key": "true"}, {})
+        resolve(settings | {"moving-to-cluster-key": "true"}, {})
+    with pytest.raises(SettingsError, match=r"^--listen-peer-urls: .*use https://$"):
+        resolve(settings | {"listen-peer-urls": "http://127.0.0.1:3"}, {})
 
 
 def test_move_needs_the_key_and_a_secure_peer_port() -> None:

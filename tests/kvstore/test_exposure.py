@@ -79,6 +79,13 @@ def test_refusal_prints_the_remedies_and_touches_nothing(tmp_path: Path, capsys:
     assert not os.listdir(tmp_path)
 
 
+def test_member_with_data_is_not_given_the_commands_for_a_new_cluster(tmp_path: Path) -> None:
+    (tmp_path / "member.json").write_text('{"bootstrapped": true}')
+    with pytest.raises(SettingsError, match=r"(?s)KVSTORE_INSECURE=true.*#move-a-running-cluster-to-tls") as refusal:
+        check_closed(resolve({"data-dir": str(tmp_path), "join": "localhost:1"}, {}))
+    assert "kvstore serve --cluster-key" not in str(refusal.value), "that would lock out its clients"
+
+
 def test_embedded_member_is_closed_too() -> None:
     with pytest.raises(SettingsError, match="refusing to start"), Member(advertise_client_urls="http://10.0.0.1:1"):
         pass
