@@ -71,7 +71,7 @@ _NEXT_STEPS_BY_CLASS: Final[dict[type[errors.ClientError], str]] = {
 
 _NEXT_STEPS_BY_TEXT: Final = {
     table.MEMBER_NOT_FOUND: "`kvctl member list` prints the members",
-    table.MEMBER_BAD_URLS: "use http://host:port, or a comma-separated list of such URLs",
+    table.MEMBER_BAD_URLS: "use https://host:port (http:// without TLS), or a comma-separated list of such URLs",
     table.PEER_URL_EXISTS: "`kvctl member list` shows which member uses it",
     table.UNHEALTHY: "too few voters have been connected for long enough; see `kvctl endpoint health --cluster`",
     table.NOT_ENOUGH_STARTED: "start or remove the members that were added; the last voter cannot be removed",
@@ -83,7 +83,7 @@ _NEXT_STEPS_BY_TEXT: Final = {
     table.DOWNGRADE_IN_PROCESS: "`kvctl downgrade cancel` cancels it",
     table.NO_INFLIGHT_DOWNGRADE: "there is nothing to cancel",
     table.BAD_LEADER_TRANSFEREE: "`kvctl member list` prints the members; a learner cannot lead",
-    table.USER_EMPTY: "pass --user NAME[:PASSWORD]",
+    table.USER_EMPTY: "pass --user NAME[:PASSWORD], or a certificate with --cert and --key",
     table.AUTH_FAILED: "check --user and --password",
     table.INVALID_AUTH_TOKEN: "try again; a token file works only if the members have --oidc-issuer-url",
     table.PERMISSION_DENIED: "`kvctl user get NAME --detail` prints a user's permissions",
