@@ -23,7 +23,7 @@ from kvstore.rpc import make_peer_channel, make_peer_server
 from kvstore.server.audit.record import report_gap
 from kvstore.server.data.directory import OpenMember, open_member
 from kvstore.server.members.leader_calls import ChannelFactory
-from kvstore.server.recovery.bootstrap import check_backups
+from kvstore.server.recovery.bootstrap import check_backups, check_before_promise
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
 from kvstore.version import is_compiled
@@ -51,7 +51,13 @@ async def open_server(
             make_peer_server, front=rpc_implementation, tls=server_tls(config.peer_tls), plain=plain
         ),
     }
-    opening = open_member(config, store_options=store_options, before_bootstrap=check_backups, **peer_factories)
+    opening = open_member(
+        config,
+        store_options=store_options,
+        before_bootstrap=check_backups,
+        before_promise=check_before_promise,
+        **peer_factories,
+    )
     data = await _unless_stopped(opening, stopping)
     if data is None:
         return None

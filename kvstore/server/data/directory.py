@@ -51,7 +51,7 @@ from kvstore.server.data.start_checks import (
     warn_of_changed_urls,
 )
 from kvstore.server.members.auto_join import ServerFactory, join
-from kvstore.server.members.bootstrap import agree_on_members
+from kvstore.server.members.bootstrap import BeforePromise, agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.member_lists import ReportedMembers
 from kvstore.server.members.rejections import REMOVED_FILE
@@ -97,17 +97,19 @@ async def open_member(
     channel_factory: ChannelFactory = make_peer_channel,
     server_factory: ServerFactory = make_peer_server,
     before_bootstrap: BeforeBootstrap | None = None,
+    before_promise: BeforePromise | None = None,
 ) -> OpenMember:
     """Create or check the directory, and open log and store. Raises BootstrapError.
 
     channel_factory, server_factory: how to reach the other members, and be reached, for a member that joins them.
     before_bootstrap: may refuse a new cluster, or restore one into RESTORED_DIRECTORY.
+    before_promise: with --bootstrap-expect, may refuse a new cluster while the others still depend on this member.
     The other parameters are for tests with small segments or simulated disks and random numbers.
     """
     lock = take_lock(config.data_dir)
     with _as_bootstrap_errors(config.data_dir), ExitStack() as on_failure:
         on_failure.callback(os.close, lock)
-        start = await _prepare_start(config, channel_factory, server_factory, before_bootstrap)
+        start = await _prepare_start(config, channel_factory, server_factory, before_bootstrap, before_promise)
         identity = _record_start(start, new_instance)
         opener = Opener(
             path=config.data_dir,
@@ -153,6 +155,7 @@ async def _prepare_start(
     channel_factory: ChannelFactory,
     server_factory: ServerFactory,
     before_bootstrap: BeforeBootstrap | None,
+    before_promise: BeforePromise | None,
 ) -> _Start:
     path = config.data_dir
     stored = adopt_restored(path) or read_identity(path)
@@ -166,7 +169,7 @@ async def _prepare_start(
     check_no_restore(path)
     if stored is None:  # otherwise the files are those of an interrupted first start
         check_empty(path)
-    start = await _find_cluster(config, stored, channel_factory, server_factory)
+    start = await _find_cluster(config, stored, channel_factory, server_factory, before_promise)
     if start.is_bootstrapping and before_bootstrap is not None:
         await before_bootstrap(start.config, channel_factory, server_factory)
         return replace(start, stored=adopt_restored(path) or stored)  # the callback may have restored a backup
@@ -174,12 +177,16 @@ async def _prepare_start(
 
 
 async def _find_cluster(
-    config: ServerConfig, stored: Identity | None, channel_factory: ChannelFactory, server_factory: ServerFactory
+    config: ServerConfig,
+    stored: Identity | None,
+    channel_factory: ChannelFactory,
+    server_factory: ServerFactory,
+    before_promise: BeforePromise | None,
 ) -> _Start:
     """Join a cluster or prepare to bootstrap one, for a member without data. Raises JoinRefused."""
     if config.join:
         if config.bootstrap_expect:
-            agreed_config = await agree_on_members(config, channel_factory, server_factory)
+            agreed_config = await agree_on_members(config, channel_factory, server_factory, before_promise)
             if agreed_config is not None:  # otherwise there is a cluster already, which this member joins
                 return _Start(agreed_config, stored, is_bootstrapping=True)
         joining = await join(config, channel_factory, server_factory)  # the cluster adds this member on its request

@@ -16,11 +16,11 @@ promise.
 import asyncio
 import json
 import secrets
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import structlog
 
@@ -36,6 +36,8 @@ log = structlog.get_logger(__name__)
 
 PROMISE_FILE: Final = "founding.json"
 FORMAT: Final = 1  # the format version of PROMISE_FILE
+
+BeforePromise: TypeAlias = Callable[[ServerConfig], Awaitable[None]]
 
 
 class Action(Enum):
@@ -53,7 +55,10 @@ class Step:
 
 
 async def agree_on_members(
-    config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory
+    config: ServerConfig,
+    channel_factory: ChannelFactory,
+    server_factory: ServerFactory,
+    before_promise: BeforePromise | None,
 ) -> ServerConfig | None:
     """Wait until all initial members have promised the same list, and return the settings with it as --initial-cluster.
 
@@ -83,6 +88,8 @@ async def agree_on_members(
             if step.action is Action.REFUSE:
                 raise JoinRefused(step.text)
             if step.action is Action.PROMISE:
+                if before_promise is not None:
+                    await before_promise(config)
                 _write_promise(config.data_dir, step.text)
                 own.promise = step.text  # the peer port serves `own`, so the others now see the promise
                 continue

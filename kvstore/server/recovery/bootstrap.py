@@ -80,16 +80,32 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
         own_timelines = [root.url(f"{FOLDER}/{view.timeline}") for view in views.values()]
         _report_ignored([url for url in backups.timelines if url not in own_timelines])
     elif config.backup_on_bootstrap == "refuse":
-        raise BootstrapError(
-            f"this member has no data, but {backups.locations[-1]} is a backup of an earlier cluster; restore it "
-            f"({RECOVERY_GUIDE}), or start with --backup-on-bootstrap=warn to bootstrap an empty cluster"
-        )
+        raise _refusal(backups)
     elif config.backup_on_bootstrap == "restore":
         # Respond on the peer port meanwhile, so that the peers see that this member has no data either.
         async with serve_identity(config, server_factory, ticket=secrets.token_hex(16)):
             await _restore_with_peers(config, root, channel_factory)
     else:
         _report_ignored(backups.locations)
+
+
+async def check_before_promise(config: ServerConfig) -> None:
+    """Refuse before this member promises to bootstrap. Raises BootstrapError.
+
+    After the promise, peers that see no backups would bootstrap, and this member would count as late.
+    """
+    location = config.backup_url or config.backup_dir
+    if location and config.backup_on_bootstrap == "refuse":
+        backups = await _list_backups(Bucket(location), config)
+        if backups.locations:
+            raise _refusal(backups)
+
+
+def _refusal(backups: _Backups) -> BootstrapError:
+    return BootstrapError(
+        f"this member has no data, but {backups.locations[-1]} is a backup of an earlier cluster; restore it "
+        f"({RECOVERY_GUIDE}), or start with --backup-on-bootstrap=warn to bootstrap an empty cluster"
+    )
 
 
 async def _restore_with_peers(config: ServerConfig, root: Bucket, channel_factory: ChannelFactory) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import SyncClient
+from kvstore.server.members.bootstrap import PROMISE_FILE
 from tests.kvstore.server.recovery.support import put_shipped
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
@@ -64,6 +65,28 @@ def test_late_initial_member_starts_but_a_member_that_lost_its_disk_does_not(
     lose([late])
     late.start()
     assert (late.wait_exit(), "kvctl member remove" in late.log()) == (1, True)
+
+
+def test_member_that_alone_has_backups_keeps_the_others_from_bootstrapping(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    (folder := tmp_path / "backups").mkdir()
+    earlier = make_cluster(1, flags=[f"--backup-dir={folder}"])
+    earlier.start()
+    with SyncClient(earlier.endpoints, timeout=30) as client:
+        put_shipped(client, folder, "kept")
+    lose(earlier.members)
+
+    cluster = make_cluster(2)
+    other, keeper = cluster.members
+    keeper.arguments.append(f"--backup-dir={folder}")
+    for member in cluster.members:
+        member.arguments.remove(f"--initial-cluster={cluster.initial_cluster}")
+        member.arguments += [f"--join={other.peer_url},{keeper.peer_url}", "--bootstrap-expect=2"]
+        member.start()
+    assert (keeper.wait_exit(), "is a backup of an earlier cluster" in keeper.log()) == (1, True)
+    assert not (keeper.data_dir / PROMISE_FILE).exists()
+    assert "bootstrapping cluster" not in other.log()
 
 
 @pytest.mark.long
