@@ -58,7 +58,8 @@ class Handle(Generic[R]):
             raise TimeoutError(f"the task {self.id} was not seen to finish within {seconds:g} s") from None
         except NotFound as error:
             hint = (
-                "a finished task is deleted after its `keep` time, by a limit, or by a full store if it has no result"
+                "a finished task is deleted after its `keep` time, by a limit, or by a full store if it has no result, "
+                "and a restore loses the newest tasks"
             )
             raise NotFound(f"{error.message}: {self.id}; {hint}") from None
 

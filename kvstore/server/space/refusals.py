@@ -37,7 +37,10 @@ def large_queue(queue: str, *, is_above_quota: bool = False) -> Cause:
         text = f'the subscription "{name}" has too much of it; discard its dead letters, and limit it with `{command}`'
     else:
         command += " --max-finished-bytes SIZE"
-        text = f'the queue "{queue}" has too much of it; run or delete its tasks, or limit it with `{command}`'
+        text = (
+            f'the queue "{queue}" has too much of it; run its tasks, or make room with `kvctl task delete --queue '
+            f"{queue}` (cancel waiting tasks first), and limit it with `{command}`"
+        )
     return Cause(f"the store is nearly full, and {text}", key, is_above_quota)
 
 

@@ -253,7 +253,7 @@ async def test_calls_that_wait_for_the_same_task_each_count_against_the_limit(
 async def test_result_raises_on_a_timeout_or_an_unknown_task(member: RunningMember) -> None:
     with pytest.raises(TimeoutError):
         await (await app.submit(anything)).result(0)
-    with pytest.raises(NotFound, match="gone; a finished task is deleted after its `keep`"):
+    with pytest.raises(NotFound, match=r"gone; a finished task is deleted after its `keep`.* a restore"):
         await app.handle("gone").result()
 
 

@@ -38,7 +38,7 @@ async def submit(client, queue, percent, id_="", **options):
 
 async def test_a_large_queue_is_refused_first_and_keys_last(client):
     await submit(client, "large", 89)
-    named = 'the queue "large" .* `kvctl quota set --prefix kvstore/tasks/large --max-bytes'
+    named = 'queue "large" .* `kvctl task delete --queue large`.* `kvctl quota set --prefix kvstore/tasks/large --max-b'
     for percent in (2, 20):
         with pytest.raises(errors.NoSpace, match=named):
             await submit(client, "large", percent)
