@@ -111,7 +111,12 @@ def _check_value_count(document: bytes, ops_max: int) -> None:
     def has_too_many(text: bytes) -> bool:
         return text.count(b"{") + text.count(b"[") > objects_max or text.count(b",") > commas_max
 
-    if has_too_many(document) and has_too_many(_STRING.sub(b"", document)):  # counting is faster than removing strings
+    def has_too_many_strings() -> bool:
+        """After each comma or bracket there are at most two, a name and a value."""
+        return document.count(b'"') - document.count(b'\\"') > 4 * (objects_max + commas_max)
+
+    # Counting is faster than removing strings, which takes time and memory for each of them.
+    if has_too_many(document) and (has_too_many_strings() or has_too_many(_STRING.sub(b"", document))):
         raise MappingError(
             f"json: too many operations or values in the request; it may have {objects_max} objects and arrays, "
             f"and {commas_max} values"

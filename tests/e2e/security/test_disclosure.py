@@ -54,8 +54,8 @@ def test_metrics_keep_names_from_clients_without_a_login_and_from_web_sites(tmp_
             assert request(port, "/metrics", Host="db.example")[0] == 200
 
 
-@pytest.mark.parametrize("operation", [{}, {"request_put": {"key": "YQ=="}}])
-def test_json_transaction_far_beyond_its_limits_is_refused_before_it_is_parsed(tmp_path: Path, operation: dict) -> None:
+@pytest.mark.parametrize("operation", [{}, {"request_put": {"key": "YQ=="}}, ""])
+def test_json_transaction_far_beyond_its_limits_is_refused_before_it_is_parsed(tmp_path: Path, operation) -> None:
     """The kernel ends the member if ten such requests take 5 s of CPU time, or 100 MB more memory."""
     text = json.dumps(operation, separators=(",", ":")).encode()
     body = b'{"success":[%b]}' % b",".join([text] * (3_000_000 // (len(text) + 1)))
