@@ -123,7 +123,8 @@ def make_app(
     else:
         routes.append(Route("/metrics", _metrics_disabled))
     if not metrics_only:
-        routes += [Route("/version", pages.version), Route("/debug/vars", pages.variables)]
+        variables = pages.variables if with_metrics else _metrics_disabled
+        routes += [Route("/version", pages.version), Route("/debug/vars", variables)]
     for route in routes:
         if route.path != "/metrics":
             assert route.methods is not None
@@ -136,7 +137,7 @@ def make_app(
 
 
 async def _metrics_disabled(request: Request) -> Response:
-    return failure(404, "--enable-client-metrics=false turns /metrics off on this port; use --listen-metrics-urls")
+    return failure(404, "--enable-client-metrics=false turns this page off; --listen-metrics-urls serves /metrics")
 
 
 async def _not_found(request: Request, error: Exception) -> Response:

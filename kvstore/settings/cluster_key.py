@@ -17,7 +17,7 @@ _DEFAULTS: Final = {
     "listen-peer-urls": "https://0.0.0.0:2380",
     "advertise-client-urls": LOCAL_SECURE_CLIENT,
     "initial-advertise-peer-urls": LOCAL_SECURE_PEER,
-    "enable-client-metrics": "false",  # metrics need no login, and name every team's queues
+    "enable-client-metrics": "false",  # they need no login
 }
 SETTINGS_WITH_KEY: Final = SETTINGS | {flag: replace(SETTINGS[flag], default=text) for flag, text in _DEFAULTS.items()}
 

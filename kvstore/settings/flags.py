@@ -70,7 +70,9 @@ _MEMBER: Final = [
     Setting("listen-client-http-urls", "urls", "", "Serve HTTP/1.1 on these URLs instead of on the gRPC port."),
     Setting("listen-metrics-urls", "urls", "", "Additional URLs that serve /metrics and the health checks."),
     Setting("enable-grpc-gateway", "bool", "true", "Serve the API as JSON over HTTP, under /v3/."),
-    Setting("enable-client-metrics", "bool", "true", "Serve /metrics on the client port, where it needs no login."),
+    Setting(
+        "enable-client-metrics", "bool", "true", "Serve /metrics and /debug/vars on the client port, without a login."
+    ),
     Setting("enable-ui", "bool", "true", "Serve the web UI at /ui. It requires the JSON API under /v3/."),
     Setting("enable-grpc-reflection", "bool", "false", "Let tools such as grpcurl list the services."),
     Setting(

@@ -100,6 +100,8 @@ async def user_list(session: NoFields) -> None:
 async def user_delete(session: SimpleOrJson, name: UserName) -> None:
     """Delete a user. Clients that are authenticated as this user lose access immediately.
 
+    Under a cluster key, the name cannot be added again until the key is replaced.
+
     Example:
 
     kvctl user delete ann
