@@ -165,7 +165,7 @@ function commands() {
       ${listed.map(
         (command) =>
           html`<li>
-            <pre>${command}</pre>
+            <pre>${command.split("\n").map((line, at) => html`${at ? "\n" : ""}<span>${line}</span>`)}</pre>
             <button @click=${() => copy(command)}>${copied === command ? "Copied" : "Copy"}</button>
           </li>`,
       )}

@@ -2,7 +2,7 @@
 
 import { html, nothing } from "../lit-html.js";
 import { keyName, moment } from "../lib/format.js";
-import { arePermissionsKnown } from "../lib/permissions.js";
+import { arePermissionsKnown, mayAdminister } from "../lib/permissions.js";
 import { button } from "../lib/presses.js";
 import { attempt, keyAddress, screen, update } from "../lib/screen.js";
 
@@ -22,7 +22,11 @@ export const asOf = (at, refresh) => html`As of ${moment(at)}. ${button("Refresh
 export const readOnly = (what) =>
   arePermissionsKnown() ? html`<span class="note">You have no permission to change ${what}.</span>` : nothing;
 
-export const empty = (content) => html`<p class="empty">${screen.search ? "Nothing matches the search." : content}</p>`;
+/** The member leaves out what a user may not read, so an empty list does not prove that there is nothing. */
+export function empty(content) {
+  const limit = !mayAdminister() && arePermissionsKnown() ? html`<br />You see only what you may read.` : nothing;
+  return html`<p class="empty">${screen.search ? "Nothing matches the search." : content}${limit}</p>`;
+}
 
 export const showMore = (load, note = "") =>
   html`<p>${button("Show more", () => load())} <span class="note">${note}</span></p>`;

@@ -12,7 +12,8 @@ let unconfirmed = null; // {text, key}: the last write whose outcome is unknown,
 /** The error of a write that may have been applied. */
 export class Unconfirmed extends Error {
   constructor(cause) {
-    super(`The change was not confirmed, and may have been made. It is safe to repeat. ${cause.message}`);
+    const reason = isOutage(cause) ? "" : ` ${cause.message}`; // an outage has its own banner, which ends with it
+    super(`The change was not confirmed, and may have been made. It is safe to repeat.${reason}`);
   }
 }
 

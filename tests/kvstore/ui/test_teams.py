@@ -78,6 +78,8 @@ def test_every_page_works_and_shows_only_the_own_team(browser: Browser, client: 
             browser.wait("!document.querySelector('main').innerText.includes('Loading')")
             assert not browser.text(".banner"), page
             assert [word for word in ("theirs", "bad0bad") if word in browser.text("main")] == [], page
+        browser.run("location.hash = '#/topics?topic=theirs.news'")
+        browser.wait_text("You see only what you may read.", ".empty")
         browser.run("location.hash = '#/changes'")
         browser.wait_text("Live", "main")
         for team in LEASES:

@@ -241,6 +241,9 @@ def test_names_that_differ_in_spaces_look_different(browser, client):
     go(browser, "#/keys?in=spaces/")
     browser.wait_text("a b", ".rows")
     assert texts(browser, ".rows a") == [r"a\x20\x20b", "a b", r"a b\x20"]
+    browser.click(".rows a", r"a\x20\x20b")
+    browser.wait_text("0 bytes", ".panel")
+    assert browser.text("footer pre").endswith("get 'spaces/a  b'")
     go(browser, "#/quotas")
     browser.fill("[aria-label=Prefix]", "teams\\t/ ")
     browser.fill("[name=keys]", "1")
@@ -419,6 +422,22 @@ def test_delete_whose_response_is_lost_is_not_shown_as_a_failure(browser, client
     browser.click("button", "Delete this key")
     browser.wait_text("may have been made", ".banner")
     browser.wait_text("does not exist", ".panel")
+    browser.restore()
+    browser.wait("!document.querySelector('.stale')")
+    assert "may have been made" in browser.text(".banners")
+    assert "unreachable" not in browser.text(".banners")
+
+
+def test_revision_of_a_restored_cluster_fits_on_one_line(browser):
+    go(browser, "#/keys")
+    browser.wait_text("latest revision")
+    lines = """{
+        const [output, number] = [document.querySelector('.timeline output'), document.createElement('span')];
+        number.textContent = (179916319539072).toLocaleString('en');
+        output.append(' ', number);
+        number.getClientRects().length;
+    }"""
+    assert browser.run(lines) == 1
 
 
 def test_slow_delete_does_not_disturb_the_next_view(browser, client):
