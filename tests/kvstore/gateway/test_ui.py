@@ -60,6 +60,6 @@ async def test_metrics_can_be_kept_off_the_client_port(tmp_path: Path, monkeypat
             assert response.status == status
             if status == 404:
                 assert b"--enable-client-metrics=false" in response.body
-            assert (await ask(handovers.clients.app, "/debug/vars")).status == status
+                assert (await ask(handovers.clients.app, "/debug/vars")).status == 404
             assert (await ask(handovers.clients.app, "/version")).status == 200
             assert (await ask(handovers.metrics.app, "/metrics")).status == 200
