@@ -169,6 +169,17 @@ async def test_commits_that_keep_timing_out_are_logged(client: Client, kind: str
     assert [one["reason"] for one in logs if "keeps failing" in one["event"]] == ["no response"]
 
 
+async def test_ordered_commit_that_keeps_being_refused_is_logged(client: Client) -> None:
+    await publish(client, range(1))
+    refusal = errors.RateLimited("too many unread messages")
+    async with client.subscribe("mail", topic="orders") as messages:
+        message = await anext(aiter(messages))
+        effects = [refusal, refusal, mock.Mock(succeeded=True)]
+        with mock.patch.object(Client, "txn", side_effect=effects), capture_logs() as logs:
+            assert await messages.done(message)
+    assert [one["reason"] for one in logs if "keeps failing" in one["event"]] == [refusal.message]
+
+
 async def test_warnings_of_the_blocking_client_name_the_line_of_each_call(member: RunningMember) -> None:
     def blocking() -> None:
         with SyncClient(member.url) as store:

@@ -102,6 +102,7 @@ class Committer:
                 if not has_moved:
                     return False
             except RateLimited as error:
+                failures = count_and_log_failure(failures, self._name, error)
                 await asyncio.sleep(error.retry_after)
             except ClientError as error:
                 if not (error.outcome_unknown or isinstance(error, Unavailable)):
