@@ -28,17 +28,19 @@ class _HelpMixin:
             option.default = False
         return option
 
-
-class Command(_HelpMixin, TyperCommand):
-    """A command with this module's help, whose errors do not repeat a key in PEM."""
-
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse without repeating a key in PEM, which looks like an unknown option."""
         try:
-            return super().parse_args(ctx, args)
+            rest: list[str] = super().parse_args(ctx, args)  # type: ignore[misc]
         except Exception as error:  # typer does not export its error for an unknown option
             if getattr(error, "option_name", "").startswith("-----"):
                 ctx.fail("an argument is PEM text, which may be a secret; give a file's path, or put -- before a value")
             raise
+        return rest
+
+
+class Command(_HelpMixin, TyperCommand):
+    """A command with this module's help."""
 
 
 class Group(_HelpMixin, TyperGroup):

@@ -28,6 +28,7 @@ MISTAKES = {
     "--join": "serve --join=https://ann:c2VjcmV0@127.0.0.1:1",
     "cannot be read": "key credentials {} root out",
     "is PEM text": "key credentials -----BEGIN{} root out",  # a key in PEM looks like an option
+    "an argument is PEM": "key -----BEGIN{}",
 }
 
 
