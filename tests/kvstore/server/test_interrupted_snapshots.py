@@ -63,12 +63,13 @@ async def test_a_repair_that_stopped_before_using_its_snapshot_can_be_repeated(t
     with closing(await sender.snapshots.take()) as reader:
         await copy(reader, receiver.snapshots.incoming(), meta_of(reader, sender))
         await receiver.close()
-        monkeypatch.setattr(repair, "fetch", lambda ask, own, members, begin: send(sender, reader, begin))
+        monkeypatch.setattr(repair, "fetch", lambda ask, own, members, begin, index: send(sender, reader, begin))
         again = repair.Repair(
             config=SimpleNamespace(data_dir=receiver.path),
             identity=SimpleNamespace(cluster_id=sender.cluster.cluster_id, node_id=6),
             options=sender.store.options,
             channel_factory=None,
+            first_log_index=lambda: 1,
         )
         assert await again._copy_state(None, [5])
     assert receiver.folders.open_current() == receiver.folders.state(reader.index)

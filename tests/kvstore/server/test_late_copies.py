@@ -27,6 +27,7 @@ QUEUE = SUBSCRIPTION_QUEUE + "s"
 TXN = {"success": [{"request_put": {"key": b"a"}}]}
 # The fields without which a request is invalid, or is no write.
 REQUIRED: dict[str, dict[str, Any]] = {
+    "Peers/SetAccess": {"workers_need_write": True},
     **{name: {"key": b"a"} for name in ("KV/Put", "KV/DeleteRange", "Keys/Increment")},
     **{name: {"key": b"a", "ttl_ms": 1} for name in ("Keys/Put", "Keys/Expire")},
     "KV/Txn": TXN,

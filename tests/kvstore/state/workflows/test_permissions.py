@@ -20,7 +20,8 @@ WRITE = Permission.WRITE
 READWRITE = Permission.READWRITE
 USERS = {
     "owner": {"q": READWRITE, "readable": READ, "writable": WRITE},
-    "worker": {"q": READ},
+    "worker": {"q": READWRITE},
+    "reader": {"q": READ},
     "sender": {"q": WRITE},
     "stranger": {"other": READWRITE},
 }
@@ -44,7 +45,7 @@ def denied():
     return pytest.raises(KvError, match="permission denied")
 
 
-@pytest.mark.parametrize("user", ["sender", "stranger"])
+@pytest.mark.parametrize("user", ["reader", "sender", "stranger"])
 async def test_only_workers_of_the_queue_can_change_a_running_run(runs, user):
     runs.user = user
     with denied():
@@ -59,7 +60,7 @@ async def test_only_workers_of_the_queue_can_change_a_running_run(runs, user):
     assert (await runs.step("a")).number == 1
 
 
-@pytest.mark.parametrize("user", ["worker", "stranger"])
+@pytest.mark.parametrize("user", ["reader", "stranger"])
 async def test_signal_cancel_and_retry_need_write_permission(runs, user):
     runs.user = user
     for request in (
