@@ -45,7 +45,8 @@ async function go() {
   if (!Object.hasOwn(VIEWS, name)) name = NAMES[0];
   Object.assign(screen, { poll: null, search: "", problems: [] });
   // What was typed into a form but not applied would look like a part of the next page.
-  for (const form of document.querySelectorAll("main form:not(.editor, .login, [role=search])")) form.reset();
+  for (const form of document.querySelectorAll("main form:not(.editor, .signal, .login, [role=search])"))
+    form.reset();
   isBroken = false;
   update();
   await attempt(() =>

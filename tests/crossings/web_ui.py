@@ -64,6 +64,9 @@ class WebUi:
         browser = self.browser
         if browser.text(".editor"):  # a rejected save has left it open
             browser.click(".editor button", "Cancel")
+            browser.redraw()
+            if browser.text("dialog"):  # it asks only if the edit has changed something
+                browser.click("dialog button", "Leave")
         # The first target is an empty folder, so that permissions on other keys do not matter.
         browser.run(f"location.hash = '#/keys?in={quote(key)}/'")
         browser.wait("!document.querySelector('[aria-label=Value]')")

@@ -3,7 +3,7 @@
 import { html, nothing } from "../lit-html.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
-import { ask } from "../lib/dialog.js";
+import { askHere } from "../lib/dialog.js";
 import { count, plural, shownText } from "../lib/format.js";
 import { unfinished } from "../lib/navigation.js";
 import { mayAdminister, mayChangeQueue } from "../lib/permissions.js";
@@ -32,6 +32,7 @@ export function retryAllButton(queue, reload, filters = null) {
 
 /** Count the dead letters, ask, and retry those that were counted, oldest first. */
 async function retryAll(queue, filters) {
+  const ask = askHere();
   const [ids, listing] = [[], new Listing({ ...filters, queue, state: "FAILED" })];
   let compensated = 0; // such a run needs a confirmation of its own
   await listing.fill(Infinity, Infinity, undefined, () => {

@@ -5,12 +5,13 @@ import { call, isOutcomeUnknown } from "../lib/api.js";
 import { fromUtf8, toBase64, utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, duration, plural, shown, shownText } from "../lib/format.js";
-import { operationsOf, readJournal } from "../lib/journal.js";
+import { cancellationOf, operationsOf, readJournal } from "../lib/journal.js";
 import { formatArguments } from "../lib/json.js";
+import { guards } from "../lib/navigation.js";
 import { mayChangeQueue } from "../lib/permissions.js";
 import { button, confirmButton, pressed } from "../lib/presses.js";
 import { groupOf } from "../lib/reserved.js";
-import { address, restUntil } from "../lib/screen.js";
+import { address, restUntil, update } from "../lib/screen.js";
 import { durationOf, isFinished, Listing, NOT_FOUND, queueOf, unless, valueOf } from "../lib/tasks.js";
 import { perform, Unconfirmed } from "../lib/writes.js";
 import { changeTasks, DELETION } from "./bulk-action.js";
@@ -27,9 +28,13 @@ import {
   viewOf,
   waitsFor,
 } from "./task-parts.js";
-import { empty, loading, readOnly } from "./widgets.js";
+import { badge, empty, loading, readOnly } from "./widgets.js";
 
 const PAGE = 50;
+
+let draft = null; // {signal, value}: what was typed into the form for a signal. A reload or a new login keeps it.
+
+guards.add(() => (draft?.signal || draft?.value ? "Your signal has not been sent." : ""));
 
 const fact = (name, content) =>
   content && content !== nothing ? [html`<dt>${name}</dt>`, html`<dd>${content}</dd>`] : nothing;
@@ -47,6 +52,7 @@ export class TaskPage {
   queue = undefined;
   children = null;
   holders = null; // of the key for which the task waits
+  cancellation = null; // the journal's entry, while the run has been asked to stop and has not finished
   journal = [];
   rows = [];
   limit = PAGE;
@@ -55,6 +61,8 @@ export class TaskPage {
   constructor(id, signal) {
     this.id = id;
     this.signal = signal;
+    const { hash } = location;
+    signal.addEventListener("abort", () => location.hash !== hash && (draft = null));
     record(kvctl(["task", "show"], id));
   }
 
@@ -73,7 +81,8 @@ export class TaskPage {
     // Without the index, each poll would scan all tasks for the children. The timeline links to them anyway.
     if (!hasChildren) this.children = null;
     else if (!this.children?.refusal) this.children = await new Listing({ parent: id }).fill(PAGE, 1, signal);
-    Object.assign(this, { status, reason, journal });
+    const cancellation = status && !isFinished(status) ? cancellationOf(journal) : null;
+    Object.assign(this, { status, reason, journal, cancellation });
   };
 
   async readHolders(id) {
@@ -102,7 +111,9 @@ export class TaskPage {
     ].filter((one) => one !== nothing);
     return html`
       <div class="bar">
-        <h1>${callOf(status)} ${stateBadge(status)}</h1>
+        <h1>
+          ${callOf(status)} ${stateBadge(status)} ${this.cancellation ? badge("cancellation pending", "warn") : nothing}
+        </h1>
         ${this.buttons()}
       </div>
       <section class="panel">${this.facts()} ${task.is_workflow ? this.signalForm() : values}</section>
@@ -131,6 +142,7 @@ export class TaskPage {
     return html`<div class="pair">
       <dl class="facts">
         ${fact("Waits for", waitsFor(status, queue))}
+        ${fact("Asked to stop", this.cancellation && exactTime(this.cancellation.time))}
         ${fact("Error", task.is_workflow && failure && html`<span class="bad">${headline(failure, Infinity)}</span>`)}
         ${fact("Status", status.status && preview("", valueOf(status.status)))}
         ${fact("Progress", state === "RUNNING" && progress && shownText(progress))}
@@ -175,7 +187,7 @@ export class TaskPage {
     const what = task.is_workflow ? "run with its journal and its descendants" : `task with its ${parts}`;
     return [
       ["FAILED", "CANCELLED"].includes(state) ? retry : nothing,
-      status.is_astray || !isFinished(status)
+      status.is_astray || !(isFinished(status) || this.cancellation)
         ? confirmed(`Cancel ${noun}`, `Cancel this ${noun}`, act("cancel"))
         : nothing,
       isFinished(status) ? confirmed("Delete", `Delete this ${what}`, () => this.remove(status, back)) : nothing,
@@ -197,17 +209,19 @@ export class TaskPage {
   signalForm() {
     if (!mayChangeQueue(queueOf(this.status.task))) return nothing;
     const { state, progress = "", is_suspended: isSuspended } = this.status;
-    if (["DONE", "CANCELLED"].includes(state)) return nothing;
+    if (["DONE", "CANCELLED"].includes(state) && !draft) return nothing;
     const [, awaited = ""] = (isSuspended && /(?:^|; )signal (.*?)(?:; |$)/.exec(progress)) || [];
-    return html`<details>
+    const onInput = ({ target }) => ((draft = { ...draft, [target.name]: target.value }), update());
+    return html`<details .open=${Boolean(draft)}>
       <summary>Send a signal</summary>
-      <form class="inline signal" autocomplete="off" @submit=${pressed((form) => this.send(form))}>
-        <input name="signal" aria-label="Signal name" placeholder="Name" required value=${awaited} />
+      <form class="inline signal" autocomplete="off" @input=${onInput} @submit=${pressed((form) => this.send(form))}>
+        <input name="signal" aria-label="Signal name" placeholder="Name" required .value=${draft?.signal ?? awaited} />
         <input
           name="value"
           class="grow"
           aria-label="Signal value"
           placeholder='Value as JSON, such as {"paid": true}'
+          .value=${draft?.value ?? ""}
         />
         <button class="primary">Send signal</button>
       </form>
@@ -226,6 +240,10 @@ export class TaskPage {
     const signal = { id: this.status.task.id, is_exact: true, name, data: toBase64(data) };
     const request = { success: [{ request_signal: signal }] };
     const command = kvctl(["task", "signal"], this.id, utf8(name), ...(data ? [data] : []));
-    await perform("keys/txn", request, command, () => (form.reset(), (form.parentNode.open = false), this.read()));
+    const sent = draft;
+    await perform("keys/txn", request, command, () => {
+      if (draft === sent) [draft, form.parentNode.open] = [null, false]; // what was typed meanwhile stays
+      return this.read();
+    });
   }
 }

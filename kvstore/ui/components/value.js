@@ -106,7 +106,7 @@ export function view({ isPast, close, changed }) {
       if (key === state.key) attempt(() => read());
       else location.hash = keyAddress(key);
     };
-    return editor.view(done, closeEditor);
+    return editor.view(done, async () => (await mayLeave()) && closeEditor());
   }
   const { key, kv } = state;
   return html`

@@ -15,8 +15,8 @@ export function loading() {
   return html`<p class="note">${hasFailed ? "This could not be read." : "Loading …"}</p>`;
 }
 
-/** Marks data that does not refresh itself. */
-export const asOf = (at, refresh) => html`As of ${moment(at)}. ${button("Refresh", refresh)}`;
+/** Marks data that does not refresh itself. It belongs in the bar above the data, where a long list cannot hide it. */
+export const asOf = (at, refresh) => html`<span class="note">As of ${moment(at)}. ${button("Refresh", refresh)}</span>`;
 
 /** Stands in place of the buttons that the user may not use. */
 export const readOnly = (what) =>

@@ -15,6 +15,12 @@ export function ask(content, confirmation, back = "Back") {
   return new Promise((settle) => (open = { content, confirmation, back, settle }));
 }
 
+/** Return an `ask` for use after a slow read. If the user has left the page by then, it declines without a question. */
+export function askHere() {
+  const { hash } = location;
+  return async (...question) => location.hash === hash && ask(...question);
+}
+
 export const tell = (content) => ask(content, "", "Close");
 
 export function closeDialog(isConfirmed = false) {

@@ -55,3 +55,8 @@ export async function readDifferences(ranges, from, request, signal) {
   }
   return { differences: found, more: false };
 }
+
+/** Throw an Error unless each of these parameters of a URL is a revision, or is not given. */
+export function checkRevisions(...parameters) {
+  if (!parameters.every((one = "0") => /^\d+$/.test(one))) throw new Error("A revision is a whole number.");
+}

@@ -19,6 +19,12 @@ export async function readJournal(id, known, signal) {
   }
 }
 
+/** Return the entry that asks a run to stop, unless the run has been resumed or has continued as new since. */
+export function cancellationOf(journal) {
+  const entry = journal.findLast(({ kind }) => ["CANCEL", "RESUME", "CONTINUED"].includes(kind));
+  return entry?.kind === "CANCEL" ? entry : null;
+}
+
 /**
  * Return a row for each operation: {kind, name, first, last, start, end, due, failures}.
  * first, last: its first and newest entries. end: null while it is open. due: when its wait ends at the latest, or null.

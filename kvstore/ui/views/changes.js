@@ -5,7 +5,7 @@ import { currentRevision, keyValue, stream } from "../lib/api.js";
 import { escaped, wanted } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, id, interval, milliseconds, relativeTime, shown } from "../lib/format.js";
-import { encodeRange, rangesOf, readChanges, readDifferences, spansInternal } from "../lib/history.js";
+import { checkRevisions, encodeRange, rangesOf, readChanges, readDifferences, spansInternal } from "../lib/history.js";
 import { button } from "../lib/presses.js";
 import { isInternal, topicOf } from "../lib/reserved.js";
 import { address, every, staleness, update } from "../lib/screen.js";
@@ -35,6 +35,7 @@ const ranges = (withInternal = Boolean(opened.internal)) =>
 const link = (parameters) => address("changes", { ...opened, ...parameters });
 
 export async function open(query, signal) {
+  checkRevisions(query.from, query.to);
   leaving = signal;
   signal.addEventListener("abort", () => reading.abort());
   for (const name of ["in", "key", "from", "to", "show", "internal"]) opened[name] = query[name];
@@ -176,7 +177,7 @@ export function view() {
         />
       </form>
       ${canHideInternal() ? internalSwitch() : nothing} ${list.isLive && !staleness() ? liveButton() : nothing}
-      ${list.isDone && isDiff() && !opened.to ? html`<span class="note">${asOf(list.readAt, reload)}</span>` : nothing}
+      ${list.isDone && isDiff() && !opened.to ? asOf(list.readAt, reload) : nothing}
     </div>
     ${rows()} ${ending()}
   `;

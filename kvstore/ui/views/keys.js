@@ -5,9 +5,9 @@ import { html, nothing } from "../lit-html.js";
 import { call, currentRevision, session } from "../lib/api.js";
 import { prefixEnd, toBase64, wanted } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
-import { ask } from "../lib/dialog.js";
+import { askHere } from "../lib/dialog.js";
 import { count, keyName, plural } from "../lib/format.js";
-import { rangesOf } from "../lib/history.js";
+import { checkRevisions, rangesOf } from "../lib/history.js";
 import { mayWriteAll, mayWriteUnder } from "../lib/permissions.js";
 import { button } from "../lib/presses.js";
 import { isInternal } from "../lib/reserved.js";
@@ -38,9 +38,10 @@ export async function open(query, signal) {
     if (location.hash !== hash) value.closeEditor();
     if (parsed(location.hash)[0] === "keys") return; // the list stays while the user opens its keys
     clearTimeout(timer);
-    list.reading.abort();
+    list?.reading.abort();
     list = null;
   });
+  checkRevisions(query.at);
   Object.assign(opened, { in: query.in ?? "", key: query.key, at: query.at });
   if (isOtherList) {
     clearTimeout(timer);
@@ -169,13 +170,14 @@ function buttons() {
 /** Delete the keys that the user has confirmed, or nothing if the folder has gained one since they were counted. */
 async function deleteFolder(folder) {
   const keys = { key: toBase64(folder), range_end: toBase64(prefixEnd(folder)) };
+  const ask = askHere();
   const { header, count: total = 0 } = await call("kv/range", { ...keys, count_only: true });
   const question = html`Delete all keys in <span class="mono">${keyName(folder)}</span> and in its folders?`;
   if (!(await ask(question, `Delete ${plural(total, "key")}`))) return;
   const isOld = { ...keys, target: "CREATE", result: "LESS", create_revision: String(BigInt(header.revision) + 1n) };
   const { succeeded } = await write("kv/txn", { compare: [isOld], success: [{ request_delete_range: keys }] });
   if (succeeded) record(kvctl(["del", "--prefix"], folder));
-  if (list) await Promise.all([readRows(), value.read()]);
+  if (list) await Promise.all([list.part || readRows(), value.read()]);
   if (!succeeded) throw new Error("Nothing was deleted, because the folder has gained a key since they were counted.");
 }
 
@@ -183,7 +185,7 @@ export function view() {
   return html`
     <div class="timelines">${timeline.view(rangesOf(opened.in))}</div>
     <div class="bar">
-      ${crumbs()}
+      ${crumbs()} ${age()}
       <form role="search" autocomplete="off" @submit=${onSearchInside}>
         <input
           type="search"
@@ -197,10 +199,11 @@ export function view() {
     </div>
     <div class="split ${value.isOpen() ? "open" : ""}">
       <section aria-label="Keys">
+        ${list.part ? searchProgress() : nothing}
         <ul class="rows">
           ${list.rows.map(row)}
         </ul>
-        ${ending()}
+        ${list.part ? nothing : ending()}
       </section>
       ${
         value.isOpen()
@@ -238,21 +241,28 @@ function row({ path, isFolder, count: keys }) {
   </li>`;
 }
 
-function ending() {
-  const { begins, dueAt, isDone, looked, next, part, readAt, reading, rows } = list;
-  if (part && !isDone) {
+function age() {
+  const { dueAt, isDone, part, readAt } = list;
+  if (opened.at || !isDone || !(part || isResting(readAt, dueAt))) return nothing;
+  return asOf(readAt, () => (part ? searchInside(part) : readRows()));
+}
+
+function searchProgress() {
+  const { isCut, isDone, looked, reading, rows } = list;
+  if (!isDone) {
     return html`<p class="note">
       Searched ${count(looked)} keys … <button @click=${() => reading.abort()}>Stop</button>
     </p>`;
   }
-  if (part) {
-    const found = `${count(rows.length)} found in ${count(looked)} keys${list.isCut ? ", and there may be more" : ""}.`;
-    return html`<p class="note">${found} ${opened.at ? nothing : asOf(readAt, () => searchInside(part))}</p>`;
-  }
+  const found = `${count(rows.length)} found in ${count(looked)} keys${isCut ? ", and there may be more" : ""}.`;
+  return html`<p class="note">${found}</p>`;
+}
+
+function ending() {
+  const { begins, isDone, next, rows } = list;
   if (!isDone) return loading();
   return [
     next === null ? nothing : showMore(() => readRows({ isNextPage: true })),
-    !opened.at && isResting(readAt, dueAt) ? html`<p class="note">${asOf(readAt, () => readRows())}</p>` : nothing,
     rows.length
       ? nothing
       : empty(`${opened.in || begins ? "No matching keys" : "No keys"}${opened.at ? " at that time" : ""}.`),

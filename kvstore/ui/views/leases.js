@@ -18,7 +18,7 @@ const COLUMNS = { "Lease ID": "mono fit", "Expires in": "fit", TTL: "fit", Keys:
 
 export const title = "Leases";
 
-const state = { only: "", ids: null, limit: PAGE, leases: new Map() };
+const state = { only: "", ids: null, total: 0, limit: PAGE, leases: new Map() };
 
 export async function open(query, signal) {
   Object.assign(state, { only: query.id ?? "", ids: null, limit: PAGE });
@@ -33,15 +33,16 @@ async function read(signal) {
     ids.slice(0, state.limit).map((ID) => call("lease/timetolive", { ID, keys: true }, signal)),
   );
   state.leases = new Map(found.map((lease, at) => [ids[at], lease]));
-  state.ids = ids;
+  Object.assign(state, { ids, total: leases.length });
 }
 
 export function view() {
-  const { ids, leases, limit, only } = state;
+  const { ids, leases, limit, only, total } = state;
   if (ids === null) return loading();
+  const matching = ids.length < total ? `${count(ids.length)} of ` : "";
   return html`
     <div class="bar">
-      <h1>${only ? `Lease ${only}` : plural(ids.length, "lease")}</h1>
+      <h1>${only ? `Lease ${only}` : matching + plural(total, "lease")}</h1>
       ${only ? nothing : searchField("Search by lease ID", read)}
       ${only ? html`<a class="button" href=${address("leases")}>All leases</a>` : grantForm()}
     </div>
@@ -55,7 +56,7 @@ export function view() {
 }
 
 function grantForm() {
-  return html`<form class="inline" @submit=${pressed(grant)}>
+  return html`<form class="inline" autocomplete="off" @submit=${pressed(grant)}>
     <label for="ttl">TTL in seconds</label>
     <input id="ttl" name="ttl" type="number" min="1" max="9000000000" required />
     <button>Grant lease</button>

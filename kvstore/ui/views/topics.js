@@ -95,7 +95,12 @@ async function readDeadLetters(signal) {
   const isWanted = ({ task, error }) => matches(task.id, error, escaped(fromBase64(task.payload)));
   const { tasks, more } = await new Listing(request, isWanted).fill(limit, DEAD_LETTER_REQUESTS, signal);
   const deadLetters = await Promise.all(tasks.slice(0, limit).map((task) => withMessage(task, signal)));
-  Object.assign(found, { deadLetters, more: more || tasks.length > limit, readAt: Date.now() });
+  const exists = tasks.length > 0 || (await isSubscription(opened.name, signal));
+  Object.assign(found, { deadLetters, exists, more: more || tasks.length > limit, readAt: Date.now() });
+}
+
+async function isSubscription(wanted, signal) {
+  return (await callPages("subscriptions", "subscriptions", signal)).some(({ name }) => utf8(name) === wanted);
 }
 
 /** Look up a task's message, once: its copy, or else in history. `message` is null if it has been pruned. */
@@ -219,23 +224,25 @@ function source(key, end) {
 
 function deadLetters() {
   if (found.deadLetters === null) return loading();
+  const none = found.exists ? "No dead letters." : "There is no such subscription.";
   return html`
     <div class="bar">
       <h1>Dead letters of subscription <bdi>${shown(opened.name)}</bdi></h1>
       ${searchField("Search by key or error", readDeadLetters)}
-      ${screen.search ? html`<span class="note">${asOf(found.readAt, () => readDeadLetters())}</span>` : nothing}
+      ${screen.search ? asOf(found.readAt, () => readDeadLetters()) : nothing}
       ${found.deadLetters.length ? retryAllButton(GROUP_QUEUE + fromUtf8(opened.name), readDeadLetters) : nothing}
       <a class="button" href=${address("topics")}>Back</a>
     </div>
-    ${found.deadLetters.length || found.more ? found.deadLetters.map(deadLetter) : empty("No dead letters.")}
+    ${found.deadLetters.length || found.more ? found.deadLetters.map(deadLetter) : empty(none)}
     ${found.more ? showMore(() => ((limit += PAGE), readDeadLetters())) : nothing}
   `;
 }
 
 function deadLetter({ id, key, revision, message, attempts, error, failedAt }) {
   const command = (flag) => kvctl(["subscription", "dead-letters", flag], opened.name, utf8(id));
-  const retry = () => perform("tasks/retry", { id }, command("--retry"), readDeadLetters);
-  const removal = { id, dismiss: true, if_state: "FAILED" }; // somebody may retry it meanwhile
+  const letter = { id, is_exact: true }; // if it is gone, another queue may have a task with the same ID
+  const retry = () => perform("tasks/retry", letter, command("--retry"), readDeadLetters);
+  const removal = { ...letter, dismiss: true, if_state: "FAILED" }; // somebody may retry it meanwhile
   const remove = () => perform("tasks/cancel", removal, command("--discard"), readDeadLetters);
   const question = html`Delete the dead letter of <span class="mono">${keyName(key)}</span>, revision
     ${count(revision)}?`;

@@ -103,6 +103,8 @@ def test_button_is_busy_until_its_request_has_ended(browser, client):
     browser.restore()
     browser.wait_text("1 lease", "h1")
     assert column(browser, "TTL") == ["1 h 56 min"]
+    browser.fill("[type=search]", "none")
+    browser.wait_text("0 of 1 lease", "h1")
 
 
 def test_second_save_does_not_overwrite_after_a_conflict(browser, client):
@@ -258,7 +260,7 @@ def test_names_that_differ_in_spaces_look_different(browser, client):
 def test_leaving_a_draft_needs_a_confirmation(browser, client):
     client.txn(then=[txn.put(f"drafts/{name}", name) for name in "ab"])
     edit(browser, "drafts/a", "draft")
-    for selector, text in ((".rows a", "b"), ("header a", "Leases"), ("button", "New key")):
+    for selector, text in ((".rows a", "b"), ("header a", "Leases"), ("button", "New key"), ("button", "Cancel")):
         browser.click(selector, text)
         browser.click("dialog button", "Stay")
         browser.wait("!document.querySelector('dialog') && location.hash.endsWith('key=drafts/a')")
@@ -340,6 +342,12 @@ def test_invalid_url_does_not_show_the_previous_page(browser):
     go(browser, "#/tasks?queue=%ff")
     browser.wait_text("This URL is invalid", ".banner")
     assert "Delete finished" not in browser.text("main")
+    for page in ("keys?at=abc", "changes?to=abc"):
+        go(browser, "#/topics?name=nope")
+        browser.wait_text("There is no such subscription.", ".empty")
+        go(browser, f"#/{page}")
+        browser.wait_text("A revision is a whole number.", ".banner")
+        assert "NaN" not in browser.text("main")
 
 
 def test_keys_follow_changes(browser, client):
@@ -403,10 +411,14 @@ def test_cancelled_run_is_not_called_dead_lettered_and_its_values_can_be_read(br
 
     client.tasks.submit([greeting.using(id="greeting").task("Zoë " * 2000 + "the last word")])
     work_until(app, "greeting", "delayed", "signal never")
-    client.tasks.cancel("greeting")
-    work_until(app, "greeting", "cancelled")
     go(browser, "#/runs?id=greeting")
-    browser.wait_text("cancelling", "tbody")
+    browser.click("button", "Cancel run")
+    browser.click("dialog button", "Cancel this run")
+    browser.wait_text("cancellation pending", "h1")
+    assert "Cancel run" not in browser.text("main")
+    work_until(app, "greeting", "cancelled")
+    browser.wait_text("cancelled", "h1")
+    assert "pending" not in browser.text("h1")
     assert column(browser, "Kind")[-1] == "cancelled"
     for place, text in (("td", "Grüße the end"), (".values", "Zoë the last word")):
         browser.click(f"{place} button", "Show all")
@@ -440,6 +452,20 @@ def test_revision_of_a_restored_cluster_fits_on_one_line(browser):
     assert browser.run(lines) == 1
 
 
+def test_slow_count_asks_nothing_in_the_next_view(browser, client):
+    fail_messages(client, "left", 1)
+    go(browser, "#/topics?name=left")
+    browser.wait_text("Retry all", "main")
+    browser.hold("tasks/list")
+    browser.click("button", "Retry all")
+    browser.run("void (window.pressed = document.querySelector('[aria-busy]'))")
+    browser.click("header a", "Schedules")
+    browser.wait_text("Schedules", "h1")
+    browser.restore()
+    browser.wait("!pressed.disabled || !!document.querySelector('dialog')")
+    assert not browser.text("dialog")
+
+
 def test_slow_delete_does_not_disturb_the_next_view(browser, client):
     client.put("slow/deleted", "v")
     open_key(browser, "slow/deleted")
@@ -468,6 +494,9 @@ def test_long_folder_is_read_to_its_end_beside_an_open_key(browser, client):
     browser.double_click(".rows a", "390")
     browser.wait_text("long/390", ".panel h2")
     assert browser.run("scrollY > 0 && document.querySelector('.panel h2').getBoundingClientRect().top >= 0")
+    browser.fill("[type=search]", "0")
+    browser.press("Enter", 13)
+    browser.wait_text("As of", "main > .bar")
 
 
 def test_search_ignores_case_and_keeps_its_results_after_a_save(browser, client):
