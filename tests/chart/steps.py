@@ -288,7 +288,9 @@ class Release:
         wait_for(lambda: len(self._pods()) == 3, "the pods exist", TIMEOUT_SECONDS)
         wait_for(lambda: all("insecure=true" in self._log(pod) for pod in self._pods()), "they refuse", TIMEOUT_SECONDS)
         assert shell(stored) == before
-        shell(f"{UPGRADE} --set insecure=true && kubectl delete pod -l app.kubernetes.io/component=member")
+        # kubectl would wait for ever for a pod that is recreated before it looks.
+        shell(f"{UPGRADE} --set insecure=true && kubectl delete pod --wait=false -l app.kubernetes.io/component=member")
+        shell("kubectl rollout status statefulset/kvstore --timeout=5m")
         return f"the members said what to set, {self._voters(3)}"
 
     def secure_by_restore(self) -> str:
