@@ -10,12 +10,13 @@ from unittest.mock import patch
 
 from kvstore.auth.table import Identity
 from kvstore.client import txn
-from kvstore.common.reserved import BACKUP_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS
+from kvstore.common.reserved import BACKUP_QUEUE, COMPARISON, QUEUE_KEYS, SUBSCRIPTION_KEYS
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, qualified
 from kvstore.errors import NOT_CONFIRMED, KvError
 from kvstore.mvcc import entry_cost
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand, MemberPublish
+from kvstore.pb.auth_pb2 import Permission
+from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand, MemberPublish, UserAdd, UserDelete
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import CANCELLED, FAILED, RUNNING, WAITING, LedgerTotals, Task, TaskCommand
@@ -78,11 +79,11 @@ async def refuses(runs, request, **options):
     return isinstance(result, KvError)
 
 
-async def log_in(runs, queue):
+async def log_in(runs, queue, kind=Permission.READWRITE):
     runs.user = "root"
     await runs.must(*setup())
     await runs.must(pb.AuthRoleRevokePermissionRequest(role="web", key=b"a", range_end=b"n"))
-    await runs.must(permission("web", QUEUE_KEYS + queue.encode()))
+    await runs.must(permission("web", QUEUE_KEYS + queue.encode(), kind=kind))
     runs.user = "ann"
 
 
@@ -603,3 +604,38 @@ async def queues_of_a_team_share_their_backlog(runs):
         await runs.must(QuotaCommand(set={"prefix": {"prefix": QUEUE_KEYS + prefix, "max_bytes": 1000}}))
     await runs.submit(task(queue="a.q", payload=bytes(1000)))
     return await refuses(runs, TaskCommand(submit={"tasks": [task("b", "a/q")]}))
+
+
+@from_level(12)
+async def name_of_a_deleted_user_is_refused(runs):
+    add = UserAdd(name="ann", cluster_keys=[b"key"])
+    await runs.must(add, UserDelete(name="ann", cluster_keys=[b"key"]))
+    return await refuses(runs, add)
+
+
+@from_level(12)
+async def alarm_of_a_comparison_stops_no_writes(runs):
+    await runs.must(pb.AlarmRequest(action="ACTIVATE", memberID=2, alarm="CORRUPT"), request_id=COMPARISON)
+    return not await refuses(runs, pb.PutRequest(key=b"k"))
+
+
+@from_level(12)
+async def cluster_has_an_epoch(runs):
+    await runs.apply(FeatureLevel(level=runs.store.feature_level, epoch=7, origin=8))
+    return runs.store.epoch.id == 7
+
+
+@from_level(12)
+async def worker_that_may_only_read_completes_nothing(runs):
+    await runs.submit(task())
+    await log_in(runs, "q", Permission.READ)
+    return await refuses(runs, TaskCommand(complete={"id": "a", "token": runs.held("a").number}))
+
+
+@from_level(12)
+async def dismissed_member_of_a_group_gets_a_new_timer(runs):
+    await runs.submit(*group("a", "b"))
+    await runs.fail(runs.held("a"), is_final=True)
+    before = all_timers(runs)
+    await runs.ask(cancel={"id": "a", "dismiss": True})
+    return bool(set(all_timers(runs)) - set(before))

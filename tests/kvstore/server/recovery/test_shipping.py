@@ -160,7 +160,7 @@ def test_clusters_that_share_a_folder_are_kept_apart(tmp_path: Path) -> None:
     folder = tmp_path / "backups"
     with running(tmp_path / "one", backup_dir=str(folder)) as one:
         put_shipped(one, folder, "one")
-        with running(tmp_path / "two", backup_dir=str(folder)) as two:
+        with running(tmp_path / "two", backup_dir=str(folder), backup_on_bootstrap="warn") as two:
             put_shipped(two, folder, "two", 2)
         put_shipped(one, folder, "one more")
     assert "lacks writes that another one has" in restore(tmp_path, folder).refusal()

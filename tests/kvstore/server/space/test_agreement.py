@@ -17,10 +17,10 @@ SMALL = 1_100_000  # the orders nearly fill this quota
 LARGE = 8 * SMALL
 
 
-async def publish_orders(member):
+async def publish_orders(member, expected=0):
     async with Client(member.url, timeout=60) as client:
         for number in range(ORDERS):
-            await client.publish("orders", bytes(50_000), key=str(number), expected=0)
+            await client.publish("orders", bytes(50_000), key=str(number), expected=expected)
 
 
 async def orders_left(live):
@@ -50,7 +50,7 @@ async def old(tmp_path, monkeypatch):
 async def test_limits_rise_with_any_voter_and_fall_only_on_request(tmp_path):
     async with Live(tmp_path, 1, quota_backend_bytes=2 * SMALL) as live:
         [leader] = live.running
-        await publish_orders(leader)
+        await publish_orders(leader, expected=None)  # a topic whose keys are compared would keep them
         await restart(leader, quota_backend_bytes=LARGE)
         await leader.server.limits._agree()
         await restart(leader, quota_backend_bytes=SMALL)

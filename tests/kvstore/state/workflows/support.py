@@ -87,14 +87,18 @@ class Runs(Cluster):
         self.log: list[Entry] = []
         self.state.apply = self.apply  # type: ignore[method-assign]
 
-    async def apply(self, *requests: Message, tag: bytes = b"", auth_revision: int | None = None) -> list[Result]:
+    async def apply(
+        self, *requests: Message, tag: bytes = b"", auth_revision: int | None = None, request_id: str = ""
+    ) -> list[Result]:
         """Apply the requests in one entry."""
         state = self.state
         first = self.state.sequence + 1
         state.sequence += len(requests)
         revision = self.store.auth.revision if auth_revision is None else auth_revision
         encoded = [
-            encode_request(op_of(one), one.SerializeToString(), MEMBER, 1, first + at, self.user, revision, tag=tag)
+            encode_request(
+                op_of(one), one.SerializeToString(), MEMBER, 1, first + at, self.user, revision, request_id, tag
+            )
             for at, one in enumerate(requests)
         ]
         self.log.append(Entry(len(self.log) + 1, encode_batch(state.time, encoded)))
