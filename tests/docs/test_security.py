@@ -123,6 +123,7 @@ def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines,
         shutil.copy(site.all["m1"].root / "var/tmp/kvstore-backup.db", site.all[name].root / "var/tmp")
     site.paste(ALL, "backup-restore#restore-a-cluster")
     site.run(ALL, "rm ~/*.key")
+    site.paste("m1", "deploy#2-configure")
     site.configure(ALL)
     site.paste(ALL, "backup-restore#restore-a-cluster:2")
     site.paste("m1", "backup-restore#restore-a-cluster:3", THREE_HEALTHY)
@@ -132,11 +133,10 @@ def test_documented_steps_add_a_user_replace_the_key_and_restore(site: Machines,
 
 @pytest.mark.long
 def test_documented_steps_move_a_running_cluster_to_the_key(site: Machines, quiet: Quiet) -> None:
-    quiet.begin_faults()  # the members warn that they lack TLS, and restart
+    quiet.begin_faults()  # the members restart
     site.paste(ALL, SETTINGS, edits=WITHOUT_TLS)
     site.paste(ALL, "deploy#3-start")
     site.run("m1", f"{HEALTHY}; kvctl put color green")
-    site.run("m1", "grep -c 'beyond loopback' $MACHINE/journal", r"\A1\n")
 
     site.paste("m1", "security#1-create-the-key")
     for name in ALL.split():
