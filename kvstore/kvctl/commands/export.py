@@ -17,6 +17,7 @@ from kvstore.client.types import KeyValue
 from kvstore.kvctl.copying import Warnings, pages, read_deadlines
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut
 from kvstore.kvctl.formats import base64_text, quote
+from kvstore.kvctl.importing.records import Leased
 from kvstore.kvctl.printers import kv_json
 from kvstore.kvctl.session import Session
 
@@ -32,6 +33,7 @@ async def export(
     destination: Annotated[Path, typer.Argument(metavar="DEST", help="A directory, or a file named *.jsonl.")],
     prefix: Annotated[str, typer.Option("--prefix", help="Export the keys with this prefix.")],
     rev: Annotated[int, typer.Option(help="Export the keys as of this revision; 0 means the latest.")] = 0,
+    leased: Annotated[Leased, typer.Option(help="Skip keys that have a lease, or export them.")] = Leased.SKIP,
 ) -> None:
     """Export the keys under a prefix to a directory (one file per key) or to a JSON Lines file.
 
@@ -59,6 +61,8 @@ async def export(
     # With --rev, a key may have expired since, so `find_ttl` misses it. Reading the TTLs finds and reports such keys.
     may_have_ttls = bool(key_with_ttl or rev)
     kvs = _read_keys(session.client, raw_prefix, revision, with_ttls=is_jsonl and may_have_ttls, warn=warn)
+    if leased is Leased.SKIP:
+        kvs = _without_leased(kvs, warn)
     with Progress("export", counted.count) as progress:
         if is_jsonl:
             count = await _write_jsonl(destination, kvs, len(raw_prefix), progress)
@@ -96,6 +100,15 @@ async def _read_keys(client: "Client", prefix: bytes, revision: int, with_ttls: 
                     quote(kv.key),
                 )
             yield kv, deadlines.get(kv.key)
+
+
+async def _without_leased(kvs: Keys, warn: Warnings) -> Keys:
+    """A copy of a leased key has no lease, so importing it would make a held lock permanent."""
+    async for kv, deadline in kvs:
+        if kv.lease:
+            warn("keys with a lease are left out; --leased keep exports them", quote(kv.key))
+        else:
+            yield kv, deadline
 
 
 async def _write_jsonl(file: Path, kvs: Keys, prefix_length: int, progress: Progress) -> int:

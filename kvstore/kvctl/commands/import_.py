@@ -66,7 +66,7 @@ async def import_(
     base64: Annotated[
         bool | None, typer.Option(help='Whether the JSON fields "key" and "value" are base64.', show_default=False)
     ] = None,
-    leased: Annotated[Leased | None, typer.Option(help="Skip keys that had a lease, or keep them forever.")] = None,
+    leased: Annotated[Leased, typer.Option(help="Skip keys that had a lease, or keep them forever.")] = Leased.SKIP,
     allow_empty: Annotated[
         bool, typer.Option("--allow-empty", help="Accept a file without records, or an etcd dump without values.")
     ] = False,

@@ -47,16 +47,10 @@ def read_entry(entry: Node, location: str, options: Reading) -> Records:
     """Yield the entry's record or its problem, and warn of what the import loses."""
     fields = fields_of(entry)
     if is_set(fields, "lease"):
-        match _lease_policy(options):
-            case Leased.KEEP:
-                options.warn("keys are stored without their lease and will not expire", location)
-            case Leased.SKIP:
-                options.warn("keys with a lease are left out", location)
-                return
-            case None:
-                cause = "the key has a lease and would never expire; pass --leased skip or --leased keep"
-                yield Problem(location, cause)
-                return
+        if options.leased is Leased.SKIP:
+            options.warn("keys with a lease are left out; --leased keep stores them forever", location)
+            return
+        options.warn("keys are stored without their lease and will not expire", location)
     _warn_of_losses(fields, location, options)
 
     try:
@@ -64,13 +58,6 @@ def read_entry(entry: Node, location: str, options: Reading) -> Records:
         yield Record(location, key, value, _parse_deadline(fields))
     except ValueError as error:
         yield Problem(location, f"{error}{_format_advice(fields)}")
-
-
-def _lease_policy(options: Reading) -> Leased | None:
-    """Return what to do with a key that had a lease, or None if the user has yet to decide."""
-    if options.leased is None and options.format is Format.JSONL:  # the format that `kvctl export` writes
-        return Leased.KEEP
-    return options.leased
 
 
 def decode_entry(entry: Node, options: Reading) -> tuple[bytes, bytes]:

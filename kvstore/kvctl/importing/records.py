@@ -23,7 +23,7 @@ class Format(StrEnum):
 
 
 class Leased(StrEnum):
-    """What to do with the keys of a dump that had a lease."""
+    """What to do with keys that have a lease, which a copy cannot have."""
 
     KEEP = "keep"
     SKIP = "skip"
@@ -63,7 +63,7 @@ class Reading:
     key_column: str = ""  # a CSV column's name or number; found in the header if empty
     value_column: str = ""
     base64: bool | None = None  # None if neither --base64 nor --no-base64 is given
-    leased: Leased | None = None
+    leased: Leased = Leased.SKIP
     allow_empty: bool = False
     document: int | None = None  # which document of the file to import, counted from 1
     warn: Warnings = field(default_factory=Warnings)

@@ -71,6 +71,19 @@ async def test_export_of_a_past_revision_warns_that_ttls_are_lost(address: str, 
     assert "TTL" in kvctl(address, "export", tmp_path / "a.jsonl", "--prefix=past/", f"--rev={revision}").error
 
 
+async def test_leased_keys_are_copied_only_on_request(address: str, client: Client, tmp_path: Path) -> None:
+    await client.put("held/lock", "", lease=(await client.lease_grant(1000)).id)
+    await client.put("held/plain", "")
+    file = tmp_path / "keys.jsonl"
+    assert "--leased keep" in kvctl(address, "export", file, "--prefix=held/").error
+    assert len(file.read_text().splitlines()) == 1
+    kvctl(address, "export", file, "--prefix=held/", "--leased=keep")
+    assert "--leased keep" in kvctl(address, "import", file, "--prefix=freed/").error
+    assert [kv.key for kv in (await client.get("freed/", prefix=True)).kvs] == [b"freed/plain"]
+    kvctl(address, "import", file, "--prefix=freed/", "--leased=keep")
+    assert (await client.get("freed/", prefix=True)).count == 2
+
+
 async def test_mirror_warns_that_leases_are_lost(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
     await client.put("leased/a", "", lease=(await client.lease_grant(1000)).id)
     await Mirror(client, client, b"leased/", b"copied/", 8).copy()

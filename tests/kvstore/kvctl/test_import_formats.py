@@ -104,7 +104,6 @@ def test_values_stay_as_written(name: str, text: str, expected: dict[str, str], 
         ("a.json", '{"a":' * 5000 + "1" + "}" * 5000, "nested too deeply"),
         ("a.json", '{"a": 1 // one\n}', "line 1, column 9: not valid JSON: JSON has no comments"),
         ("a.json", "", "no records"),
-        ("a.json", LEASED, "line 1, entry 1: the key has a lease"),
         ("a.json", '{"kvs": [{"key": "YQ=="}]}', "--keys-only"),
         ("a.json", '{"kvs": [{"key": "YQ==", "value": "MQ=="}], "more": true}', "incomplete"),
         ("a.jsonl", '{"key": "mode", "value": "prod"}', 'line 1: "key" could be base64 or plain text'),
@@ -145,7 +144,7 @@ def test_options_resolve_ambiguous_files(tmp_path: Path) -> None:
     assert imported(file, "A=Привет".encode("cp1251"), encoding="cp1251") == {"A": "Привет"}
     assert imported(file, "a: {b: 1}", separator=".") == {"a.b": "1"}
     assert imported(file, LEASED, leased=Leased.KEEP) == {"a": "1"}
-    assert imported(file, LEASED, leased=Leased.SKIP, allow_empty=True) == {}
+    assert imported(file, LEASED, allow_empty=True) == {}
 
 
 def test_node_and_python_dotenv_dialects_parse_differently(tmp_path: Path) -> None:
