@@ -27,8 +27,7 @@ WHOLE_PACKAGES = [
 # The client's part of the packages that it shares with the server.
 CLIENT_MODULES = {
     "kvstore": "__main__ discovery errors version",
-    "kvstore.cli": "client_commands help main options process replay worker worker_log worker_log_fast "
-    "worker_log_fields worker_process worker_tasks",
+    "kvstore.cli": "client_commands help main options process replay worker worker_log worker_process worker_tasks",
     "kvstore.common": "boot_clock client_urls descriptors durations event_loop hangups idempotency jitter key_ranges "
     "levels offsets redaction reserved rpcs sizes streams task_rules timeouts topics transactions urls",
     "kvstore.member": "logs",

@@ -93,7 +93,7 @@ def worker(
 
     With --reload, the worker stops gracefully, and waits for the next change if the app cannot be imported.
     """
-    from kvstore.cli import worker_log, worker_log_fast, worker_process, worker_tasks
+    from kvstore.cli import worker_log, worker_process, worker_tasks
     from kvstore.tasks import Worker
     from kvstore.tasks.processes.loading import import_app
     from kvstore.tasks.worker.reload import Sources
@@ -105,7 +105,6 @@ def worker(
     package, _, _ = module.partition(".")
     set_up_log = partial(worker_log.set_up, log_level, package)  # each child process also calls this
     set_up_log()
-    logging_before_import = worker_log_fast.current_configuration()
 
     # Keep a task function that cancels `asyncio.all_tasks()` from cancelling the worker itself.
     worker_tasks.isolate()
@@ -137,7 +136,7 @@ def worker(
         max_memory_per_child=max_memory_per_child,
         child_initializer=set_up_log,
         entry_point=partial(import_app, module, variable),
-        task_logger=worker_log_fast.fast_logger(logging_before_import),
+        task_logger=worker_log.task_logger(),
         until_empty=until_empty,
         sync_schedules=sync_schedules,
         metrics_address=metrics_address,

@@ -1,25 +1,27 @@
 """The log of `kvstore worker`, which has the format of a member's log.
 
-The app may configure `logging` or structlog itself, even after the worker has started. Its configuration then takes
-precedence, and the worker's handler skips the lines that the app's handlers print.
-
-`disable_existing_loggers` does not apply to the logger `kvstore`; set its level instead. What tasks log with structlog
-keeps its fields, including those of `bind_contextvars`, even if the app's own processors render JSON and pass it to
-`logging`.
+The worker has one handler, on the root logger. If the app configures that logger, on import or in a hook, its handlers
+replace the worker's. `disable_existing_loggers` does not apply to the logger `kvstore`; set its level instead.
 """
 
 import io
+import json
 import logging
 import sys
 from functools import wraps
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
-from kvstore.cli.worker_log_fields import add_fields
 from kvstore.client.logs import Event
 from kvstore.member import logs
 from kvstore.tasks.attempt.log_context import label_records
+
+# The attributes that `logging`, structlog and `label_records` give a record. All others come from the caller's `extra`.
+_STANDARD_ATTRIBUTES: Final = {
+    *vars(logging.makeLogRecord({})),
+    *("message", "asctime", "_logger", "_name", "kvstore_task_id", "kvstore_task_name", "kvstore_task_attempt"),
+}
 
 
 def set_up(level: str | None, package: str) -> None:
@@ -37,17 +39,21 @@ def set_up(level: str | None, package: str) -> None:
 
     (handler,) = logging.root.handlers  # `logs.set_up` has installed exactly one
     _extend_processors(handler)
-    handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
-    _remove_on_basic_config(handler)
+    _give_way_to_app(handler)
 
     if level == "debug":  # the root logger stays at info, because libraries log secrets at debug level
         logging.getLogger(package).setLevel(logging.DEBUG)
 
 
+def task_logger() -> Any:
+    """Return the logger for the routine lines of each attempt. It is bound, so the worker can ask for its level."""
+    return structlog.get_logger("kvstore.tasks.worker").bind()
+
+
 def _extend_processors(handler: logging.Handler) -> None:
     """Extend a member's log format with what apps need, such as `extra` fields and structlog's context variables."""
     assert isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter)
-    handler.formatter.processors = [add_fields, *handler.formatter.processors]
+    handler.formatter.processors = [_add_fields, *handler.formatter.processors]
     processors = structlog.get_config()["processors"]
     processors.insert(1, structlog.contextvars.merge_contextvars)  # just after the filter by level
     # The last processor passes the event to `logging`. Wrap the event in an `Event` before that, so that the app's
@@ -55,26 +61,32 @@ def _extend_processors(handler: logging.Handler) -> None:
     processors.insert(-1, lambda _logger, _method, event: Event(event))
 
 
-def _is_printed_by_app(record: logging.LogRecord, worker_handler: logging.Handler) -> bool:
-    """Return whether one of the app's own handlers prints the record on stdout or stderr."""
-    logger: logging.Logger | None = logging.getLogger(record.name)
-    while logger is not None:
-        for handler in logger.handlers:
-            is_console = getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
-            if handler is worker_handler or not is_console:
-                continue
-            if record.levelno >= handler.level and handler.filter(record):
-                return True
-        logger = logger.parent
-    return False
+def _add_fields(_logger: object, _method: str, event: Any) -> Any:
+    """Add the record's `extra` fields and the running task to an event, whose own fields take precedence."""
+    record = event["_record"]
+    extra = {key: value for key, value in vars(record).items() if key not in _STANDARD_ATTRIBUTES}
+    try:
+        if extra:
+            json.dumps(extra, default=repr)
+    except (TypeError, ValueError):  # the line must be logged even if `extra` has a cycle or a non-JSON key
+        extra = {str(key): repr(value) for key, value in extra.items()}
+    if getattr(record, "kvstore_task_id", ""):
+        extra.update(task=record.kvstore_task_id, name=record.kvstore_task_name, attempt=record.kvstore_task_attempt)
+    return extra | event
 
 
-def _remove_on_basic_config(handler: logging.Handler) -> None:
-    """Patch `logging.basicConfig` to replace the worker's handler. Normally it does nothing if a handler exists.
+def _give_way_to_app(handler: logging.Handler) -> None:
+    """Silence the worker's handler once the app has one on the root logger that prints, or has called `basicConfig`.
 
-    It would not be enough to add the worker's handler after importing the app. A `logging.info` call during the import
-    would install a default handler, and a `basicConfig` call in a hook would still be ignored.
+    `basicConfig` does nothing while a handler exists, so it is wrapped. The worker cannot add its handler only after
+    the app's import and hooks: any `logging.info` call in them would have installed Python's default handler.
     """
+
+    def is_only_printer(_record: logging.LogRecord) -> bool:
+        others = [one for one in logging.root.handlers if one is not handler]
+        return not any(getattr(one, "stream", None) in (sys.stdout, sys.stderr) for one in others)
+
+    handler.addFilter(is_only_printer)
     basic_config = logging.basicConfig
 
     @wraps(basic_config)
