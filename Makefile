@@ -42,7 +42,6 @@ TIME ?= 60
 SUDO = $(shell test "$$(id -u)" = 0 || command -v sudo)
 PARTITION_TEST = mkdir -p build/jepsen && $(SUDO) env PYTHONDONTWRITEBYTECODE=1 \
 	$(BIN)/python -m tests.jepsen --backend docker --members 3 --nemesis isolate-leader
-SIM_LEVEL := $(if $(filter-out raft,$(LEVEL)),.$(LEVEL))
 SEEDS = $(if $(SEED),$(SEED),$(FIRST)..$$(($(FIRST) + $(N) - 1)))
 
 # A Python must start, be supported and be able to create a venv. The system's Python comes first: others are often
@@ -138,7 +137,7 @@ docs: $(DEV_READY) ## build the manual into build/site; a broken link fails
 sim: $(call chosen,sim,$(or $(WHAT),$(if $(SEED)$(call given,LEVEL),seeds,all))) ## simulate all levels (MINUTES, N), or one with LEVEL or WHAT
 
 trace: $(DEV_READY) ## print every event of the simulation of SEED=n (LEVEL=member)
-	@$(BIN)/python -m tests.sim$(SIM_LEVEL) $(or $(SEED),1) --trace $(ARGS)
+	@$(BIN)/python -m tests.sim.$(LEVEL) $(or $(SEED),1) --trace $(ARGS)
 
 mutants: $(DEV_READY) ## inject known bugs, each of which the simulator must find
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
@@ -186,7 +185,7 @@ more: list-more ## list the targets that are rarely needed
 sim-all: $(DEV_READY) ## sim: (default) new seeds at all levels in turns, until a violation, N seeds or MINUTES of CPU time
 	$(BIN)/python -m tests.sim.levels $(FIRST) $(addprefix --seeds=,$(call given,N)) $(addprefix --minutes=,$(call given,MINUTES))
 sim-seeds: $(DEV_READY) ## sim: one LEVEL (raft, member or gossip), with seeds FIRST..FIRST+N-1 or SEED=n (ARGS=--shrink)
-	$(BIN)/python -m tests.sim$(SIM_LEVEL) $(SEEDS) $(ARGS)
+	$(BIN)/python -m tests.sim.$(LEVEL) $(SEEDS) $(ARGS)
 sim-backups: N = 50
 sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)
 	$(BIN)/python -m tests.sim.backups $(SEEDS) $(ARGS)
@@ -203,7 +202,7 @@ sim-failover: N = 400
 sim-failover: $(DEV_READY) ## sim: how long N exits of the leader stop writes, by cluster size and network delay
 	$(BIN)/python -m tests.sim.failover $(N)
 exhaustive: $(DEV_READY) ## sim: every run of three nodes within narrow bounds: two terms, few deliveries
-	$(BIN)/python -m tests.sim exhaustive
+	$(BIN)/python -m tests.sim.raft exhaustive
 
 # -- make spec WHAT=name (tests/spec/README.md; Spin, gcc and tcc)
 
@@ -282,7 +281,7 @@ fuzz-compiled: build ## more: replay the corpora of `make fuzz` on the compiled 
 	cd build/compiled && ../../$(BIN)/python -m tests.fuzz.guided $(TARGET) --minutes 0 --corpora ../fuzz
 
 golden: $(DEV_READY) ## more: rewrite the expected outputs of Raft scripts and etcd transcripts; commit only what you can explain
-	$(BIN)/python -m raft.testing.script --rewrite tests/raft/scripts
+	$(BIN)/python -m tests.raft.run_scripts --rewrite tests/raft/scripts
 	$(BIN)/python -m tests.compat.conformance.record
 
 compatibility: $(DEV_READY) ## more: regenerate docs/reference/etcd-compatibility.md from etcd's names and running members

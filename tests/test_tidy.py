@@ -82,7 +82,6 @@ BANS = [
             "raft/member/sync.py",  # runs a real event loop in a thread
             "raft/storage/disk_log.py",  # needs a lock, since save() and compact() may run in threads
             "raft/testing/clocks.py",  # shifts the clocks that a State reads
-            "raft/testing/sim/rng.py",  # the simulator's seeded random streams
         ),
     ),
     Ban(

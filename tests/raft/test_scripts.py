@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.testing.script import RULE, ScriptError, run_script
+from tests.raft.run_scripts import RULE, ScriptError, run_script
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 

@@ -1,1 +1,1 @@
-"""Deterministic simulations: the tests of raft.testing.sim, and simulations of whole members, gossip and backups."""
+"""Deterministic simulations: of Raft's core, whole members, gossip and backups."""

@@ -14,14 +14,14 @@ from itertools import count
 from math import inf
 from typing import Final, NamedTuple
 
-from raft.testing import sim as raft
-from raft.testing.sim.campaign import INTERRUPTED, show_progress
 from tests.properties.workflows import checks as programs
 from tests.properties.workflows.worlds import Violation
+from tests.sim import raft
 from tests.sim.backups import world as backups
 from tests.sim.front_door import world as front_door
 from tests.sim.gossip import seeds as gossip
 from tests.sim.member import plan as member
+from tests.sim.raft.campaign import INTERRUPTED, show_progress
 from tests.sim.restores import world as restores
 
 MINUTES: Final = 10.0

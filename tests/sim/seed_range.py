@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Callable
 from typing import Any
 
-from raft.testing.sim.campaign import Totals, play
+from tests.sim.raft.campaign import Totals, play
 
 
 def main(what: str, description: str, run: Callable[..., Any], totals: Totals, *, traces: bool = False) -> int:

@@ -5,7 +5,7 @@ from itertools import combinations, permutations
 
 import pytest
 
-from raft.testing.sim.history import READ, SWAP, WRITE, Operation, linearizable
+from tests.sim.raft.history import READ, SWAP, WRITE, Operation, linearizable
 
 
 def operation(

@@ -10,10 +10,10 @@ import pytest
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from raft.testing.loop import SECOND, Process, SimLoop, Stuck
-from raft.testing.sim.rng import SimRng
 from tests.kvstore.state.support import State, state_hash
 from tests.kvstore.state.workload import a_write
 from tests.sim.member.engine import MemoryBatch, MemoryEngine, RowsOnDisk
+from tests.sim.raft.rng import SimRng
 
 # The loop
 

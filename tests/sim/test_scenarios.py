@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from raft.testing.sim import Plan, run
-from raft.testing.sim.exhaustive import Bounds, Search, Violation
-from raft.testing.sim.nemesis import draw_faults
-from raft.testing.sim.options import Options, draw
-from raft.testing.sim.workload import draw_requests
-from raft.testing.sim.world import World
 from raft.types import Role
+from tests.sim.raft import Plan, run
+from tests.sim.raft.exhaustive import Bounds, Search, Violation
+from tests.sim.raft.nemesis import draw_faults
+from tests.sim.raft.options import Options, draw
+from tests.sim.raft.workload import draw_requests
+from tests.sim.raft.world import World
 from tests.support.seed import tiered
 
 
@@ -56,7 +56,7 @@ def test_exhaustive_search_reports_the_steps_that_lead_to_a_violation(monkeypatc
     report = Search(bounds, pre_vote=False).run()
     assert report.elections > 0
     assert report.commits == 1
-    monkeypatch.setattr("raft.testing.sim.exhaustive._MAJORITY", 3)
+    monkeypatch.setattr("tests.sim.raft.exhaustive._MAJORITY", 3)
     with pytest.raises(Violation, match=r"(?s)is committed, only \[.*\n    n1 timeout\n"):
         Search(bounds, pre_vote=False).run()
 

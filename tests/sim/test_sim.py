@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from raft.testing.sim import Plan, run
-from raft.testing.sim.marks import MARKS, Marks
-from raft.testing.sim.options import SWITCHES
-from raft.testing.sim.shrink import chosen, read_numbers, replay_arguments, write_numbers
-from raft.testing.sim.trace import Trace
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
+from tests.sim.raft import Plan, run
+from tests.sim.raft.marks import MARKS, Marks
+from tests.sim.raft.options import SWITCHES
+from tests.sim.raft.shrink import chosen, read_numbers, replay_arguments, write_numbers
+from tests.sim.raft.trace import Trace
 from tests.support.seed import FIXED, simulated
 
 # Seeds differ in their kinds of faults and their options. So CI runs these in addition to the first.
@@ -23,7 +23,7 @@ FURTHER_SEEDS = (4, 6)
 @pytest.mark.parametrize("seed", simulated("SIM_SEED", FURTHER_SEEDS, in_a_row=12))
 def test_seed_has_no_violation(seed: int) -> None:
     outcome = run(Plan.of(seed))
-    assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim {seed}"
+    assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim.raft {seed}"
     assert seed != FIXED or outcome.commits > 100, "hardly anything was committed: the history shows nothing"
 
 
@@ -32,7 +32,7 @@ def test_regression_seeds_have_no_violation() -> None:
     lines = (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     for seed in [int(line.split("#")[0]) for line in lines if line.split("#")[0].strip()]:
         outcome = run(Plan.of(seed))
-        assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim {seed}"
+        assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim.raft {seed}"
 
 
 @pytest.mark.slow
@@ -44,7 +44,7 @@ def test_simulation_is_deterministic_within_and_across_processes(seed: int) -> N
     assert outcomes[0].hash == outcomes[1].hash
     for hash_seed in ("1", "2"):
         result = subprocess.run(
-            [sys.executable, "-m", "tests.sim", str(seed), "--seconds", "8"],
+            [sys.executable, "-m", "tests.sim.raft", str(seed), "--seconds", "8"],
             cwd=ROOT,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
@@ -118,14 +118,14 @@ def test_a_mutant_is_found_shrunk_and_replayed() -> None:
         # Skip seed 3. It also finds the mutant, but still has 42 requests after 600 shrinking runs.
         found = simulate(root, "4..40", "--stop")
         assert found.returncode == 1, found.stdout
-        [seed] = re.findall(r"^repro: python -m tests.sim (\d+)$", found.stdout, re.MULTILINE)
+        [seed] = re.findall(r"^repro: python -m tests.sim.raft (\d+)$", found.stdout, re.MULTILINE)
         shrunk = simulate(root, seed, "--shrink")
         assert shrunk.returncode == 1
         [size] = re.findall(r"^shrunk in \d+ runs: (\d+ faults, \d+ requests)$", shrunk.stdout, re.MULTILINE)
         faults, requests = re.findall(r"\d+", size)
         assert int(faults) <= 3, size
         assert int(requests) <= 15, size
-        repro = re.findall(r"^repro: python -m tests.sim (.*)$", shrunk.stdout, re.MULTILINE)[-1]
+        repro = re.findall(r"^repro: python -m tests.sim.raft (.*)$", shrunk.stdout, re.MULTILINE)[-1]
         again = simulate(root, *repro.split())
         assert again.returncode == 1
         [violation] = re.findall(r"^(AssertionError: .*)$", again.stdout, re.MULTILINE)

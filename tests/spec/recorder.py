@@ -30,11 +30,11 @@ from raft.core.raw_node import RawNode
 from raft.core.state import Raft
 from raft.messages import Message
 from raft.ready import Ready
-from raft.testing.sim import Plan, environment, process, run
-from raft.testing.sim.nemesis import draw_faults
-from raft.testing.sim.options import Options, draw
-from raft.testing.sim.workload import draw_requests
 from raft.types import Configuration, ConfigurationChange, Entry, EntryKind, Index, NodeId, ReadState, Role
+from tests.sim.raft import Plan, environment, process, run
+from tests.sim.raft.nemesis import draw_faults
+from tests.sim.raft.options import Options, draw
+from tests.sim.raft.workload import draw_requests
 
 NODES = 10  # as in replay.pml: a configuration is three sets of nodes in one 32-bit number
 SECONDS = 8.0  # the simulated time of a trace

@@ -9,7 +9,7 @@ from kvstore.client import Client
 from kvstore.client.errors import IdempotencyKeyExpired, Overloaded, PreconditionFailed, Unavailable
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvstore.tasks import App
-from raft.testing.sim.rng import SimRng
+from tests.sim.raft.rng import SimRng
 from tests.workloads.testbed import Testbed
 
 T = TypeVar("T")

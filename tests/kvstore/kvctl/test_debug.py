@@ -214,7 +214,7 @@ def test_traces_of_several_members_are_merged_by_time(tmp_path: Path) -> None:
 
 
 def test_debug_trace_filters_a_simulator_trace(tmp_path: Path) -> None:
-    from raft.testing.sim.trace import HEAD
+    from tests.sim.raft.trace import HEAD
 
     trace = tmp_path / "seven.txt"
     lines_ = [

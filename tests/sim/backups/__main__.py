@@ -2,8 +2,8 @@
 
 import sys
 
-from raft.testing.sim.campaign import Totals
 from tests.sim.backups.world import MARKS, run
+from tests.sim.raft.campaign import Totals
 from tests.sim.seed_range import main
 
 COUNTED = {"operations": "besides the writes: faults, backup jobs, losses and checks", "restores": ""}

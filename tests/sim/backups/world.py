@@ -40,13 +40,13 @@ from kvstore.server.recovery.point_in_time import Target
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.services.tasks import backup_job, backup_retention
 from raft.testing.loop import MILLISECOND, Process
-from raft.testing.sim.rng import SimRng
 from tests.sim.backups.checks import AUDIT, KEEP, LATEST, PROMISE, Checker
 from tests.sim.backups.cluster import Cluster, Member
 from tests.sim.backups.store import CALLS, LATE_SECONDS
 from tests.sim.member.environment import Environment, Violation
 from tests.sim.member.options import Options
 from tests.sim.member.threads import InlinePool
+from tests.sim.raft.rng import SimRng
 
 SECONDS: Final = 240.0  # how long faults are injected, in virtual time
 MARKS: Final = (

@@ -2,8 +2,8 @@
 
 import sys
 
-from raft.testing.sim.campaign import Totals
 from tests.sim.front_door.world import MARKS, run
+from tests.sim.raft.campaign import Totals
 from tests.sim.seed_range import main
 
 if __name__ == "__main__":

@@ -7,9 +7,9 @@ dead, and a removed member must not return.
 from hashlib import sha256
 
 from kvstore.gossip.messages import State
-from raft.testing.sim.clock import SECOND
-from raft.testing.sim.rng import SimRng
 from tests.sim.gossip.world import World
+from tests.sim.raft.clock import SECOND
+from tests.sim.raft.rng import SimRng
 
 FAULT_SECONDS = 40.0
 # The time allowed to notice a change: every member must be probed once, and an unconfirmed suspicion lasts 24 s.

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from kvstore.gossip.config import Config
 from kvstore.gossip.gossip import Gossip
 from kvstore.gossip.messages import Kind, Message, State, Update
-from raft.testing.sim.clock import MILLISECOND, SECOND, SimClock
-from raft.testing.sim.rng import SimRng
+from tests.sim.raft.clock import MILLISECOND, SECOND, SimClock
+from tests.sim.raft.rng import SimRng
 
 TICK = 100 * MILLISECOND
 LATENCY = (MILLISECOND // 2, 5 * MILLISECOND)

@@ -10,11 +10,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raft.testing.sim.campaign import Totals, line, play
-from raft.testing.sim.shrink import read_numbers, write_numbers
 from tests.sim.member.marks import MARKS
 from tests.sim.member.plan import KINDS, SECONDS, WORKLOADS, Plan, run
 from tests.sim.member.restarts.workload import HARMLESS, Restarts
+from tests.sim.raft.campaign import Totals, line, play
+from tests.sim.raft.shrink import read_numbers, write_numbers
 
 COMMAND: Final = ".venv/bin/python -m tests.sim.member"
 HEAD: Final = f"{'ms':>11} {'':>4} {'event':<14} {'role':>6} {'applied/commit/last rev':<24} detail"

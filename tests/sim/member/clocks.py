@@ -8,8 +8,8 @@ from typing import Final
 
 from kvstore.state.command import decode_batch
 from raft.testing.loop import SECOND
-from raft.testing.sim.rng import SimRng
 from raft.types import Entry, EntryKind
+from tests.sim.raft.rng import SimRng
 
 # The true time at the start of a run: six seconds before a new generation of idempotency keys begins.
 WALL: Final = 1_700_000_094 * SECOND

@@ -25,7 +25,7 @@ from kvstore.mvcc.engine import StoreError, StoreInUse, corrupt_store
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 from raft.testing.loop import SECOND, Process
-from raft.testing.sim.rng import SimRng
+from tests.sim.raft.rng import SimRng
 
 CHECKPOINT: Final = "000001.sst"  # named like an immutable file, so that it is sent as those are
 _NAME: Final = "NAME"

@@ -18,10 +18,10 @@ from itertools import count
 from queue import SimpleQueue
 from typing import Final
 
-from raft.testing.sim.campaign import INTERRUPTED, line
 from tests.sim.member.cli import new_totals, repro
 from tests.sim.member.marks import MARKS
 from tests.sim.member.plan import WORKLOADS, Outcome, Plan, run
+from tests.sim.raft.campaign import INTERRUPTED, line
 from tests.support.figures import note
 
 CORES: Final = os.cpu_count() or 1

@@ -17,11 +17,11 @@ from raft.errors import PeerRefused
 from raft.messages import Message
 from raft.snapshot import SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver, pieces
 from raft.testing.loop import MILLISECOND, SECOND, Process, SimLoop
-from raft.testing.sim.network import Hold, Link, SimNetwork
 from raft.transport.base import Receive, Transport
 from raft.transport.grpc import PeerIdentity
 from raft.types import NO_NODE, NodeId
 from tests.sim.member.options import Options
+from tests.sim.raft.network import Hold, Link, SimNetwork
 
 MICROSECOND: Final = MILLISECOND // 1000
 ASK_SECONDS: Final = 5.0  # the time until a call to an unreachable peer fails; on a real connection, keepalives do that

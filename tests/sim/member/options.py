@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raft.testing.loop import MILLISECOND
-from raft.testing.sim.options import MESSAGE_FAULTS
-from raft.testing.sim.rng import SimRng
+from tests.sim.raft.options import MESSAGE_FAULTS
+from tests.sim.raft.rng import SimRng
 
 # What holds throughout a run, each with the share of the seeds that have it
 CONDITIONS: Final = {

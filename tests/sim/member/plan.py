@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raft.testing.loop import SECOND
-from raft.testing.sim.rng import SimRng
 from tests import workloads as programs
 from tests.sim.member import raw
 from tests.sim.member.environment import Violation
@@ -16,6 +15,7 @@ from tests.sim.member.options import CONDITIONS, Options, draw
 from tests.sim.member.phases import Phases
 from tests.sim.member.restarts.workload import HARMLESS, Restarts
 from tests.sim.member.world import new_world
+from tests.sim.raft.rng import SimRng
 from tests.workloads.base import Workload
 
 SECONDS: Final = 15.0  # the duration of the faults, in virtual time

@@ -25,7 +25,6 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[3]
 FOLDER = Path(__file__).parent
 MODULES = {
-    "raft": "tests.sim",
     "paper": "pytest",
     "test": "pytest",
     "apply": "tests.properties.apply",
@@ -107,8 +106,8 @@ def mutated(mutant: Mutant, built: Path | None = None, *, has_all_levels: bool =
             mutant.apply(root)
             yield root
             return
-        (root / "tests" / "sim").mkdir(parents=True)
-        for file in ("tests/__init__.py", "tests/sim/__init__.py", "tests/sim/__main__.py"):
+        shutil.copytree(ROOT / "tests/sim/raft", root / "tests/sim/raft", ignore=ignore)
+        for file in ("tests/__init__.py", "tests/sim/__init__.py"):
             shutil.copy(ROOT / file, root / file)
         mutant.apply(root)
         yield root

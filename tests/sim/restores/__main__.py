@@ -2,7 +2,7 @@
 
 import sys
 
-from raft.testing.sim.campaign import Totals
+from tests.sim.raft.campaign import Totals
 from tests.sim.restores.world import MARKS, run
 from tests.sim.seed_range import main
 

@@ -20,12 +20,12 @@ from kvstore.server.data.layout import FORCED_FILE
 from kvstore.server.recovery.force import force_new_cluster
 from kvstore.server.server import KvServer
 from raft.testing.loop import SECOND
-from raft.testing.sim.rng import SimRng
 from tests.sim.member import member as simulated
 from tests.sim.member.clocks import wrong_offset
 from tests.sim.member.environment import Environment, Violation
 from tests.sim.member.network import Network
 from tests.sim.member.options import Options
+from tests.sim.raft.rng import SimRng
 from tests.sim.restores.programs import KINDS, Programs
 
 RECOVERIES: Final = 4

@@ -19,11 +19,11 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.state.command import Op
 from raft.messages import AppendEntries, Forward
 from raft.testing.loop import SECOND
-from raft.testing.sim.network import Hold, Link
-from raft.testing.sim.rng import SimRng
 from tests.sim.member.member import Member
 from tests.sim.member.raw.leases import keep_alive
 from tests.sim.member.world import World
+from tests.sim.raft.network import Hold, Link
+from tests.sim.raft.rng import SimRng
 
 _PUT: Final = PutRequest(key=b"probe").SerializeToString()
 STEP_SECONDS: Final = 0.01  # the polling interval

@@ -4,13 +4,13 @@ import asyncio
 from typing import Final
 
 from raft.testing.loop import MILLISECOND, SECOND
-from raft.testing.sim.network import Link
-from raft.testing.sim.rng import SimRng
 from raft.types import NO_NODE
 from tests.sim.member.clocks import wrong_offset
 from tests.sim.member.faults import sicknesses
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
+from tests.sim.raft.network import Link
+from tests.sim.raft.rng import SimRng
 
 _SICK_SECONDS: Final = (0.5, 6)  # long enough for a client to try another member
 

@@ -7,8 +7,8 @@ from typing import Final
 
 from kvstore.client.errors import ClientError, Compacted, IdempotencyKeyExpired, LeaseNotFound, NoSpace, Unavailable
 from raft.testing.loop import SECOND, Process
-from raft.testing.sim.rng import SimRng
 from tests.sim.member.testbed import Caller, SimTestbed
+from tests.sim.raft.rng import SimRng
 from tests.workloads.base import OUTAGES, persistently
 
 _BURST_CALLS: Final = 50

@@ -13,10 +13,10 @@ from kvstore.errors import NOT_ENOUGH_STARTED, Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.services.kv import MAX_STALENESS
 from raft.testing.loop import SECOND
-from raft.testing.sim.rng import SimRng
 from tests.sim.member.member import Member
 from tests.sim.member.raw.records import Asked
 from tests.sim.member.world import World
+from tests.sim.raft.rng import SimRng
 from tests.support.consistency.history import LOW, KeyState, Outcome
 
 NOTHING: Final[Mapping[str, str]] = {}

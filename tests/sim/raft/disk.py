@@ -20,11 +20,11 @@ from raft.storage.base import Loaded, LogStorage
 from raft.storage.memory import MemoryStorage
 from raft.storage.segmented import SegmentedStorage
 from raft.testing.disk import Fate, PowerCut, SimFileSystem
-from raft.testing.sim.machine import Registers
-from raft.testing.sim.marks import Marks
-from raft.testing.sim.options import Options
-from raft.testing.sim.rng import SimRng
 from raft.types import Configuration, Entry, HardState, Index, SnapshotMeta
+from tests.sim.raft.machine import Registers
+from tests.sim.raft.marks import Marks
+from tests.sim.raft.options import Options
+from tests.sim.raft.rng import SimRng
 
 _PATH: Final = Path("log")
 _Part: TypeAlias = Index | HardState | Entry  # a part of a save: an index to truncate to, a hard state, or an entry

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raft.config import Config
-from raft.testing.sim.clock import MILLISECOND, SECOND
-from raft.testing.sim.rng import SimRng
 from raft.types import Configuration, NodeId
+from tests.sim.raft.clock import MILLISECOND, SECOND
+from tests.sim.raft.rng import SimRng
 
 # Scheduled faults, each with its lowest and highest rate (per second, for the whole cluster).
 FAULT_RATES: Final = {

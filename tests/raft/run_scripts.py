@@ -10,8 +10,8 @@ comments, and the runner writes the rest. So a change of behaviour shows as a di
     n1@0 became pre-candidate
     ...
 
-    python -m raft.testing.script FILE...                print what the commands do now
-    python -m raft.testing.script --rewrite FOLDER       write it into the files
+    python -m tests.raft.run_scripts FILE...             print what the commands do now
+    python -m tests.raft.run_scripts --rewrite FOLDER    write it into the files
 
 Commands. One in parentheses prints nothing. Nodes are numbers. Time passes only with `tick` and `advance`.
 

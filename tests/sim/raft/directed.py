@@ -16,13 +16,13 @@ from collections.abc import Callable
 from typing import Final
 
 from raft.messages import AppendEntries, ReadIndexResponse, RequestVote, TimeoutNow
-from raft.testing.sim.clock import Script
-from raft.testing.sim.history import READ, WRITE
-from raft.testing.sim.network import Hold
-from raft.testing.sim.process import Process
-from raft.testing.sim.rng import SimRng
-from raft.testing.sim.world import World
 from raft.types import Role
+from tests.sim.raft.clock import Script
+from tests.sim.raft.history import READ, WRITE
+from tests.sim.raft.network import Hold
+from tests.sim.raft.process import Process
+from tests.sim.raft.rng import SimRng
+from tests.sim.raft.world import World
 
 
 def usurp(world: World, rng: SimRng) -> Script[None]:

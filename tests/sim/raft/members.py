@@ -8,10 +8,10 @@ if it did not know, which must not harm the cluster.
 
 from typing import final
 
-from raft.testing.sim.process import Process
-from raft.testing.sim.rng import SimRng
-from raft.testing.sim.world import World
 from raft.types import Configuration, ConfigurationChange, NodeId, Role
+from tests.sim.raft.process import Process
+from tests.sim.raft.rng import SimRng
+from tests.sim.raft.world import World
 
 _VOTERS_MAX = 5
 

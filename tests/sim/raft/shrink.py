@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar, final
 
-from raft.testing.sim.options import SWITCHES
-from raft.testing.sim.plan import SECONDS, Outcome, Plan, run
+from tests.sim.raft.options import SWITCHES
+from tests.sim.raft.plan import SECONDS, Outcome, Plan, run
 
 Item = TypeVar("Item")
 RUNS_MAX: Final = 600

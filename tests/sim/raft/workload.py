@@ -6,11 +6,11 @@ register's history stays short enough for the linearizability check.
 
 from typing import Final, NamedTuple
 
-from raft.testing.sim.clock import SECOND
-from raft.testing.sim.history import READ, SWAP, WRITE
-from raft.testing.sim.options import Options
-from raft.testing.sim.rng import SimRng
 from raft.types import NodeId
+from tests.sim.raft.clock import SECOND
+from tests.sim.raft.history import READ, SWAP, WRITE
+from tests.sim.raft.options import Options
+from tests.sim.raft.rng import SimRng
 
 _REGISTERS: Final = 4  # the number of registers in use at a time
 PERIOD: Final = 3 * SECOND  # how long a set of registers is in use

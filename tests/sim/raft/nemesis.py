@@ -6,15 +6,15 @@ for its details, such as the victim and the duration. So if some faults are left
 
 from typing import Any, NamedTuple, final
 
-from raft.testing.sim.clock import SECOND, Handler, Script
-from raft.testing.sim.directed import SCRIPTS
-from raft.testing.sim.members import Members
-from raft.testing.sim.network import Link
-from raft.testing.sim.options import Options
-from raft.testing.sim.process import Process
-from raft.testing.sim.rng import SimRng
-from raft.testing.sim.world import World
 from raft.types import NodeId, Role
+from tests.sim.raft.clock import SECOND, Handler, Script
+from tests.sim.raft.directed import SCRIPTS
+from tests.sim.raft.members import Members
+from tests.sim.raft.network import Link
+from tests.sim.raft.options import Options
+from tests.sim.raft.process import Process
+from tests.sim.raft.rng import SimRng
+from tests.sim.raft.world import World
 
 
 class Fault(NamedTuple):

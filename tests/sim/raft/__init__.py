@@ -1,6 +1,6 @@
 """A deterministic simulation of a Raft cluster: one thread, virtual time, one seed.
 
-    from raft.testing.sim import Plan, run
+    from tests.sim.raft import Plan, run
 
     outcome = run(Plan.of(seed=7))
     assert outcome.ok, outcome.violation
@@ -21,6 +21,6 @@ of the node and of the cluster is checked, and at the end the clients' histories
     marks.py        rare situations that must be met    exhaustive.py  all runs of a small cluster
 """
 
-from raft.testing.sim.plan import Outcome, Plan, run
+from tests.sim.raft.plan import Outcome, Plan, run
 
 __all__ = ["Outcome", "Plan", "run"]

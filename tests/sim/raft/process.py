@@ -24,10 +24,6 @@ from raft.core.raw_node import RawNode
 from raft.errors import ProposalDropped, StorageError, TooManyProposals
 from raft.messages import AppendEntries, Forward, InstallSnapshot, Message, RequestVote
 from raft.ready import Ready
-from raft.testing.sim.disk import Incoming, SimDisk, make_disk
-from raft.testing.sim.environment import PROPOSAL_BYTES_MAX, Environment
-from raft.testing.sim.history import Operation
-from raft.testing.sim.machine import Registers, operation_of
 from raft.types import (
     NO_NODE,
     Configuration,
@@ -39,6 +35,10 @@ from raft.types import (
     NodeId,
     Role,
 )
+from tests.sim.raft.disk import Incoming, SimDisk, make_disk
+from tests.sim.raft.environment import PROPOSAL_BYTES_MAX, Environment
+from tests.sim.raft.history import Operation
+from tests.sim.raft.machine import Registers, operation_of
 
 READ_RETRY_HEARTBEATS: Final = 5
 

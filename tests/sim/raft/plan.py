@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Final
 
 from raft.runtime import Runtime
-from raft.testing.sim.clock import SECOND
-from raft.testing.sim.nemesis import Fault, Nemesis, draw_faults
-from raft.testing.sim.options import Options, draw
-from raft.testing.sim.trace import Trace
-from raft.testing.sim.workload import Request, draw_requests
-from raft.testing.sim.world import World
+from tests.sim.raft.clock import SECOND
+from tests.sim.raft.nemesis import Fault, Nemesis, draw_faults
+from tests.sim.raft.options import Options, draw
+from tests.sim.raft.trace import Trace
+from tests.sim.raft.workload import Request, draw_requests
+from tests.sim.raft.world import World
 
 SECONDS: Final = 40.0  # the virtual time during which there are faults
 # What it means if an assertion fails in one of these functions, or in what it calls

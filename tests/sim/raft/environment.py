@@ -12,15 +12,15 @@ from raft.core.invariants import Moment
 from raft.core.ports import LogReader, Tracer
 from raft.core.state import Raft
 from raft.messages import Message
-from raft.testing.sim.checker import SimChecker
-from raft.testing.sim.clock import SimClock
-from raft.testing.sim.disk import SimDisk
-from raft.testing.sim.history import History
-from raft.testing.sim.marks import Marks
-from raft.testing.sim.network import SimNetwork
-from raft.testing.sim.options import Options
-from raft.testing.sim.trace import Trace
 from raft.types import NO_NODE, NodeId, Role
+from tests.sim.raft.checker import SimChecker
+from tests.sim.raft.clock import SimClock
+from tests.sim.raft.disk import SimDisk
+from tests.sim.raft.history import History
+from tests.sim.raft.marks import Marks
+from tests.sim.raft.network import SimNetwork
+from tests.sim.raft.options import Options
+from tests.sim.raft.trace import Trace
 
 PROPOSAL_BYTES_MAX: Final = 4096  # maximum bytes of proposals that a process handles in one driver iteration
 _HASH_MASK: Final = 2**64 - 1

@@ -12,17 +12,17 @@ from raft.core.membership import decode_configuration
 from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode
 from raft.messages import Message
-from raft.testing.sim.checker import is_quorum
-from raft.testing.sim.environment import Environment
-from raft.testing.sim.history import READ, WRITE, Operation
-from raft.testing.sim.machine import encode_command
-from raft.testing.sim.options import Options
-from raft.testing.sim.process import Process
-from raft.testing.sim.rng import SimRng
-from raft.testing.sim.snapshots import Sending
-from raft.testing.sim.trace import Trace
-from raft.testing.sim.workload import PERIOD, Request
 from raft.types import NO_NODE, Configuration, Index, NodeId, Role, Term
+from tests.sim.raft.checker import is_quorum
+from tests.sim.raft.environment import Environment
+from tests.sim.raft.history import READ, WRITE, Operation
+from tests.sim.raft.machine import encode_command
+from tests.sim.raft.options import Options
+from tests.sim.raft.process import Process
+from tests.sim.raft.rng import SimRng
+from tests.sim.raft.snapshots import Sending
+from tests.sim.raft.trace import Trace
+from tests.sim.raft.workload import PERIOD, Request
 
 TIMEOUTS_TO_LEADER: Final = 20  # after the faults end, a leader must be elected within this many election timeouts
 TIMEOUTS_TO_AGREE: Final = 20  # election timeouts allowed after that for the members to respond and converge

@@ -13,13 +13,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from raft.testing.sim.campaign import Totals, line, play
-from raft.testing.sim.exhaustive import Violation, run_all
-from raft.testing.sim.marks import MARKS
-from raft.testing.sim.options import SWITCHES
-from raft.testing.sim.plan import SECONDS, Outcome, Plan, run
-from raft.testing.sim.shrink import Shrinker, chosen, replay_arguments
-from raft.testing.sim.trace import HEAD, Trace
+from tests.sim.raft.campaign import Totals, line, play
+from tests.sim.raft.exhaustive import Violation, run_all
+from tests.sim.raft.marks import MARKS
+from tests.sim.raft.options import SWITCHES
+from tests.sim.raft.plan import SECONDS, Outcome, Plan, run
+from tests.sim.raft.shrink import Shrinker, chosen, replay_arguments
+from tests.sim.raft.trace import HEAD, Trace
 
 EXHAUSTIVE: Final = "exhaustive"
 _TRACE_TAIL: Final = 40  # how many of the last events of a failing run are shown

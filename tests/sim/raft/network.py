@@ -16,9 +16,9 @@ from typing import Final, TypeAlias, final
 
 from raft.codec import decode_batch, encode_batch
 from raft.messages import Message
-from raft.testing.sim.clock import SimClock
-from raft.testing.sim.options import Options
 from raft.types import NO_NODE, NodeId
+from tests.sim.raft.clock import SimClock
+from tests.sim.raft.options import Options
 
 Link: TypeAlias = tuple[NodeId, NodeId]  # sender, to
 

@@ -12,11 +12,11 @@ from typing import final
 from raft.core.progress import ProgressState
 from raft.core.raw_node import RawNode
 from raft.messages import InstallSnapshot
-from raft.testing.sim.clock import Script
-from raft.testing.sim.disk import Incoming
-from raft.testing.sim.machine import Registers
-from raft.testing.sim.process import PendingSnapshot, Process
 from raft.types import Index, NodeId, Role, SnapshotMeta, Term
+from tests.sim.raft.clock import Script
+from tests.sim.raft.disk import Incoming
+from tests.sim.raft.machine import Registers
+from tests.sim.raft.process import PendingSnapshot, Process
 
 
 @final

@@ -15,8 +15,8 @@ from raft.core.invariants import ClusterChecker
 from raft.core.membership import decode_configuration
 from raft.core.state import READ_ROUNDS_MAX, READS_WAITING_MAX, Raft
 from raft.messages import AppendEntries
-from raft.testing.sim.machine import Registers
 from raft.types import Configuration, Entry, EntryKind, Index, NodeId
+from tests.sim.raft.machine import Registers
 
 
 def _voters(configuration: Configuration) -> tuple[NodeId, ...]:

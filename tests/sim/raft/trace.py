@@ -7,8 +7,8 @@
 from typing import Final, final
 
 from raft.core.state import Raft
-from raft.testing.sim.clock import MILLISECOND
 from raft.types import Role
+from tests.sim.raft.clock import MILLISECOND
 
 _ROLES: Final = {Role.FOLLOWER: "F", Role.PRE_CANDIDATE: "P", Role.CANDIDATE: "C", Role.LEADER: "L"}
 
