@@ -42,16 +42,18 @@ MODULES: Final = {
     "raft/storage": "cache directory disk_log file_system record recovery segment",
     "kvstore/auth": "changes ranges requests table tokens",
     "kvstore/common": "histogram key_ranges transactions",
-    "kvstore/mvcc": "deletes encoding engine_reader events latest live meta_rows reader receipts scans schema store "
-    "store_options ttls view",
-    "kvstore/mvcc/group": "deletion_writer history_batch key_scan key_writer latest_changes reader ttl_overlay "
-    "ttl_records write_group",
-    "kvstore/mvcc/history": "ttl_records",
-    "kvstore/mvcc/history/records": "bounds by_time gaps lookup",
-    "kvstore/mvcc/reads": "count_cache counts creation_order index_source lookahead page_counts past positions range "
-    "range_options range_result range_source rewinding search small_range sorting sources version_heap versions",
-    "kvstore/mvcc/watch": "catch_up encoding hub index recent_events registry slice_reader stored_events stream "
-    "watcher",
+    "kvstore/queues/services/tasks": "changes checks completions new_tasks service waiters workers write_requests",
+    "kvstore/queues/services/tasks/worker": "attempt_encoder connection outbox reports stream subscription_notices",
+    "kvstore/queues/state": "admission routing shortcuts",
+    "kvstore/queues/state/tasks": "lifecycle rows task_store tasks timer_rows",
+    "kvstore/queues/state/tasks/admission": "quotas",
+    "kvstore/queues/state/tasks/commands": "appends attempts backoff cancellation configuration duplicates failures "
+    "follow_ups receipts retries signals submission timeouts timers workers",
+    "kvstore/queues/state/tasks/ledger": "assignment bulk deliveries index keys lines ordering queue_state refusals "
+    "state usage workers",
+    "kvstore/queues/state/tasks/tables": "consumer_groups finished journals",
+    "kvstore/queues/state/tasks/transitions": "creation group_members outcomes removal runs unique_keys",
+    "kvstore/queues/state/topics": "dispatch selection",
     "kvstore/rpc/client": "nghttp2 probe response_reader response_stream sending session stream unary_response",
     "kvstore/rpc/http2": "connection fields flood_limit frames headers hpack huffman key_header outbox payloads "
     "streams",
@@ -60,26 +62,26 @@ MODULES: Final = {
     "tls_identity uploads",
     "kvstore/rpc/server/fast_path": "bidi_streams caller unary_calls",
     "kvstore/rpc/wire": "deadlines framing metadata session",
-    "kvstore/server/leases": "keep_alives leases lessor loader renewals schedule wheel",
-    "kvstore/server/members": "traffic",
-    "kvstore/server/requests": "batcher entry_clock forwarded_requests headers idempotency_tags linger own_requests "
+    "kvstore/store/leases": "keep_alives leases lessor loader renewals schedule wheel",
+    "kvstore/store/membership": "traffic",
+    "kvstore/store/requests": "batcher entry_clock forwarded_requests headers idempotency_tags linger own_requests "
     "proposal reads",
-    "kvstore/services": "calls keep_alive kv lease lease_queries put_many write_limits writes",
-    "kvstore/services/reads": "long_reads read_requests small_reads",
-    "kvstore/services/tasks": "changes checks completions new_tasks service waiters workers write_requests",
-    "kvstore/services/tasks/worker": "attempt_encoder connection outbox reports stream subscription_notices",
-    "kvstore/state": "applier checks command counters expiry operations origins receipts task_admission task_routing",
-    "kvstore/state/apply": "batch_applier request_applier shortcuts task_shortcuts",
-    "kvstore/state/tasks": "lifecycle rows task_store tasks timer_rows",
-    "kvstore/state/tasks/admission": "quotas",
-    "kvstore/state/tasks/commands": "appends attempts backoff cancellation configuration duplicates failures "
-    "follow_ups receipts retries signals submission timeouts timers workers",
-    "kvstore/state/tasks/ledger": "assignment bulk deliveries index keys lines ordering queue_state refusals state "
-    "usage workers",
-    "kvstore/state/tasks/tables": "consumer_groups finished journals",
-    "kvstore/state/tasks/transitions": "creation group_members outcomes removal runs unique_keys",
-    "kvstore/state/topics": "dispatch selection",
-    "kvstore/state/txn": "compares duplicate_keys encoding execution plan streams txn",
+    "kvstore/store/services": "calls keep_alive kv lease lease_queries put_many write_limits writes",
+    "kvstore/store/services/reads": "long_reads read_requests small_reads",
+    "kvstore/store/state": "applier checks command counters expiry operations origins receipts",
+    "kvstore/store/state/apply": "batch_applier request_applier shortcuts",
+    "kvstore/store/state/mvcc": "deletes encoding engine_reader events latest live meta_rows reader receipts scans "
+    "schema store store_options ttls view",
+    "kvstore/store/state/mvcc/group": "deletion_writer history_batch key_scan key_writer latest_changes reader "
+    "ttl_overlay ttl_records write_group",
+    "kvstore/store/state/mvcc/history": "ttl_records",
+    "kvstore/store/state/mvcc/history/records": "bounds by_time gaps lookup",
+    "kvstore/store/state/mvcc/reads": "count_cache counts creation_order index_source lookahead page_counts past "
+    "positions range range_options range_result range_source rewinding search small_range sorting sources version_heap "
+    "versions",
+    "kvstore/store/state/mvcc/watch": "catch_up encoding hub index recent_events registry slice_reader stored_events "
+    "stream watcher",
+    "kvstore/store/state/txn": "compares duplicate_keys encoding execution plan streams txn",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
 # Plain Python may extend the classes of these files, and abstract classes. Calls of their methods are a little slower.

@@ -26,11 +26,11 @@ from bench.clusters import Members, cpu_seconds
 from bench.large import put_directly, random_value
 from bench.messages import PUT, RANGE, Keys, field
 from bench.report import commit, markdown
-from kvstore.mvcc.store import MvccStore
+from kvstore.operations.checks.periodic_check import POLL_SECONDS, START_SECONDS
 from kvstore.pb.peer_pb2 import CheckRequest, CheckResponse
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.server.data.folders import StateFolders
-from kvstore.server.maintenance.periodic_check import POLL_SECONDS, START_SECONDS
+from kvstore.store.data.folders import StateFolders
+from kvstore.store.state.mvcc.store import MvccStore
 
 KEYS: Final = Keys()
 CHECK: Final = "/kvstore.v1.Peers/Check"

@@ -22,10 +22,10 @@ from bench.load import Operation
 from bench.measure import MIB, Effort, Scene, closed, restart
 from bench.messages import POOL, PUT, RANGE, VALUE_BYTES, Keys, field
 from bench.report import commit, markdown
-from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.store import MvccStore
-from kvstore.server.data.folders import StateFolders
-from kvstore.state.origins import encode_origin, encode_record
+from kvstore.store.data.folders import StateFolders
+from kvstore.store.state.mvcc.group.write_group import WriteGroup
+from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.origins import encode_origin, encode_record
 from tests.support.figures import note_row
 
 MEMORY_BYTES: Final = 2 << 30

@@ -15,7 +15,7 @@ import typer
 
 import raft
 from kvstore.cli.commands import app
-from kvstore.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.routes import ROUTES
 from kvstore.settings.flags import SETTINGS
 from tests.docs.pages import ROOT
 

@@ -20,8 +20,8 @@ from zipfile import ZipFile
 import pytest
 import yaml
 
-from kvstore.backup.etcd.bbolt.format import MAGIC
 from kvstore.cli.key import create
+from kvstore.operations.backup.etcd.bbolt.format import MAGIC
 from tests.support.certificates import KeyFiles
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.ports import free_ports

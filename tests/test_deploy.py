@@ -24,9 +24,9 @@ import yaml
 from kvstore.cli.container import PLAIN_URLS, member_variables
 from kvstore.cli.health import health_url, member_config
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from kvstore.server.members.rejections import REMOVED_FILE
 from kvstore.settings.config import resolve
 from kvstore.settings.exposure import check_closed
+from kvstore.store.membership.rejections import REMOVED_FILE
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.image import DEPLOY, DOCKERFILE, compose_services, image_command, image_variables

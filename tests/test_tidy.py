@@ -26,10 +26,13 @@ GENERATED = re.compile(r"/pb/\w+_pb2(_grpc)?\.pyi?$")
 LAYERS = [
     *("version", "__init__", "errors", "pb", "common", "rpc"),
     *("discovery", "client", "tasks", "contrib"),  # client-side packages reach a server only over the network
-    *("gossip", "auth", "settings", "mvcc", "state", "backup", "debug"),
-    *("server", "services", "gateway", "member"),
+    *("gossip", "auth", "settings", "audit_log"),
+    *("store", "queues", "operations", "member"),
     *("embedded", "cli", "kvctl", "testing", "__main__"),
 ]
+# Every member must compute the same state from the same log. The code that does so is one folder of each room.
+DETERMINISTIC = ("kvstore/store/state/", "kvstore/queues/state/")
+ROOMS = {"store", "queues", "operations", "member"}
 
 
 @dataclass(frozen=True)
@@ -87,29 +90,26 @@ BANS = [
     Ban(
         "kvstore/",
         banned("raft"),
-        "only kvstore/server and what assembles the process know that there is a log",
+        "only a member knows that there is a log",
         only=(
-            "kvstore/server/",
-            "kvstore/member/opening.py",
-            "kvstore/member/diagnostics.py",
-            "kvstore/debug/",  # prints Raft logs
+            *(f"kvstore/{name}/" for name in ("store", "queues", "operations", "member")),
             "kvstore/common/failpoints.py",  # reuses raft's failpoint mechanism, not its log
         ),
         allowed=("raft.varint", "raft.fitness.rule"),  # an encoding, and the types that say how fit a member is
     ),
     Ban("kvstore/", banned("raft.pb", "raft.codec"), "the wire format of the peers is raft's own"),
     Ban(
-        "kvstore/backup/etcd/bbolt/",
+        "kvstore/operations/backup/etcd/bbolt/",
         banned("asyncio", "grpc", "google", "kvstore"),
         "bbolt is a library of its own: it knows pages, and nothing of etcd",
-        allowed=("kvstore.backup.etcd.bbolt",),
+        allowed=("kvstore.operations.backup.etcd.bbolt",),
     ),
     *(
         Ban(
-            f"kvstore/server/leases/{name}.py",
-            banned("asyncio", "time", "random", "grpc", "kvstore.state", "kvstore.server"),
+            f"kvstore/store/leases/{name}.py",
+            banned("asyncio", "time", "random", "grpc", "kvstore.store"),
             "the lessor is told the time, and says what is due",
-            allowed=("kvstore.server.leases.schedule", "kvstore.server.leases.wheel"),
+            allowed=("kvstore.store.leases.schedule", "kvstore.store.leases.wheel", "kvstore.store.state.mvcc.leases"),
         )
         for name in ("lessor", "schedule", "wheel")
     ),
@@ -123,12 +123,37 @@ BANS = [
         banned("asyncio", "time", "random", "threading", "google", "kvstore.pb", "kvstore.rpc"),
         "gossip is told the time and given its chance, so that a simulation can run a thousand members",
     ),
-    Ban("kvstore/state/", banned("asyncio", "kvstore.rpc"), "apply is a function of the entries"),
+    *(
+        Ban(
+            folder,
+            banned("asyncio", "kvstore.rpc", "raft"),
+            "apply is a function of the entries",
+            only=("kvstore/store/state/mvcc/",),  # it also serves reads and watches, in slices of the event loop's time
+            allowed=("raft.varint",),
+        )
+        for folder in DETERMINISTIC
+    ),
+    Ban("kvstore/store/state/mvcc/", banned("raft"), "the store knows no log", allowed=("raft.varint",)),
+    Ban(
+        "kvstore/store/state/mvcc/",
+        banned("kvstore.store"),
+        "the store knows no requests",
+        allowed=("kvstore.store.state.mvcc",),
+    ),
+    *(
+        Ban(
+            folder,
+            banned("kvstore.store", "kvstore.queues"),
+            "the deterministic part of a room needs nothing of the rest",
+            allowed=("kvstore.store.state", "kvstore.queues.state"),
+        )
+        for folder in DETERMINISTIC
+    ),
     Ban(
         "kvstore/",
         banned("rocksdict"),
         "what lies in RocksDB is known to the store and to the code that writes into its batches",
-        only=("kvstore/mvcc/", "kvstore/state/"),
+        only=DETERMINISTIC,
     ),
     Ban(
         "kvstore/",
@@ -146,12 +171,12 @@ BANS = [
         "a member does not depend on the client",
         only=(
             *(f"kvstore/{name}/" for name in ("client", "tasks", "contrib", "cli", "kvctl", "testing")),
-            "kvstore/gateway/ui_bulk.py",  # loaded on demand, so that the web UI selects tasks by kvctl's code
+            "kvstore/operations/gateway/ui_bulk.py",  # so that the web UI selects tasks by kvctl's code
         ),
     ),
     Ban(
         "kvstore/kvctl/",
-        banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "grpc")
+        banned("kvstore.store", "kvstore.queues", "kvstore.member.server", "grpc")
         | banned("kvstore.member.app", "kvstore.member.opening", "kvstore.member.serving"),
         "kvctl does what any user of the client can do",
     ),
@@ -161,13 +186,13 @@ BANS = [
             banned("time", "random", "threading", "concurrent"),
             "no local clock, chance or thread may decide what every member must decide alike",
             only=(
-                "kvstore/mvcc/slices.py",  # the clock decides only when to yield, never what is computed
-                "kvstore/mvcc/engine/disk_threads.py",  # its threads return the same rows in the same order
-                "kvstore/mvcc/engine/cold_reads.py",  # its threads only fill caches
-                "kvstore/mvcc/engine/tombstones.py",  # its threads change files, but no row
+                "kvstore/store/state/mvcc/slices.py",  # the clock decides only when to yield, never what is computed
+                "kvstore/store/state/mvcc/engine/disk_threads.py",  # its threads return the same rows in the same order
+                "kvstore/store/state/mvcc/engine/cold_reads.py",  # its threads only fill caches
+                "kvstore/store/state/mvcc/engine/tombstones.py",  # its threads change files, but no row
             ),
         )
-        for folder in ("kvstore/mvcc/", "kvstore/state/")
+        for folder in DETERMINISTIC
     ),
     Ban("raft/", banned("tests", "bench"), "what is shipped does not need what is not"),
     Ban("kvstore/", banned("tests", "bench"), "what is shipped does not need what is not"),
@@ -238,7 +263,7 @@ def layers(source: Source) -> list[str]:
         f"{source.path}:{line} imports kvstore.{above}, which is a higher layer"
         for line, module in imports(source)
         for above in LAYERS[LAYERS.index(name) + 1 :]
-        if inside(module, f"kvstore.{above}")
+        if inside(module, f"kvstore.{above}") and not {name, above} <= ROOMS
     ]
 
 
@@ -371,16 +396,17 @@ def mutual_imports(files: list[Source]) -> set[frozenset[str]]:
 
 
 def test_no_two_packages_import_each_other() -> None:
-    assert not mutual_imports([source for source in sources() if source.path.startswith(("raft/", "kvstore/"))])
+    pairs = mutual_imports([source for source in sources() if source.path.startswith(("raft/", "kvstore/"))])
+    assert not [pair for pair in pairs if not pair <= {f"kvstore.{room}" for room in ROOMS}]
 
 
 def test_packages_that_import_each_other_are_detected() -> None:
     files = [
-        Source("kvstore/server/data/a.py", "import kvstore.server.members.b"),
-        Source("kvstore/server/members/b.py", ""),
-        Source("kvstore/server/members/c.py", "import kvstore.server.data.a"),
+        Source("kvstore/store/data/a.py", "import kvstore.store.leases.b"),
+        Source("kvstore/store/leases/b.py", ""),
+        Source("kvstore/store/leases/c.py", "import kvstore.store.data.a"),
     ]
-    assert mutual_imports(files) == {frozenset({"kvstore.server.data", "kvstore.server.members"})}
+    assert mutual_imports(files) == {frozenset({"kvstore.store.data", "kvstore.store.leases"})}
     assert not mutual_imports(files[:2])
 
 
@@ -413,17 +439,17 @@ BAD = [
     (bans, "raft/node.py", "from . import pb"),
     (bans, "raft/node.py", "import grpc.aio"),
     (bans, "raft/node.py", "import random"),
-    (bans, "kvstore/mvcc/store.py", "from raft.types import Index"),
-    (bans, "kvstore/services/kv.py", "import raft"),
-    (bans, "kvstore/services/kv.py", "import grpc"),
-    (bans, "kvstore/state/applier.py", "import time"),
-    (bans, "kvstore/server/leases/lessor.py", "import time"),
-    (layers, "kvstore/state/applier.py", "from kvstore.server.server import KvServer"),
-    (layers, "kvstore/client/kv.py", "def f():\n    from kvstore import mvcc"),
+    (bans, "kvstore/store/state/mvcc/store.py", "from raft.types import Index"),
+    (bans, "kvstore/store/state/applier.py", "import raft"),
+    (bans, "kvstore/store/services/kv.py", "import grpc"),
+    (bans, "kvstore/store/state/applier.py", "import time"),
+    (bans, "kvstore/store/leases/lessor.py", "import time"),
+    (layers, "kvstore/store/state/applier.py", "import kvstore.cli"),
+    (layers, "kvstore/client/kv.py", "def f():\n    from kvstore import store"),
     (layers, "kvstore/unlisted.py", ""),
-    (bans, "kvstore/services/kv.py", "from kvstore.client import Client"),
-    (bans, "kvstore/kvctl/main.py", "from kvstore.mvcc.store import MvccStore"),
-    (bans, "kvstore/server/server.py", "import rocksdict"),
+    (bans, "kvstore/store/services/kv.py", "from kvstore.client import Client"),
+    (bans, "kvstore/kvctl/main.py", "from kvstore.store.state.mvcc.store import MvccStore"),
+    (bans, "kvstore/member/server.py", "import rocksdict"),
     (bans, "kvstore/member/app.py", "import tests.support.cluster"),
     (imported_tests, "tests/raft/test_a.py", "from tests.raft.test_b import helper"),
     (imported_tests, "tests/raft/test_a.py", "from . import test_b"),

@@ -8,42 +8,43 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.auth import manage
-from kvstore.backup.complete import codec
-from kvstore.backup.etcd import save
 from kvstore.client import topics as client_topics
 from kvstore.common import descriptors, durations, idempotency, memory_budget, task_rules, topics, transactions
 from kvstore.common.sizes import REQUEST_BYTES_CEILING
 from kvstore.kvctl import txn_language
-from kvstore.mvcc import entry_cost, store, ttls
-from kvstore.mvcc.history import kept
-from kvstore.mvcc.watch.limits import WatchLimits
+from kvstore.operations.backup.complete import codec
+from kvstore.operations.backup.etcd import save
+from kvstore.operations.recovery import backups
+from kvstore.operations.retention import history_pruning
+from kvstore.operations.services import downloads
+from kvstore.queues.services.tasks import checks as task_checks
+from kvstore.queues.services.tasks import lists as task_lists
+from kvstore.queues.services.tasks import new_tasks, write_requests
+from kvstore.queues.services.tasks import service as task_service
+from kvstore.queues.services.topics import definitions, dispatch
+from kvstore.queues.services.topics import messages as topic_messages
+from kvstore.queues.state.tasks import reads, tasks
+from kvstore.queues.state.tasks.admission import limits
+from kvstore.queues.state.tasks.commands import appends, duplicates, staging
+from kvstore.queues.state.tasks.ledger import assignment
+from kvstore.queues.state.tasks.tables import journals
+from kvstore.queues.timers import cron
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.http1 import Http1Limits
-from kvstore.server import open_streams, passwords
-from kvstore.server.data import backups
-from kvstore.server.leases import shares as lease_shares
-from kvstore.server.maintenance import alarms
-from kvstore.server.members.changes import learner_joins
-from kvstore.server.space import history_pruning
-from kvstore.server.space import quota as space_quota
-from kvstore.server.tasks import cron
-from kvstore.services import auth_changes, downloads, lease, lock_queue, writes
-from kvstore.services.history import service as history
-from kvstore.services.reads import long_reads
-from kvstore.services.tasks import checks as task_checks
-from kvstore.services.tasks import lists as task_lists
-from kvstore.services.tasks import new_tasks, write_requests
-from kvstore.services.tasks import service as task_service
-from kvstore.services.topics import definitions, dispatch
-from kvstore.services.topics import messages as topic_messages
 from kvstore.settings import file
 from kvstore.settings.config import ServerConfig
-from kvstore.state import checks, cluster_time, quota_commands, receipts
-from kvstore.state.tasks import reads, tasks
-from kvstore.state.tasks.admission import limits
-from kvstore.state.tasks.commands import appends, duplicates, staging
-from kvstore.state.tasks.ledger import assignment
-from kvstore.state.tasks.tables import journals
+from kvstore.store.access import open_streams, passwords
+from kvstore.store.leases import shares as lease_shares
+from kvstore.store.membership.changes import learner_joins
+from kvstore.store.services import auth_changes, lease, lock_queue, writes
+from kvstore.store.services.history import service as history
+from kvstore.store.services.reads import long_reads
+from kvstore.store.space import alarms
+from kvstore.store.space import quota as space_quota
+from kvstore.store.state import checks, cluster_time, quota_commands, receipts
+from kvstore.store.state.mvcc import entry_cost, store, ttls
+from kvstore.store.state.mvcc.history import kept
+from kvstore.store.state.mvcc.watch.limits import WatchLimits
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"
 FIELDS_PAGE: Final = Path(__file__).parents[1] / "tests/docs/logged-fields.md"

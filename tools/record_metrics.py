@@ -9,7 +9,7 @@ from prometheus_client.metrics_core import Metric
 
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
-from kvstore.gateway.metrics import Metrics
+from kvstore.operations.gateway.metrics import Metrics
 from tools.pages import filled
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/metrics.md"
@@ -40,7 +40,7 @@ def row(family: Metric) -> str:
     name = f"{family.name}_total" if family.type == "counter" else family.name
     kind = (
         "counter" if family.type == "unknown" else family.type
-    )  # see `short_counter` in kvstore/gateway/metrics/families.py
+    )  # see `short_counter` in kvstore/operations/gateway/metrics/families.py
     labels = {
         *getattr(family, "_labelnames", ()),
         *[label for sample in family.samples for label in sample.labels if label != "le"],

@@ -1,7 +1,7 @@
 """Executes the requests of the Auth service, with etcd's checks in etcd's order (server/auth/store.go).
 
 Each function takes the uncommitted changes and a request. It returns None on success, or the reason for a refusal. A
-refused request changes nothing. The caller's permissions are checked elsewhere (kvstore/state/auth.py).
+refused request changes nothing. The caller's permissions are checked elsewhere (kvstore/store/state/auth.py).
 """
 
 import binascii

@@ -1,4 +1,6 @@
-"""Verifies the tokens of an OpenID Connect issuer, and maps a claim to a user name. server/issuer.py fetches the keys.
+"""Verifies the tokens of an OpenID Connect issuer, and maps a claim to a user name.
+
+kvstore/store/access/issuer.py fetches the keys.
 
 Only asymmetric algorithms are accepted, and only the issuer's published keys, never a key or URL that a token names
 (RFC 8725). A refusal states its reason, but repeats nothing from a token whose signature has not been verified.

@@ -8,7 +8,7 @@ An increment returns the value, so it needs WRITE and READ. Setting a TTL needs 
 An append needs both for its stream's version key, and for every key that an event of the stream can have.
 
 A put with a lease also needs WRITE for every key already attached to that lease. That depends on the state and is
-checked by kvstore/state/auth.py. A signal needs WRITE for its task's queue, which also depends on the state
+checked by kvstore/store/state/auth.py. A signal needs WRITE for its task's queue, which also depends on the state
 (state/tasks/commands/signals.py).
 
 Each `refuse_*` returns the reason for a refusal, or None if the request is allowed.

@@ -10,7 +10,7 @@ as the data. The rows are:
     role/ NAME   -> authpb.Role
     user/ NAME   -> authpb.User, the password as its bcrypt string
 
-The store keeps these rows under a prefix of its own (AUTH in kvstore/mvcc/schema.py).
+The store keeps these rows under a prefix of its own (AUTH in kvstore/store/state/mvcc/schema.py).
 
 The revision begins at 1 and grows with each change. A caller's identity carries the revision at which it was
 established. If the table has changed since, requests for keys are refused and the client must authenticate again, as in

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.codec import BackupError
 from kvstore.cli.restore_source import SourceKind, source_kind
 from kvstore.common.redaction import redact_urls
 from kvstore.common.times import last_nanosecond, parse_point
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.codec import BackupError
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
 
 if TYPE_CHECKING:
-    from kvstore.server.recovery.point_in_time import Target
+    from kvstore.operations.recovery.point_in_time import Target
 
 _FAILED = 1
 _USAGE_ERROR = 2
@@ -156,7 +156,7 @@ def _member_config(name: str, data_dir: Path | None, cluster: str | None, token:
 
 def _parse_target(at: str | None, before_index: int | None) -> "Target":
     """Return where the restore stops. An empty `Target` restores all that the source has."""
-    from kvstore.server.recovery.point_in_time import Target
+    from kvstore.operations.recovery.point_in_time import Target
 
     if before_index is not None:
         if at is not None:
@@ -195,8 +195,8 @@ def _check_outside_source(data_dir: Path, path: str) -> None:
 
 def _record_restore(data_dir: Path, path: str, revision: int) -> None:
     """Record in the new data directory, and in its audit log, where the data came from."""
-    from kvstore.backup.complete.identity import note_source
-    from kvstore.server.audit.record import record_offline
+    from kvstore.audit_log.record import record_offline
+    from kvstore.operations.backup.complete.identity import note_source
 
     folder = Bucket(path).folder  # None for an object store
     if folder is not None:
@@ -214,7 +214,7 @@ def _keep_log_off_stdout() -> None:
 
 @contextmanager
 def _exit_on_failure(path: str) -> Iterator[None]:
-    from kvstore.server.data.restore import RestoreError
+    from kvstore.operations.recovery.restore import RestoreError
 
     try:
         yield

@@ -11,9 +11,9 @@ from pathlib import Path
 import typer
 
 from kvstore.cli.restore_source import SourceKind
-from kvstore.server.data.restore import REPEATS as REVISIONS_REPEAT
-from kvstore.server.data.restore import TOKENS_REPEAT, Restored
-from kvstore.server.recovery.point_in_time import WARNING
+from kvstore.operations.recovery.point_in_time import WARNING
+from kvstore.operations.recovery.restore import REPEATS as REVISIONS_REPEAT
+from kvstore.operations.recovery.restore import TOKENS_REPEAT, Restored
 
 
 def print_summary(restored: Restored, source_notes: list[str], data_dir: Path) -> None:

@@ -7,10 +7,10 @@ shipped log is the copy of the Raft log that members write to a backup destinati
 from pathlib import Path
 from typing import Literal
 
-from kvstore.backup.complete import archive, bucket
-from kvstore.backup.complete.codec import BackupError
-from kvstore.backup.complete.drivers import Transient
-from kvstore.backup.complete.timeline import FOLDER, has_log
+from kvstore.operations.backup.complete import archive, bucket
+from kvstore.operations.backup.complete.codec import BackupError
+from kvstore.operations.backup.complete.drivers import Transient
+from kvstore.operations.backup.complete.timeline import FOLDER, has_log
 
 SourceKind = Literal["snapshot", "backup", "data directory", "shipped log"]
 
@@ -63,7 +63,7 @@ def _refuse_timelines_folder(source: bucket.Bucket, path: str) -> None:
 
 
 def _kind_of_folder(source: bucket.Bucket, folder: Path, path: str) -> SourceKind:
-    from kvstore.server.recovery.rescue import is_data_directory
+    from kvstore.operations.recovery.rescue import is_data_directory
 
     if is_data_directory(folder):
         return "data directory"

@@ -12,16 +12,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.backup.complete import bucket
-from kvstore.backup.complete.catalog import read_catalog
-from kvstore.backup.complete.codec import read_keys
 from kvstore.cli.progress import Progress
 from kvstore.cli.restore_source import SourceKind, check_unpacked
-from kvstore.server.data import restore as snapshots
-from kvstore.server.data.restore import Restored
-from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
-from kvstore.server.recovery.point_in_time import Target, log_source
-from kvstore.server.recovery.rescue import directory_source
+from kvstore.operations.backup.complete import bucket
+from kvstore.operations.backup.complete.catalog import read_catalog
+from kvstore.operations.backup.complete.codec import read_keys
+from kvstore.operations.recovery import restore as snapshots
+from kvstore.operations.recovery.new_cluster import Meter, backup_source, restore_from
+from kvstore.operations.recovery.point_in_time import Target, log_source
+from kvstore.operations.recovery.rescue import directory_source
+from kvstore.operations.recovery.restore import Restored
 from kvstore.settings.config import ServerConfig
 
 

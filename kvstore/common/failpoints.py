@@ -1,6 +1,6 @@
 """The failpoints of a member. `python -m tools.list_failpoints` prints them together with those of raft.
 
-kvstore.mvcc and kvstore.state may not import raft, so this module re-exports raft's failpoint functions for them.
+kvstore.store.state may not import raft, so this module re-exports raft's failpoint functions for it.
 """
 
 from raft.failpoints import FailpointError, arm, arm_all, declare, disarm, fail, fail_async, listing

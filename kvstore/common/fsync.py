@@ -1,7 +1,9 @@
 """Helpers that make files and directory entries durable."""
 
 import os
+import sys
 from pathlib import Path
+from typing import IO
 
 
 def sync_directory(path: Path) -> None:
@@ -19,6 +21,15 @@ def sync_file(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def write_behind(file: IO[bytes], data: bytes | memoryview) -> None:
+    """Append `data` and have the kernel start writing it to the disk, so that the final fsync is short."""
+    start = file.tell()
+    file.write(data)
+    if sys.platform == "linux" and data:
+        # On Linux, this advice starts the write-back of dirty pages without waiting for it.
+        os.posix_fadvise(file.fileno(), start, len(data), os.POSIX_FADV_DONTNEED)
 
 
 def write_synced(path: Path, text: str) -> None:

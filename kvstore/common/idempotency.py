@@ -33,7 +33,7 @@ def timed_key(log_time_ms: int, unique: str) -> str:
 
 
 def is_out_of_time(key: str, log_time_ms: int) -> bool:
-    """Return whether a timed key is outside the three generations that kvstore/state/receipts.py keeps."""
+    """Return whether a timed key is outside the three generations that kvstore/store/state/receipts.py keeps."""
     key_time_ms = int(key[1 : key.index(".")], 16)
     return abs(log_time_ms // RETENTION_MS - key_time_ms // RETENTION_MS) > 1
 

@@ -1,4 +1,4 @@
-"""The feature levels of a cluster (kvstore/state/cluster/features.py), and the rules that each level introduces.
+"""The feature levels of a cluster (kvstore/store/state/cluster/features.py), and the rules that each level introduces.
 
 A member serves only from FLOOR on. The lower levels remain because apply must replay old logs by their rules. Until
 the leader has indexed the tasks that such a log has brought, lists are sorted only by id, and a queue's refusals begin
@@ -72,7 +72,7 @@ NO_EVICTION: Final = 12
 # their backlog.
 TEAM_BACKLOG: Final = 12
 
-# A member replays the log of any level, but serves only from this one on (server/members/levels/floor.py).
+# A member replays the log of any level, but serves only from this one on (store/levels/floor.py).
 FLOOR: Final = 11
 
 # The store's formats follow from this, so a level is declared by its constant above and nowhere else.

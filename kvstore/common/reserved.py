@@ -52,3 +52,10 @@ FREQUENT_HEARTBEAT: Final = b"\xf8\x7f\x01"  # the marked message: only the unde
 def is_internal(key: bytes) -> bool:
     """Whether writing the key publishes a message or moves an offset. Tools that copy keys must skip such a key."""
     return key.startswith((TOPIC_KEYS, SUBSCRIPTION_KEYS))
+
+
+def permission_key(queue: str) -> bytes:
+    """Return the key whose permissions apply to a queue."""
+    if queue.startswith(SUBSCRIPTION_QUEUE):
+        return SUBSCRIPTION_KEYS + queue.removeprefix(SUBSCRIPTION_QUEUE).encode()
+    return QUEUE_KEYS + queue.encode()

@@ -233,7 +233,7 @@ def with_trait(traits: Trait) -> frozenset[str]:
 
 # The methods whose calls take turns while a member is busy (rpc/server/waiting).
 TAKE_TURNS: Final = RPCS.keys() - with_trait(Trait.VITAL | Trait.WAITS | Trait.ENDLESS)
-# The methods whose calls a member repeats if a change of users or roles overtakes them (server/auth/guard.py).
+# The methods whose calls a member repeats if a change of users or roles overtakes them (store/access/guard.py).
 # It cannot repeat a stream, or a call to a generated servicer, which the other services of kvstore.v1 have.
 REPEATED: Final = frozenset(
     path for path in RPCS if path.startswith(("/kvstore.v1.Keys/", "/kvstore.v1.Tasks/"))

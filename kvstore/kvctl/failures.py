@@ -159,7 +159,7 @@ class LeftOut:
 @contextmanager
 def reported(name: str) -> Iterator[None]:
     """Turn an error about the backup file or folder `name` into a Failure."""
-    from kvstore.backup.complete.codec import BackupError
+    from kvstore.operations.backup.complete.codec import BackupError
 
     try:
         yield

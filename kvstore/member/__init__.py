@@ -1,1 +1,1 @@
-"""The wiring of one member process: startup and shutdown, TLS, logging and tracing."""
+"""One member: this package creates, connects, starts and stops everything in store/, queues/ and operations/."""

@@ -14,6 +14,7 @@ from functools import cache
 
 import structlog
 
+from kvstore.audit_log.record import audit_stream
 from kvstore.common import descriptors, hangups
 from kvstore.common.event_loop import allow_open_connections, loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
@@ -24,10 +25,9 @@ from kvstore.member.opening import open_server
 from kvstore.member.self_signed import make_certificates
 from kvstore.member.serving import ServingMember
 from kvstore.member.tls import reload_certificates
-from kvstore.server.audit.record import audit_stream
-from kvstore.server.data.directory import BootstrapError
-from kvstore.server.lag import LoopLag, wants_lag
+from kvstore.operations.loop_lag import LoopLag, wants_lag
 from kvstore.settings.config import ServerConfig
+from kvstore.store.data.directory import BootstrapError
 
 log = structlog.get_logger("kvstore")
 
@@ -91,7 +91,7 @@ async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[
     """
     async with audit_stream(config):
         if config.force_new_cluster:
-            from kvstore.server.recovery.force import force_new_cluster
+            from kvstore.operations.recovery.force import force_new_cluster
 
             await force_new_cluster(config)
 

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from kvstore.member.server import KvServer
+from kvstore.operations.loop_lag import LoopLag
 from kvstore.rpc.server.interface import RpcServer
-from kvstore.server.lag import LoopLag
-from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
 from raft.core.ports import Tracer
 from raft.errors import Stopped
 
 if TYPE_CHECKING:
     from kvstore.member.tracing import Tracing
-    from kvstore.server.admin import AdminSocket
+    from kvstore.operations.admin_socket import AdminSocket
 
 log = structlog.get_logger("kvstore")
 
@@ -25,7 +25,7 @@ log = structlog.get_logger("kvstore")
 async def open_admin(config: ServerConfig, server: KvServer, lag: LoopLag | None) -> "AdminSocket | None":
     if config.admin_socket is None or lag is None:
         return None
-    from kvstore.server.admin import AdminSocket
+    from kvstore.operations.admin_socket import AdminSocket
 
     admin = AdminSocket(config.admin_socket, server, lag)
     await admin.start()

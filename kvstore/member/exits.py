@@ -15,7 +15,7 @@ import structlog
 
 from kvstore.common import descriptors, hangups
 from kvstore.member import logs, umask
-from kvstore.server.data.directory import is_log_failure
+from kvstore.store.data.directory import is_log_failure
 
 FAILED: Final = 1
 DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)

@@ -10,22 +10,22 @@ from typing import Any, NamedTuple
 
 import structlog
 
+from kvstore.audit_log.record import report_gap
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.common.urls import is_local, is_secure
 from kvstore.member.diagnostics import open_raft_tracer
 from kvstore.member.exits import OnFatal
 from kvstore.member.read_failures import ReadFailureHandler
+from kvstore.member.server import KvServer
 from kvstore.member.tls import channel_tls, plain_peer_urls, server_tls
-from kvstore.mvcc.engine import Engine
-from kvstore.mvcc.engine.cache_size import default_cache_bytes
-from kvstore.mvcc.store import StoreOptions
+from kvstore.operations.recovery.bootstrap import check_backups, check_before_promise
 from kvstore.rpc import make_peer_channel, make_peer_server
-from kvstore.server.audit.record import report_gap
-from kvstore.server.data.directory import OpenMember, open_member
-from kvstore.server.members.leader_calls import ChannelFactory
-from kvstore.server.recovery.bootstrap import check_backups, check_before_promise
-from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
+from kvstore.store.data.directory import OpenMember, open_member
+from kvstore.store.membership.leader_calls import ChannelFactory
+from kvstore.store.state.mvcc.engine import Engine
+from kvstore.store.state.mvcc.engine.cache_size import default_cache_bytes
+from kvstore.store.state.mvcc.store import StoreOptions
 from kvstore.version import is_compiled
 from raft.transport.grpc import GrpcTransport, PeerIdentity, address_of
 

@@ -21,10 +21,10 @@ import structlog
 from kvstore.common.urls import ANY_HOSTS, unix_path
 from kvstore.member.cluster_key import CLIENT, FOREVER, SERVER, ClusterKey, KeyFileError
 from kvstore.rpc.address import host_of, host_port
-from kvstore.server.data.directory import BootstrapError
 from kvstore.settings.cluster_key import ClusterKeySettings
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.tls import TlsFiles
+from kvstore.store.data.directory import BootstrapError
 
 log = structlog.get_logger("kvstore")
 

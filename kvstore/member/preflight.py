@@ -13,9 +13,9 @@ from kvstore.member.tls import tls_problem
 from kvstore.rpc import choose_front, default_front
 from kvstore.rpc.address import host_port
 from kvstore.rpc.server.sockets import can_listen
-from kvstore.server.auth import jwt_tokens
-from kvstore.server.data.directory import BootstrapError
 from kvstore.settings.config import ServerConfig
+from kvstore.store.access import jwt_tokens
+from kvstore.store.data.directory import BootstrapError
 
 log = structlog.get_logger("kvstore")
 

@@ -7,10 +7,10 @@ store with a peer's copy.
 from collections.abc import Iterable
 
 from kvstore.member.exits import NeedsRepair, OnFatal
-from kvstore.mvcc.store import StoreCorrupt, StoreError
-from kvstore.server.data import repair
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster.members import Member
+from kvstore.store.data import repair
+from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.mvcc.store import StoreCorrupt, StoreError
 
 
 class ReadFailureHandler:

@@ -13,20 +13,20 @@ from typing import Final
 
 import structlog
 
-from kvstore.gateway.ports import HttpPorts
 from kvstore.member import umask
 from kvstore.member.diagnostics import open_tracing
 from kvstore.member.exits import OnFatal
 from kvstore.member.opening import OpenedServer
+from kvstore.member.server import KvServer
+from kvstore.member.services import register
 from kvstore.member.tls import server_tls
-from kvstore.mvcc.store import StoreError
+from kvstore.operations.gateway.ports import HttpPorts
 from kvstore.rpc import ServerOptions, make_server
 from kvstore.rpc.server.interface import RpcServer
-from kvstore.server.auth.first_user import require_logins
-from kvstore.server.background import is_set_within
-from kvstore.server.server import KvServer
-from kvstore.services import register
 from kvstore.settings.config import ServerConfig
+from kvstore.store.access.first_user import require_logins
+from kvstore.store.background import is_set_within
+from kvstore.store.state.mvcc.store import StoreError
 
 log = structlog.get_logger("kvstore")
 

@@ -35,7 +35,7 @@ from kvstore.errors import Code, KvError
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.rpc.server.base import Call, WatchedCall
 from kvstore.settings.config import TracingSettings
-from kvstore.state.txn.txn import is_read_only
+from kvstore.store.state.txn.txn import is_read_only
 
 HEADERS: Final = ("traceparent", "tracestate")
 MILLION: Final = 1_000_000

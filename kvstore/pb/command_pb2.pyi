@@ -84,7 +84,7 @@ Global___EncodedBatch: _TypeAlias = EncodedBatch  # noqa: Y015
 
 @_typing.final
 class EncodedFields(_message.Message):
-    """Any message. Parsing it only checks the wire format (kvstore/state/newer_fields.py)."""
+    """Any message. Parsing it only checks the wire format (kvstore/store/state/newer_fields.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -631,7 +631,7 @@ Global___ClusterVersion: _TypeAlias = ClusterVersion  # noqa: Y015
 
 @_typing.final
 class FeatureLevel(_message.Message):
-    """From this request on, all members apply entries by the rules of this level (kvstore/state/cluster/features.py)."""
+    """From this request on, all members apply entries by the rules of this level (kvstore/store/state/cluster/features.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -641,7 +641,7 @@ class FeatureLevel(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     epoch: _builtins.int
-    """From feature level 12 on, a cluster without an epoch begins one (kvstore/state/cluster/epochs.py)."""
+    """From feature level 12 on, a cluster without an epoch begins one (kvstore/store/state/cluster/epochs.py)."""
     origin: _builtins.int
     revision: _builtins.int
     """Where the revision of a restored or forced cluster jumps to."""
@@ -663,7 +663,7 @@ Global___FeatureLevel: _TypeAlias = FeatureLevel  # noqa: Y015
 
 @_typing.final
 class TimeCommand(_message.Message):
-    """Requests about the cluster's time (kvstore/state/cluster_time.py)."""
+    """Requests about the cluster's time (kvstore/store/state/cluster_time.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

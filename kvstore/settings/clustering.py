@@ -107,7 +107,7 @@ def bootstrap_expect(values: Values, peers: PeerAddresses) -> int:
 
 
 def has_data(data_dir: Path) -> bool:
-    """Whether a member has been bootstrapped in this directory (server/data/directory.py)."""
+    """Whether a member has been bootstrapped in this directory (store/data/directory.py)."""
     try:
         return json.loads((data_dir / "member.json").read_bytes())["bootstrapped"] is True
     except (OSError, ValueError, KeyError, TypeError):

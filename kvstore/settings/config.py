@@ -119,7 +119,7 @@ class ServerConfig:
     store_open_files: int = 0  # 0: derived from the limit on file descriptors
     max_request_bytes: int = REQUEST_BYTES_MAX
     max_concurrent_streams: int = 2**32 - 1  # per connection
-    quota_backend_bytes: int = 0  # 0: the default of server/space/quota.py; negative: no limit
+    quota_backend_bytes: int = 0  # 0: the default of store/space/quota.py; negative: no limit
 
     # --- Corruption checks
     initial_corrupt_check: bool = False

@@ -2,7 +2,7 @@
 
 Beyond loopback, clients need TLS and peers mutual TLS. That holds for the addresses at which a member listens, and for
 those that it advertises or dials. Two more checks run while it serves: a client on another machine needs a certificate
-or a login (server/auth/callers.py), and no peer on another machine is dialed without TLS (member/opening.py).
+or a login (store/access/callers.py), and no peer on another machine is dialed without TLS (member/opening.py).
 """
 
 from collections.abc import Iterator

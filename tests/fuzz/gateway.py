@@ -7,7 +7,7 @@ from http import HTTPStatus
 from google.protobuf.json_format import MessageToDict
 from hypothesis import strategies as st
 
-from kvstore.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.routes import ROUTES
 from tests.fuzz.frames import exchange
 from tests.fuzz.strategies import message
 from tests.fuzz.target import Target

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from kvstore.common.failpoints import FailpointError, disarm, listing
-from kvstore.server.admin import CONNECTIONS_MAX, LINE_BYTES_MAX, AdminSocket
-from kvstore.server.lag import LoopLag
+from kvstore.operations.admin_socket import CONNECTIONS_MAX, LINE_BYTES_MAX, AdminSocket
+from kvstore.operations.loop_lag import LoopLag
 
 
 class Role(IntEnum):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.member.exits import explain
-from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, corrupt_store
+from kvstore.store.state.mvcc.engine import Engine, StoreCorrupt, StoreError, corrupt_store
 from raft.errors import StorageError
 from raft.storage.segment import corrupt_log
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete import bucket, disk, drivers
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.link import WINDOW_BYTES_MAX, Link
+from kvstore.operations.backup.complete import bucket, disk, drivers
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.link import WINDOW_BYTES_MAX, Link
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.support import s3
@@ -142,7 +142,7 @@ def test_each_kind_of_request_is_retried(s3: FaultyS3, monkeypatch: pytest.Monke
         is_first = s3.verbs.count(request.verb) == 1
         return is_first and (request.hang() if fault == "hang" else request.refuse(503, "SlowDown"))
 
-    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MIN", 0.5)
+    monkeypatch.setattr("kvstore.operations.backup.complete.link.TIMEOUT_SECONDS_MIN", 0.5)
     s3.fault, folder = fail_first, Bucket(URL)
     folder.put("a", iter([b"one", b"two"]))
     assert (folder.list(), read(folder, "a")) == ([("a", 6)], b"onetwo")
@@ -152,8 +152,8 @@ def test_each_kind_of_request_is_retried(s3: FaultyS3, monkeypatch: pytest.Monke
 
 
 def test_request_to_an_unresponsive_server_times_out(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MIN", 0.1)
-    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("kvstore.operations.backup.complete.link.TIMEOUT_SECONDS_MIN", 0.1)
+    monkeypatch.setattr("kvstore.operations.backup.complete.link.TIMEOUT_SECONDS_MAX", 0.1)
     s3.fault = lambda request: request.hang()
     with pytest.raises(drivers.TimedOut, match=URL):
         read(Bucket(URL), "a")

@@ -13,16 +13,16 @@ from typer.testing import CliRunner
 from kvstore.cli.commands import app
 from kvstore.client.errors import NotConnected
 from kvstore.common.client_urls import parse_endpoints
-from kvstore.gateway.metrics.certificates import valid_until
 from kvstore.kvctl.failures import explain
 from kvstore.member import own_certificates
 from kvstore.member.cluster_key import ClusterKey, KeyFileError
 from kvstore.member.own_certificates import OwnCertificates
 from kvstore.member.tls import server_tls
-from kvstore.server.members.srv_records import with_discovered_peers
-from kvstore.server.members.static_join import JoinRefused
+from kvstore.operations.gateway.metrics.certificates import valid_until
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
+from kvstore.store.joining.srv_records import with_discovered_peers
+from kvstore.store.joining.static_join import JoinRefused
 from tests.support.certificates import Certificates, KeyFiles
 
 YEAR = 365 * 86400

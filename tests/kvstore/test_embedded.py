@@ -17,7 +17,7 @@ from kvstore import embedded
 from kvstore.client import SyncClient, errors
 from kvstore.embedded import Member, MemberFailed, _fail
 from kvstore.member import opening
-from kvstore.server.server import KvServer
+from kvstore.member.server import KvServer
 from kvstore.settings.values import SettingsError
 from tests.support.cluster import clean_environment
 from tests.support.waiting import wait_for

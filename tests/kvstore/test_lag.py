@@ -6,7 +6,7 @@ import time
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.server.lag import VARIABLE, LoopLag, wants_lag
+from kvstore.operations.loop_lag import VARIABLE, LoopLag, wants_lag
 
 
 async def worst(lag: LoopLag) -> dict[str, float]:

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.common.rpcs import REPEATED, RPCS, Idempotency, Rpc, Trait, with_trait
+from kvstore.member.services import register
 from kvstore.pb.tasks_pb2 import TaskCommand
-from kvstore.services import register
-from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks.admission.commands import COMMANDS, Declaration, declaration_of
+from kvstore.queues.state.tasks.admission.commands import COMMANDS, Declaration, declaration_of
+from kvstore.store.state.command import UnknownRequest
 from tests.kvstore.services.member import RunningMember
 
 PROTO = Path(__file__).parents[2] / "proto"

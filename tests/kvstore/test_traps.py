@@ -14,9 +14,9 @@ import grpc
 import pytest
 
 from kvstore import errors
-from kvstore.mvcc.history.pruning import Compactor
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub, MaintenanceStub
+from kvstore.store.state.mvcc.history.pruning import Compactor
 from tests.kvstore.mvcc.watching import Watched
 from tests.kvstore.state.support import State, state_hash
 from tests.support.cluster import Cluster

@@ -15,12 +15,12 @@ from kvstore.client import Client, errors
 from kvstore.client.durations import Duration
 from kvstore.client.tasks import TaskInfo
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.state.command import Op
-from kvstore.state.tasks.ledger.storage import all_rows
-from kvstore.state.tasks.reads import TASKS, read_status
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.journals import read_head
-from kvstore.state.tasks.timer_rows import timers_until
+from kvstore.queues.state.tasks.ledger.storage import all_rows
+from kvstore.queues.state.tasks.reads import TASKS, read_status
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tables.journals import read_head
+from kvstore.queues.state.tasks.timer_rows import timers_until
+from kvstore.store.state.command import Op
 from kvstore.tasks.options import TaskOptions, task_template
 from tests.kvstore.services.member import FakeServer
 

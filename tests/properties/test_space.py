@@ -18,7 +18,7 @@ import pytest
 from kvstore.client import Client, errors
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.space import task_pruning
+from kvstore.queues.space import task_pruning
 from tests.kvstore.server.live import Live
 from tests.kvstore.server.space.clusters import join, restart, restored, run_retention
 from tests.support.seed import tiered

@@ -12,10 +12,10 @@ import pytest
 from kvstore.client.task_states import FINISHED
 from kvstore.client.tasks import TaskFilters
 from kvstore.contrib.celery import queues as celery_queues
-from kvstore.gateway.metrics.tasks import task_metrics
 from kvstore.kvctl.commands.task.control import task_dismiss, task_retry
+from kvstore.operations.gateway.metrics.tasks import task_metrics
 from kvstore.pb.tasks_pb2 import TaskState
-from kvstore.services.tasks import lists
+from kvstore.queues.services.tasks import lists
 from kvstore.tasks import App
 from kvstore.tasks.worker.until_empty import EmptyQueueWatcher
 from kvstore.tasks.workflows.check import check_runs

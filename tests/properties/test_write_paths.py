@@ -10,16 +10,16 @@ from kvstore.client.commits import txn_field
 from kvstore.common import levels
 from kvstore.common.transactions import txn_of
 from kvstore.errors import AUTH_OLD_REVISION, PERMISSION_DENIED, USER_EMPTY, KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import field
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp, KeysTxnRequest
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
-from kvstore.state.apply import shortcuts
-from kvstore.state.command import Op, encode_batch, encode_request
-from kvstore.state.receipts import OPAQUE
+from kvstore.store.state.apply import shortcuts
+from kvstore.store.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import field
+from kvstore.store.state.receipts import OPAQUE
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, state_hash
 from tests.support.seed import tries_all
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from kvstore.client import Client
-from kvstore.services.topics import subscriptions
+from kvstore.queues.services.topics import subscriptions
 from tests.sim.scripted_cluster import simulate, start
 
 

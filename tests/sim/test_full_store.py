@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest, DeleteRangeRequest, PutRequest
-from kvstore.server.space.quota import Quota
-from kvstore.state.command import Op
+from kvstore.store.space.quota import Quota
+from kvstore.store.state.command import Op
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
 from tests.sim.scripted_cluster import simulate, start, until

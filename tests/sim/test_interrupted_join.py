@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kvstore.client import Client
-from kvstore.server.data.identity import read_identity, write_identity
+from kvstore.store.data.identity import read_identity, write_identity
 from tests.sim.scripted_cluster import simulate, start
 
 pytestmark = pytest.mark.slow

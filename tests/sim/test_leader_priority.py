@@ -9,7 +9,7 @@ import pytest
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest, PutRequest
-from kvstore.state.command import Op
+from kvstore.store.state.command import Op
 from raft.messages import AppendEntries
 from tests.sim.member.member import Member
 from tests.sim.member.world import World

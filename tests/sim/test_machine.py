@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from raft.testing.loop import SECOND, Process, SimLoop, Stuck
 from tests.kvstore.state.support import State, state_hash
 from tests.kvstore.state.workload import a_write

@@ -10,8 +10,8 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.periodic import Changes, Pause
-from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.queues.state.tasks.ledger.assignment import Ledger
+from kvstore.store.periodic import Changes, Pause
 from raft.testing.loop import SimLoop
 from tests.sim.costs.cluster import Cluster, simulate
 from tests.sim.costs.counting import count

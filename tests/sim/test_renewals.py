@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint, LeaseGrantRequest, LeaseGrantResponse
-from kvstore.state.command import Op
+from kvstore.store.state.command import Op
 from tests.sim.member.member import Member
 from tests.sim.member.raw.leases import keep_alive
 from tests.sim.member.raw.records import LeaseLog

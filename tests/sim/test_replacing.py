@@ -8,9 +8,9 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.errors import KvError
-from kvstore.gateway.metrics.cluster import raft_metrics
+from kvstore.operations.gateway.metrics.cluster import raft_metrics
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
-from kvstore.server.data.repair import is_suspected, mark
+from kvstore.store.data.repair import is_suspected, mark
 from raft.messages import AppendEntries
 from tests.sim.member.member import Member
 from tests.sim.member.tcp import Tcp

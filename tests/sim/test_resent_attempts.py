@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.services.tasks.worker.outbox import Outbox
+from kvstore.queues.services.tasks.worker.outbox import Outbox
 from kvstore.tasks import App, Worker
 from raft.testing.loop import SECOND
 from tests.sim.scripted_cluster import simulate, start

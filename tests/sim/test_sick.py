@@ -29,7 +29,7 @@ import pytest
 
 from kvstore.errors import KvError
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES
+from kvstore.store.membership.leader_calls import KEEP_ALIVE_LEASES
 from raft.fitness.rule import Condition
 from raft.testing.loop import MILLISECOND
 from raft.types import Entry, Role

@@ -3,13 +3,13 @@
 import asyncio
 from unittest.mock import patch
 
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.drivers import Transient
-from kvstore.backup.complete.timeline import Part, Timeline
-from kvstore.server.recovery import coverage
-from kvstore.server.recovery.base_writer import RENEW_PARTS
-from kvstore.server.recovery.coverage import FULL_LISTING_SECONDS, Coverage
-from kvstore.server.recovery.progress import STALE_SECONDS
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.drivers import Transient
+from kvstore.operations.backup.complete.timeline import Part, Timeline
+from kvstore.operations.recovery import coverage
+from kvstore.operations.recovery.base_writer import RENEW_PARTS
+from kvstore.operations.recovery.coverage import FULL_LISTING_SECONDS, Coverage
+from kvstore.operations.recovery.progress import STALE_SECONDS
 from tests.sim.backups.cluster import Cluster
 from tests.sim.backups.store import Store
 from tests.sim.backups.world import World

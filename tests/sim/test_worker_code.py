@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.client.errors import InvalidRequest, Unavailable
 from kvstore.pb.tasks_pb2 import Task, TaskLimits, TaskWorkRequest
-from kvstore.services.tasks.worker.refused import TASKS_MAX
+from kvstore.queues.services.tasks.worker.refused import TASKS_MAX
 from kvstore.tasks import App, TaskFailed, Worker
 from tests.sim.scripted_cluster import simulate, start, until
 

@@ -9,15 +9,15 @@ import pytest
 from kvstore.client import Client
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.gateway.health import alarms as health_alarms
-from kvstore.mvcc import range_hash
+from kvstore.operations.checks import periodic_check
+from kvstore.operations.checks.comparison import NOBODY
+from kvstore.operations.gateway.health import alarms as health_alarms
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import ListPeersResponse, OpenStateRequest, RepairRequest
 from kvstore.pb.v3lock_pb2 import LockRequest
-from kvstore.server.data.repair import NO_MAJORITY, mark
-from kvstore.server.maintenance import periodic_check
-from kvstore.server.maintenance.comparison import NOBODY
-from kvstore.server.members.leader_calls import OPEN_STATE
+from kvstore.store.data.repair import NO_MAJORITY, mark
+from kvstore.store.membership.leader_calls import OPEN_STATE
+from kvstore.store.state.mvcc import range_hash
 from raft.testing.loop import SECOND
 from tests.sim.member.link import Link
 from tests.sim.member.member import Member

@@ -1,10 +1,10 @@
 """Reads events by a plain scan of the log, as release 0.3 did. Tests use it to see what a store holds."""
 
 from kvstore.common.key_ranges import contains, range_bounds
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key, is_delete
-from kvstore.mvcc.events import AppliedEvent, RevisionEvents
-from kvstore.mvcc.store import Reader
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import event_key, is_delete
+from kvstore.store.state.mvcc.events import AppliedEvent, RevisionEvents
+from kvstore.store.state.mvcc.store import Reader
 
 
 async def read_events(

@@ -36,9 +36,19 @@ ROOT = Path(__file__).parents[2]
 OF_A_MEMBER = (
     *("bcrypt", "uvloop", "uvicorn", "starlette.applications", "prometheus_client"),
     *("kvstore.auth.jwt", "kvstore.cli.serve"),
-    *("kvstore.gateway.app", "kvstore.gateway.ports", "kvstore.member.app", "kvstore.rpc.client.channel"),
-    *("kvstore.rpc.server.http1", "kvstore.rpc.server.native", "kvstore.server.admin", "kvstore.server.lag"),
-    *("kvstore.server.server", "kvstore.services"),
+    *(
+        "kvstore.operations.gateway.app",
+        "kvstore.operations.gateway.ports",
+        "kvstore.member.app",
+        "kvstore.rpc.client.channel",
+    ),
+    *(
+        "kvstore.rpc.server.http1",
+        "kvstore.rpc.server.native",
+        "kvstore.operations.admin_socket",
+        "kvstore.operations.loop_lag",
+    ),
+    *("kvstore.member.server", "kvstore.store.services"),
 )
 
 _nurseries: dict[tuple[int, str, str], "subprocess.Popen[bytes]"] = {}
@@ -241,7 +251,7 @@ def import_all(tool: str) -> None:
     if tool == "kvstore restore":
         import kvstore.cli.commands
         import kvstore.cli.progress
-        import kvstore.server.data.restore
+        import kvstore.operations.recovery.restore
 
         return
     import tenacity  # noqa: F401

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.recovery import daemon_threads
+from kvstore.common import daemon_threads
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 

@@ -1,7 +1,7 @@
 """Keeps a client with the cluster that it first reached, and with those that are restored from that or its ancestors.
 
-All of these report one *origin* (kvstore/state/cluster/epochs.py). The client *pins* the first origin that comes with
-an epoch, and then asks for the origin on each new connection, before it sends a password or a request. etcd and
+All of these report one *origin* (kvstore/store/state/cluster/epochs.py). The client *pins* the first origin that comes
+with an epoch, and then asks for the origin on each new connection, before it sends a password or a request. etcd and
 clusters below levels.EPOCHS have no epoch, so with them it pins nothing and asks nothing.
 """
 

@@ -1,7 +1,7 @@
 """`kvctl debug`: inspect a member's files and Raft traces offline.
 
-kvstore.debug returns dicts, which `-w json` prints as they are. This module formats them as lines. A position in the
-log is written INDEX@TERM.
+kvstore.operations.debug returns dicts, which `-w json` prints as they are. This module formats them as lines. A
+position in the log is written INDEX@TERM.
 """
 
 import os
@@ -49,8 +49,8 @@ async def debug_log(
 
     kvctl debug log data/a --records
     """
-    from kvstore.debug import log
-    from kvstore.debug.directory import NotThere, is_in_use
+    from kvstore.operations.debug import log
+    from kvstore.operations.debug.directory import NotThere, is_in_use
 
     try:
         image = log.open_log(path)
@@ -133,8 +133,8 @@ async def debug_state(
 
     kvctl debug state data/a --keys --prefix config/ --show-values -w json
     """
-    from kvstore.debug import state
-    from kvstore.debug.directory import NotThere
+    from kvstore.operations.debug import state
+    from kvstore.operations.debug.directory import NotThere
 
     try:
         with closing(state.open_state(path)) as store:
@@ -199,7 +199,7 @@ async def debug_trace(
 
     make -s trace SEED=7 > seven.txt; kvctl debug trace seven.txt --node n2 --from 1000 --to 2500
     """
-    from kvstore.debug import trace
+    from kvstore.operations.debug import trace
 
     events, skipped_count = trace.read_trace(files)
     if skipped_count:

@@ -11,7 +11,6 @@ from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
-from kvstore.backup.complete.disk import create_private
 from kvstore.cli.progress import Progress
 from kvstore.client.types import KeyValue
 from kvstore.kvctl.copying import Warnings, pages, read_deadlines
@@ -20,6 +19,7 @@ from kvstore.kvctl.formats import base64_text, quote
 from kvstore.kvctl.importing.records import Leased
 from kvstore.kvctl.printers import kv_json
 from kvstore.kvctl.session import Session
+from kvstore.operations.backup.complete.disk import create_private
 
 if TYPE_CHECKING:
     from kvstore.client import Client

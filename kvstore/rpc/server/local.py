@@ -1,8 +1,8 @@
 """In-process calls to the methods of an RPC server, without a connection.
 
-The JSON gateway (kvstore/gateway), Lock and Election use them. They reach the same handlers as gRPC clients do:
-generated servicers, and fast-path methods, whose handlers are plain callbacks that take bytes.
-Each server therefore also registers its methods here.
+The JSON gateway (kvstore/operations/gateway), Lock and Election use them. They reach the same handlers as gRPC clients
+do: generated servicers, and fast-path methods, whose handlers are plain callbacks that take bytes. Each server
+therefore also registers its methods here.
 
     response = await methods.call("/etcdserverpb.KV/Put", request, Origin(...))
     async for response in methods.stream("/etcdserverpb.Watch/Watch", requests, Origin(...)): ...

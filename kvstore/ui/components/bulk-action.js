@@ -1,4 +1,4 @@
-// Cancels or deletes the tasks of a list. The member selects them, by the rules of kvctl (kvstore/gateway/ui_bulk.py).
+// Cancels or deletes the tasks of a list. The member selects them, by the rules of kvctl (kvstore/operations/gateway/ui_bulk.py).
 
 import { html, nothing } from "../lit-html.js";
 import { isOutcomeUnknown, stream } from "../lib/api.js";

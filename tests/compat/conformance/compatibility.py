@@ -17,7 +17,7 @@ from pathlib import Path
 
 import grpc
 
-from kvstore.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.routes import ROUTES
 from kvstore.settings.compatible import GATES
 from kvstore.settings.file import read_file
 from kvstore.settings.flags import SETTINGS

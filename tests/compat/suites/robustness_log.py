@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 
-from kvstore.mvcc.encoding import field
 from kvstore.pb.command_pb2 import Request
-from kvstore.state.command import decode_batch
+from kvstore.store.state.command import decode_batch
+from kvstore.store.state.mvcc.encoding import field
 from raft.storage.dump import LogImage, Record
 from raft.storage.record import RecordType
 from raft.types import EntryKind
@@ -56,7 +56,7 @@ def requests(directories: list[Path]) -> Iterator[Request]:
         _, kind, data = versions.pop()
         for request in decode_batch(data).requests if kind is EntryKind.COMMAND and data else ():
             # A forwarded request is not applied if a later one from its member has overtaken it
-            # (kvstore/server/requests/DESIGN.md).
+            # (kvstore/store/requests/DESIGN.md).
             if (request.boot, request.sequence) > newest.get(request.member, (0, 0)):
                 newest[request.member] = request.boot, request.sequence
                 yield request
@@ -65,7 +65,7 @@ def requests(directories: list[Path]) -> Iterator[Request]:
 def in_etcds_form(request: Request) -> bytes:
     name = request.WhichOneof("op")
     if name == "lease_grant" and not request.lease_grant.ID:
-        # etcd chooses the ID before logging the request; kvstore computes it on apply (kvstore/state/leases.py).
+        # etcd chooses the ID before logging the request; kvstore computes it on apply (kvstore/store/state/leases.py).
         identity = struct.pack(">QQQQ", request.member, request.boot, request.sequence, 0)
         request.lease_grant.ID = int.from_bytes(blake2b(identity, digest_size=8).digest()) >> 1
     if name == "lease_revoke":

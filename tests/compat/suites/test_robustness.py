@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.command import Op, encode_batch, encode_request
 from raft.failpoints import POINTS
 from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration, Entry, HardState

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import google_crc32c
 
-from kvstore.backup.etcd.schema import split_revision
 from kvstore.client import Client
 from kvstore.client import txn as ops
 from kvstore.client.types import KeyValue
+from kvstore.operations.backup.etcd.schema import split_revision
 from kvstore.pb.kv_pb2 import KeyValue as KeyValueMessage
 from tests.kvstore.backup.programs import ETCD, ETCDCTL, ETCDUTL
 from tests.support import nursery

@@ -18,10 +18,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.timeline import Timeline, spans, timeline_names
 from kvstore.client import Client, SyncClient
 from kvstore.client.types import Change
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.timeline import Timeline, spans, timeline_names
 from kvstore.pb.rpc_pb2 import PutRequest
 from tests.e2e.backups.workload import LOST_SECONDS_MAX, URL, Load, check_state
 from tests.kvstore.server.recovery.support import put_shipped, restore, running, timelines

@@ -15,9 +15,9 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.backup.etcd.save import FILES_MAX
 from kvstore.client import Client
 from kvstore.client.errors import Compacted
+from kvstore.operations.backup.etcd.save import FILES_MAX
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.pb.auth_pb2 import Role, User
 from tests.e2e.backups.etcd_state import (

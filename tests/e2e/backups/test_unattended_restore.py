@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import SyncClient
-from kvstore.server.members.bootstrap import PROMISE_FILE
+from kvstore.store.joining.bootstrap import PROMISE_FILE
 from tests.kvstore.server.recovery.support import put_shipped
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for

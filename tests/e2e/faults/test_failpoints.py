@@ -18,7 +18,7 @@ import grpc
 import pytest
 
 import kvstore.common.failpoints  # noqa: F401  # declares its points
-from kvstore.debug.trace import chosen, read_trace
+from kvstore.operations.debug.trace import chosen, read_trace
 from kvstore.pb import history_pb2, history_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from raft.failpoints import PANIC_EXIT, POINTS
 from tests.e2e.calls import page

@@ -12,8 +12,8 @@ from functools import partial
 import grpc
 import pytest
 
+from kvstore.operations.loop_lag import VARIABLE
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from kvstore.server.lag import VARIABLE
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 

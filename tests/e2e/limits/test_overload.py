@@ -22,7 +22,7 @@ from tests.e2e.calls import hashes
 from tests.support.cluster import Cluster, Member
 
 AT_ONCE = 30_000
-TAKEN_IN = 10_000  # how many requests one member admits (server/requests/batcher.py)
+TAKEN_IN = 10_000  # how many requests one member admits (store/requests/batcher.py)
 HELD = "sleep(1500)"  # a delay in ms for each entry, so that requests arrive faster than any machine applies them
 CHANNELS = 4
 RSS_MAX = 500 << 20

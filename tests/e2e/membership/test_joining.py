@@ -17,7 +17,7 @@ from tests.support.writer import Writer, gap
 # Runs a member that retries a failed join for 2 seconds instead of 30.
 IMPATIENT = """
 from kvstore.cli.main import main
-from kvstore.server.members import auto_join
+from kvstore.store.joining import auto_join
 assert auto_join.WAIT_SECONDS > 2
 auto_join.WAIT_SECONDS = 2
 main()

@@ -7,9 +7,9 @@ import grpc
 import pytest
 
 from kvstore.client.errors import from_status
+from kvstore.member.services import NOT_CAUGHT_UP
 from kvstore.member.serving import NEW_MEMBER_SECONDS
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from kvstore.services import NOT_CAUGHT_UP
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_for
 

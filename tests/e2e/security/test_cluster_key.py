@@ -24,7 +24,7 @@ from kvstore.errors import KvError
 from kvstore.member.cluster_key import CLIENT, FOREVER, SERVER, ClusterKey
 from kvstore.member.own_certificates import PEER_NAME
 from kvstore.rpc import ChannelTls, make_peer_channel
-from kvstore.server.members.leader_calls import ask_members
+from kvstore.store.membership.leader_calls import ask_members
 from tests.jepsen.faults.clocks import library
 from tests.support.certificates import KeyFiles, serial_of
 from tests.support.cluster import Cluster, Member

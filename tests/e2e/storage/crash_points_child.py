@@ -38,14 +38,14 @@ from typing import Any, TypeAlias
 from google.protobuf.message import Message
 from rocksdict import WriteBatch
 
-from kvstore.mvcc.engine import Engine
-from kvstore.mvcc.store import MvccStore
+from kvstore.member.server import KvServer
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
-from kvstore.server.data import directory, log_and_store
-from kvstore.server.data.directory import OpenMember, open_member
-from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
-from kvstore.state.command import Op
+from kvstore.store.data import directory, log_and_store
+from kvstore.store.data.directory import OpenMember, open_member
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc.engine import Engine
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.storage.base import Loaded
 from raft.storage.file_system import Buffer, File, FileSystem, OsFileSystem
 from raft.storage.segmented import SegmentedStorage

@@ -26,11 +26,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from kvstore.mvcc.engine import Engine
-from kvstore.server.data.directory import OpenMember, open_member
-from kvstore.server.data.snapshot_reader import FolderReader
-from kvstore.server.data.snapshots import Snapshots, configuration_of
 from kvstore.settings.config import ServerConfig
+from kvstore.store.data.directory import OpenMember, open_member
+from kvstore.store.data.snapshot_reader import FolderReader
+from kvstore.store.data.snapshots import Snapshots, configuration_of
+from kvstore.store.state.mvcc.engine import Engine
 from raft.snapshot import ReceivedSnapshot
 from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration, HardState, SnapshotMeta

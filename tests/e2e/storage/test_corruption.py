@@ -26,7 +26,7 @@ from tests.support.waiting import wait_for
 FLIP = """
 import sys
 from pathlib import Path
-from kvstore.mvcc.engine import Engine
+from kvstore.store.state.mvcc.engine import Engine
 engine = Engine(Path(sys.argv[1]))
 batch = engine.batch()
 for kind in sys.argv[2]:

@@ -32,13 +32,13 @@ from typing import TypeAlias
 
 import pytest
 
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.store import MvccStore
+from kvstore.member.server import KvServer
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.directory import OpenMember, open_member
-from kvstore.server.server import KvServer
-from kvstore.state.command import Op, decode_batch
+from kvstore.store.data.directory import OpenMember, open_member
+from kvstore.store.state.command import Op, decode_batch
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.storage.segmented import SegmentedStorage
 from raft.types import EntryKind
 from tests.e2e.storage.crash_points_child import (

@@ -28,8 +28,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.directory import OpenMember
-from kvstore.state.applier import Applier
+from kvstore.store.data.directory import OpenMember
+from kvstore.store.state.applier import Applier
 from raft.types import Entry, HardState
 from tests.e2e.storage.snapshot_crash_child import META, SNAPSHOT, Step, close, opened, snapshots_of
 from tests.kvstore.state.support import MEMBER, Sinks, entry, state_hash

@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.client.errors import UpgradeRequired
-from kvstore.mvcc.store import MvccStore
+from kvstore.operations.checks.task_hashes import hash_tasks
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.maintenance.task_hashes import hash_tasks
+from kvstore.store.state.mvcc.store import MvccStore
 from tests.kvstore.state.task_index import assert_index_matches
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster, Member

@@ -14,11 +14,11 @@ import pytest
 from kvstore.client import Client, SyncClient, txn
 from kvstore.client.errors import RateLimited
 from kvstore.common import levels
-from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.tasks_pb2_grpc import TasksStub
+from kvstore.store.state.mvcc import schema
 from kvstore.tasks import App
 from kvstore.tasks import workflows as wf
 from tests.e2e.upgrades.clusters import (

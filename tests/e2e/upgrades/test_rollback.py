@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from kvstore.client import errors, txn
-from kvstore.mvcc import schema
+from kvstore.store.state.mvcc import schema
 from kvstore.tasks import App, current
 from kvstore.tasks import workflows as wf
 from tests.e2e.upgrades.clusters import check_all_alike, old_cluster

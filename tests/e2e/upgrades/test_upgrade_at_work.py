@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, txn
-from kvstore.mvcc import schema
+from kvstore.store.state.mvcc import schema
 from tests.e2e.tasks.counting_app import count
 from tests.e2e.tasks.queues import is_drained
 from tests.e2e.upgrades.clusters import check_all_alike, old_cluster, upgrade

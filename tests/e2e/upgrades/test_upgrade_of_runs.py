@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.client import Client, txn
 from kvstore.embedded import Member
-from kvstore.mvcc import schema
+from kvstore.store.state.mvcc import schema
 from tests.e2e.upgrades import shapes_app as shapes
 from tests.e2e.upgrades.clusters import check_all_alike, old_cluster, upgrade
 from tests.support.builds import ROOT, build_of, commit_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.backup.etcd import schema
+from kvstore.operations.backup.etcd import schema
 from kvstore.pb.tasks_pb2 import LedgerTotals
 from kvstore.rpc.http2.hpack import encode
 from kvstore.rpc.http2.key_header import IDEMPOTENCY_HEADER

@@ -24,11 +24,11 @@ from kvstore.client.errors import Unauthenticated
 from kvstore.errors import TOKEN_EXPIRED, KvError
 from kvstore.kvctl.settings import resolve
 from kvstore.member.preflight import auth_problem
-from kvstore.server import issuer as issuers
 from kvstore.settings import config
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.oidc import oidc_options, second_oidc_options
 from kvstore.settings.values import RawValue, SettingsError, Values
+from kvstore.store.access import issuer as issuers
 from tests.support.certificates import Certificates
 from tests.support.issuer import SUBJECT, LocalIssuer, Signer
 from tests.support.waiting import until

@@ -3,9 +3,9 @@
 from contextlib import aclosing
 from pathlib import Path
 
-from kvstore.backup.etcd.save import SnapshotFiles, blobs
-from kvstore.mvcc.store import MvccStore
-from kvstore.state.cluster.members import ClusterTable, Member
+from kvstore.operations.backup.etcd.save import SnapshotFiles, blobs
+from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.mvcc.store import MvccStore
 
 MEMBERS = [
     Member(id=0xA1, name="m1", peer_urls=("http://p:1",), client_urls=("http://c:1",)),

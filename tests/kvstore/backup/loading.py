@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-from kvstore.backup.etcd.bbolt.reader import BboltReader
-from kvstore.backup.etcd.load import Loaded, load
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.store import MvccStore
+from kvstore.operations.backup.etcd.bbolt.reader import BboltReader
+from kvstore.operations.backup.etcd.load import Loaded, load
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.store import MvccStore
 
 
 def load_file(path: Path, store: MvccStore, bump: int = 0) -> Loaded:

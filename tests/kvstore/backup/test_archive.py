@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete import codec, disk
-from kvstore.backup.complete.archive import KIND, Archive, Header, list_backups
-from kvstore.backup.complete.bucket import Bucket, BucketError, open_file
-from kvstore.backup.complete.codec import BackupError, Decoder, Encoder, Recoder, encode, read_key
 from kvstore.common import room
+from kvstore.operations.backup.complete import codec, disk
+from kvstore.operations.backup.complete.archive import KIND, Archive, Header, list_backups
+from kvstore.operations.backup.complete.bucket import Bucket, BucketError, open_file
+from kvstore.operations.backup.complete.codec import BackupError, Decoder, Encoder, Recoder, encode, read_key
 from tests.support import s3
 
 served = s3.served  # a fixture

@@ -8,23 +8,23 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.backup.etcd.bbolt.reader import BboltError
-from kvstore.backup.etcd.load import INDEX, TERM
-from kvstore.mvcc import schema as rows
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history.changes import read_history
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.leases import keys_of
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.store import MvccStore, StoreOptions
+from kvstore.operations.backup.etcd.bbolt.reader import BboltError
+from kvstore.operations.backup.etcd.load import INDEX, TERM
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Role, User
 from kvstore.pb.history_pb2 import ReadHistoryRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.lease_pb2 import Lease
 from kvstore.pb.rpc_pb2 import AlarmMember
-from kvstore.state.cluster.alarms import read_alarms
-from kvstore.state.cluster.members import ClusterTable
+from kvstore.store.state.cluster.alarms import read_alarms
+from kvstore.store.state.cluster.members import ClusterTable
+from kvstore.store.state.mvcc import schema as rows
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.history.changes import read_history
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.leases import keys_of
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import MEMBERS, save
 from tests.kvstore.backup.loading import load_file, shown

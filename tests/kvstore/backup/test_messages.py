@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.etcd import schema
 from kvstore.common.offsets import END_OF_REVISION, offset_key
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.kvctl.changes import iso_time
-from kvstore.mvcc import schema as rows
-from kvstore.mvcc.encoding import erased_event, event_key
-from kvstore.mvcc.history.retention import due_horizon, due_revision
+from kvstore.operations.backup.etcd import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, KeptPrefix, PrefixAge
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCommand, TaskSetSubscriptionRequest, TaskSubmitRequest
+from kvstore.store.state.mvcc import schema as rows
+from kvstore.store.state.mvcc.encoding import erased_event, event_key
+from kvstore.store.state.mvcc.history.retention import due_horizon, due_revision
 from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.loading import load_into_folder, shown

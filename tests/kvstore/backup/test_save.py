@@ -13,22 +13,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.backup.etcd import save as save_module
-from kvstore.backup.etcd.bbolt.writer import BboltWriter
-from kvstore.backup.etcd.revisions import RevisionSet
-from kvstore.backup.etcd.save import BLOB_BYTES, SnapshotFiles, SpooledFile, blobs
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
-from kvstore.mvcc import schema as rows
-from kvstore.mvcc.encoding import delete_event
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.scans import Scan
-from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.store import MvccStore, StoreOptions
+from kvstore.operations.backup.etcd import save as save_module
+from kvstore.operations.backup.etcd.bbolt.writer import BboltWriter
+from kvstore.operations.backup.etcd.revisions import RevisionSet
+from kvstore.operations.backup.etcd.save import BLOB_BYTES, SnapshotFiles, SpooledFile, blobs
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import ClusterVersion, HistoryCommand
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.lease_pb2 import Lease
-from kvstore.state.cluster.members import ClusterTable
+from kvstore.store.state.cluster.members import ClusterTable
+from kvstore.store.state.mvcc import schema as rows
+from kvstore.store.state.mvcc.encoding import delete_event
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.scans import Scan
+from kvstore.store.state.mvcc.slices import Budget
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.backup.bbolt.files import decode
 from tests.kvstore.backup.files import MEMBERS, save
 from tests.kvstore.state.support import State

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.etcd.bbolt.reader import BboltError
-from kvstore.mvcc import schema as rows
+from kvstore.operations.backup.etcd.bbolt.reader import BboltError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskState, TaskSubmitRequest, TaskWorkRequest
-from kvstore.state.applier import AppliedResult
-from kvstore.state.tasks.reads import list_tasks
+from kvstore.queues.state.tasks.reads import list_tasks
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.mvcc import schema as rows
 from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.loading import load_into_folder

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.etcd.bbolt.reader import BboltError
-from kvstore.backup.etcd.ttls import store_rows
 from kvstore.client import txn
-from kvstore.mvcc import schema
+from kvstore.operations.backup.etcd.bbolt.reader import BboltError
+from kvstore.operations.backup.etcd.ttls import store_rows
 from kvstore.pb.keys_pb2 import KeysExpiry
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.loading import load_into_folder
 from tests.kvstore.state.support import State, live_bytes

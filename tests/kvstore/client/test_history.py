@@ -10,9 +10,9 @@ import pytest
 
 from kvstore.client import CaughtUp, Client, txn
 from kvstore.client.history import nanoseconds
-from kvstore.mvcc.history import log, state
+from kvstore.operations.services.peers import PeersService
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc
-from kvstore.services.peers import PeersService
+from kvstore.store.state.mvcc.history import log, state
 from tests.kvstore.services.member import RunningMember
 from tests.support.channels import make_channel
 
@@ -44,7 +44,7 @@ async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     """Yield a direct client, a client that connects through the stream-breaking proxy, and the proxy."""
     for module in (log, state):
         monkeypatch.setattr(module, "LIST_EVENTS", 2)
-    monkeypatch.setattr("kvstore.mvcc.reads.search.ROWS_MAX", 2)
+    monkeypatch.setattr("kvstore.store.state.mvcc.reads.search.ROWS_MAX", 2)
     monkeypatch.setattr(state, "_STEP", 2)
     async with RunningMember(tmp_path / "state") as member, make_channel(member.url) as channel:
         server = grpc.aio.server()

@@ -11,8 +11,8 @@ from kvstore.client.consumer import Consumer
 from kvstore.client.errors import InvalidRequest, Overloaded, PermissionDenied, PreconditionFailed
 from kvstore.client.types import Message
 from kvstore.embedded import Member
-from kvstore.mvcc.slices import Budget
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.store.state.mvcc.slices import Budget
 from tests.kvstore.client import ticking_member
 
 client = ticking_member.client  # a fixture

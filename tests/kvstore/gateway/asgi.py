@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from starlette.applications import Starlette
 
-from kvstore.gateway.app import Pages, make_app
+from kvstore.operations.gateway.app import Pages, make_app
 from tests.kvstore.server.live import LiveMember
 
 

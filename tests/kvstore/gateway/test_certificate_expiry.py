@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from kvstore.gateway.metrics.certificates import valid_until
+from kvstore.operations.gateway.metrics.certificates import valid_until
 
 
 @pytest.mark.parametrize("is_renewal", [False, True])

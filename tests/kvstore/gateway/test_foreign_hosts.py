@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.gateway.access import Access
+from kvstore.operations.gateway.access import Access
 
 SITE = "news.example:2379"
 PAGE_REQUESTS = [

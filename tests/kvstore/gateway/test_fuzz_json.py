@@ -11,8 +11,8 @@ from typing import Any
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.gateway.json.routes import ROUTES
-from kvstore.gateway.json.rpc import Gateway
+from kvstore.operations.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.gate import Gate, Rules
 from kvstore.rpc.server.local import LocalMethods

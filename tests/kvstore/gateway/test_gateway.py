@@ -196,7 +196,7 @@ async def test_livez_and_readyz_report_each_check(live: Live, monkeypatch: pytes
     assert (await ask(app, "/livez", "POST")).status == 405
     assert (await ask(app, "/livez/linearizable_read")).status == 404
 
-    monkeypatch.setattr("kvstore.gateway.health.alarms", lambda server: ["CORRUPT"])
+    monkeypatch.setattr("kvstore.operations.gateway.health.alarms", lambda server: ["CORRUPT"])
     corrupt = whole.replace("[+]data_corruption ok", "[-]data_corruption failed: alarm activated: CORRUPT")
     assert (await ask(app, "/readyz")).short == (503, f"{corrupt}\n")
     assert (await ask(app, "/livez")).status == 200

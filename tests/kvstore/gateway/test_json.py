@@ -14,13 +14,13 @@ from structlog.testing import capture_logs
 
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import COMPACTED, STOPPED, Code, KvError
-from kvstore.gateway.access import Access
-from kvstore.gateway.json import mapping
-from kvstore.gateway.json.documents import Documents
-from kvstore.gateway.json.mapping import MappingError, parse
-from kvstore.gateway.json.memory import Converter
-from kvstore.gateway.json.routes import ROUTES
-from kvstore.gateway.json.rpc import Gateway
+from kvstore.operations.gateway.access import Access
+from kvstore.operations.gateway.json import mapping
+from kvstore.operations.gateway.json.documents import Documents
+from kvstore.operations.gateway.json.mapping import MappingError, parse
+from kvstore.operations.gateway.json.memory import Converter
+from kvstore.operations.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.rpc.server.base import Call, Stream

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.errors import FUTURE_REVISION, LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.members.traffic import PeerTraffic
+from kvstore.store.membership.traffic import PeerTraffic
 from raft.messages import Heartbeat, HeartbeatResponse
 from raft.snapshot import SnapshotFailed
 from tests.kvstore.gateway.asgi import app_of, ask, metrics_of

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 from prometheus_client.exposition import generate_latest
 
-from kvstore.gateway.metrics.families import counter, counters, gauge, gauges
-from kvstore.gateway.metrics.text import render
-from kvstore.mvcc.slices import Budget
+from kvstore.operations.gateway.metrics.families import counter, counters, gauge, gauges
+from kvstore.operations.gateway.metrics.text import render
+from kvstore.store.state.mvcc.slices import Budget
 
 
 async def test_text_equals_that_of_prometheus_client() -> None:

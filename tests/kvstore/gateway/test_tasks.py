@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.gateway.access import Access
-from kvstore.gateway.json.rpc import Gateway
-from kvstore.gateway.metrics.tasks import task_metrics
+from kvstore.operations.gateway.access import Access
+from kvstore.operations.gateway.json.rpc import Gateway
+from kvstore.operations.gateway.metrics.tasks import task_metrics
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from tests.kvstore.gateway.json_client import SECONDS, begin, line, post
 from tests.kvstore.services.member import RunningMember

@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 from starlette.applications import Starlette
 
-from kvstore.gateway import ui
-from kvstore.gateway.app import Handovers
+from kvstore.operations.gateway import ui
+from kvstore.operations.gateway.app import Handovers
 from kvstore.settings.config import resolve
 from tests.kvstore.gateway.asgi import ask
 from tests.kvstore.services.member import RunningMember
@@ -52,7 +52,7 @@ async def test_web_ui_can_be_disabled(tmp_path: Path) -> None:
 
 
 async def test_metrics_can_be_kept_off_the_client_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.gateway.metrics.Metrics.exposition", AsyncMock(return_value=b""))
+    monkeypatch.setattr("kvstore.operations.gateway.metrics.Metrics.exposition", AsyncMock(return_value=b""))
     async with RunningMember(tmp_path / "state") as member:
         for flags, status in (({}, 200), ({"enable-client-metrics": "false"}, 404)):
             handovers = Handovers(resolve(flags, {}), member.server, member.local)  # type: ignore[arg-type]

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from kvstore.gateway import ui_bulk
-from kvstore.gateway.app import Handovers
+from kvstore.operations.gateway import ui_bulk
+from kvstore.operations.gateway.app import Handovers
 from kvstore.rpc.server.http1 import Http1Listener
 from kvstore.settings.config import resolve
 from tests.kvstore.gateway.json_client import begin, line, post

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.debug.messages import plain
-from kvstore.mvcc.store import MvccStore
+from kvstore.operations.debug.messages import plain
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCompleteRequest, TaskHeader
-from kvstore.state.applier import Applier
-from kvstore.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.applier import Applier
+from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.core.membership import encode_configuration
 from raft.storage.segmented import SegmentedStorage
 from raft.trace import JsonlTracer

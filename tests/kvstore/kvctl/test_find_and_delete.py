@@ -19,8 +19,8 @@ from kvstore.errors import Reason, reason_of
 from kvstore.kvctl.commands.task.output import call
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task, TaskStatus
-from kvstore.services.tasks.lists import Lists
-from kvstore.services.tasks.service import PRUNED
+from kvstore.queues.services.tasks.lists import Lists
+from kvstore.queues.services.tasks.service import PRUNED
 from kvstore.tasks import App, NonRetryable, TaskFailed
 from kvstore.tasks import workflows as wf
 from tests.kvstore.kvctl import in_process

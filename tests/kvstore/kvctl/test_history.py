@@ -18,7 +18,7 @@ from kvstore.kvctl.commands.history import replay as history_replay
 from kvstore.kvctl.commands.history.export import cell, parquet_rows
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.main import build
-from kvstore.mvcc import schema
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.kvctl.in_process import Kvctl, Outcome
 from tests.kvstore.services.member import RunningMember
 

@@ -7,7 +7,7 @@ import pytest
 import typer
 
 from kvstore.pb.tasks_pb2 import Task, TaskListRequest
-from kvstore.services.tasks.listing import key_holders
+from kvstore.queues.services.tasks.listing import key_holders
 from tests.kvstore.kvctl import in_process
 from tests.kvstore.kvctl.workflow_family import ids
 from tests.kvstore.tasks.astray_runs import submit_astray_run

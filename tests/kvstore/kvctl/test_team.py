@@ -14,9 +14,9 @@ import pytest
 from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
 from kvstore.common.task_rules import qualified
 from kvstore.kvctl.main import SUBCOMMANDS
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import Task, TaskCancelRequest
+from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.tasks import App, Worker
 from kvstore.tasks.function import make_task
 from kvstore.tasks.workflows import child, wait_for

@@ -5,11 +5,11 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_kv, is_delete
-from kvstore.mvcc.history.retention import SECOND_NS
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import event_kv, is_delete
+from kvstore.store.state.mvcc.history.retention import SECOND_NS
 from tests.kvstore.state.support import State
 
 DAY = 86_400 * SECOND_NS

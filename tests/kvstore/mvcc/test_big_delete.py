@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.state.applier import Applier
+from kvstore.store.state.applier import Applier
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.state.support import Entry, Sinks, entry
 
 KEYS = 100_000

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, range_response
-from kvstore.mvcc.group.history_batch import event_row_list, version_row_list
-from kvstore.mvcc.reads.range import response_parts
-from kvstore.mvcc.reads.range_result import RangeResult
-from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.store import MvccStore
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import delete_event, delete_events, key_value, leases_of, range_response
+from kvstore.store.state.mvcc.group.history_batch import event_row_list, version_row_list
+from kvstore.store.state.mvcc.reads.range import response_parts
+from kvstore.store.state.mvcc.reads.range_result import RangeResult
+from kvstore.store.state.mvcc.slices import Budget
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.varint import varint
 
 

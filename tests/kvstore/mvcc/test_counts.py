@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import deletes
-from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.mvcc.reads import counts
-from kvstore.mvcc.reads.range import range_, range_small
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.state.mvcc import deletes
+from kvstore.store.state.mvcc.leases import LeaseSweeper
+from kvstore.store.state.mvcc.reads import counts
+from kvstore.store.state.mvcc.reads.range import range_, range_small
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.state.support import State
 from tests.support.seed import tiered
 
@@ -48,9 +48,9 @@ async def check_page(store: MvccStore, request: pb.RangeRequest) -> None:
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(counts, "BLOCK_MAX", 8)
     monkeypatch.setattr(counts, "_CHUNK", 4)
-    monkeypatch.setattr("kvstore.mvcc.reads.range._CHUNK", 4)
-    monkeypatch.setattr("kvstore.mvcc.reads.range_source._CHUNK", 4)
-    monkeypatch.setattr("kvstore.mvcc.reads.small_range.SMALL_ROWS", 4)
+    monkeypatch.setattr("kvstore.store.state.mvcc.reads.range._CHUNK", 4)
+    monkeypatch.setattr("kvstore.store.state.mvcc.reads.range_source._CHUNK", 4)
+    monkeypatch.setattr("kvstore.store.state.mvcc.reads.small_range.SMALL_ROWS", 4)
     monkeypatch.setattr(deletes, "BIG_DELETE", 25)
 
 
@@ -160,7 +160,7 @@ async def test_paged_listing_scans_for_its_count_only_once(tmp_path: Path) -> No
 async def test_counts_are_cached_for_a_limited_number_of_ranges(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.mvcc.reads.count_cache.COUNTS_MAX", 2)
+    monkeypatch.setattr("kvstore.store.state.mvcc.reads.count_cache.COUNTS_MAX", 2)
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
     store = state.store
     await state.apply(*[pb.PutRequest(key=b"%c%02d" % (one, two)) for one in b"abc" for two in range(20)])

@@ -3,9 +3,9 @@
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvstore.mvcc import encoding
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc import encoding
 
 numbers = st.one_of(st.integers(1, 300), st.integers(1, 2**63 - 1))
 blobs = st.one_of(st.binary(max_size=3), st.binary(min_size=120, max_size=140))

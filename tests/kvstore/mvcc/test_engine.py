@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.engine import Engine
+from kvstore.store.state.mvcc.engine import Engine
 from tests.support.clock import skip_ahead
 from tests.support.waiting import until
 
 
 @pytest.fixture
 def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Engine, list[bool]]:
-    monkeypatch.setattr("kvstore.mvcc.engine.merge_control._HOLD_SECONDS", 1000.0)
+    monkeypatch.setattr("kvstore.store.state.mvcc.engine.merge_control._HOLD_SECONDS", 1000.0)
     engine = Engine(tmp_path / "db")
     told: list[bool] = []
     real = engine._merge_hold._set_holding
@@ -56,7 +56,7 @@ async def test_compactions_are_not_paused_while_level_0_has_too_many_files(
     settings: tuple[Engine, list[bool]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine, told = settings
-    monkeypatch.setattr("kvstore.mvcc.engine.database._LEVEL0_FILES_MAX", 0)
+    monkeypatch.setattr("kvstore.store.state.mvcc.engine.database._LEVEL0_FILES_MAX", 0)
     await engine.hold_merges()
     assert told == []
     engine.close()

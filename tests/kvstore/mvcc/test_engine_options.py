@@ -12,8 +12,8 @@ import pytest
 from rocksdict import Options, Rdict
 
 from kvstore.common.descriptors import store_files_max
-from kvstore.mvcc import schema
-from kvstore.mvcc.engine import BUFFER_BYTES, Engine, options, table_file
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.engine import BUFFER_BYTES, Engine, options, table_file
 
 CACHE_BYTES = 23 << 20
 ROWS = [b"q%05d" % number for number in range(2000)]

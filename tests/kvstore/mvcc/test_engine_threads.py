@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from kvstore.mvcc.engine import Engine, StoreCorrupt
-from kvstore.mvcc.engine.disk_threads import WriteBack, new_thread_pool
+from kvstore.store.state.mvcc.engine import Engine, StoreCorrupt
+from kvstore.store.state.mvcc.engine.disk_threads import WriteBack, new_thread_pool
 
 KEYS = [b"%04d" % (number * 7 % 1001) for number in range(1000)]
 
@@ -14,7 +14,7 @@ KEYS = [b"%04d" % (number * 7 % 1001) for number in range(1000)]
 async def test_rows_are_returned_in_order_and_corruption_is_not_reported_as_a_missing_key(
     tmp_path, monkeypatch, seconds
 ):
-    monkeypatch.setattr("kvstore.mvcc.engine.disk_threads._FROM_DISK_SECONDS", seconds)
+    monkeypatch.setattr("kvstore.store.state.mvcc.engine.disk_threads._FROM_DISK_SECONDS", seconds)
     engine = Engine(tmp_path)
     batch = engine.batch()
     for number in range(0, 1001, 2):
@@ -34,7 +34,8 @@ async def test_rows_are_returned_in_order_and_corruption_is_not_reported_as_a_mi
 def test_only_new_files_that_have_grown_are_written_back(tmp_path, monkeypatch):
     sizes = []
     monkeypatch.setattr(
-        "kvstore.mvcc.engine.disk_threads._sync_file_range", lambda fd, *_: sizes.append(os.fstat(fd).st_size)
+        "kvstore.store.state.mvcc.engine.disk_threads._sync_file_range",
+        lambda fd, *_: sizes.append(os.fstat(fd).st_size),
     )
     for size, name in enumerate(["999997.sst", "999998.sst", "999999.blob", "1000000.sst", "1000001.sst", "LOG"], 1):
         (tmp_path / name).write_bytes(bytes(size))

@@ -10,18 +10,18 @@ from random import Random
 import pytest
 
 from kvstore.common import levels
-from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.engine.scrubbing import scrub, unused_files
-from kvstore.mvcc.hash import corrupt_key, hash_kv
-from kvstore.mvcc.history import erasing
-from kvstore.mvcc.history.digest import digest
-from kvstore.mvcc.history.erasing import comparable_view, erase_rows, preview
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.store.state.mvcc import deletes, schema
+from kvstore.store.state.mvcc.engine.scrubbing import scrub, unused_files
+from kvstore.store.state.mvcc.hash import corrupt_key, hash_kv
+from kvstore.store.state.mvcc.history import erasing
+from kvstore.store.state.mvcc.history.digest import digest
+from kvstore.store.state.mvcc.history.erasing import comparable_view, erase_rows, preview
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.server.erasing_support import files_with, rows_with
 from tests.kvstore.state.support import State
 from tests.support.waiting import until

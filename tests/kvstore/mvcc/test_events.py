@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-from kvstore.mvcc.events import prev_kv
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.reads.range import range_
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.events import prev_kv
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.reads.range import range_
 from tests.kvstore.state.support import State
 from tests.support.events import read_events
 

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from kvstore.mvcc.history import log
-from kvstore.mvcc.history.changes import read_history
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.schema import event_from
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.mvcc.history import log
+from kvstore.store.state.mvcc.history.changes import read_history
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.schema import event_from
 from tests.kvstore.state.support import Entry, State
 
 
@@ -30,7 +30,7 @@ async def test_history_returns_every_change_with_filters_and_paging(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log, "LIST_EVENTS", 2)
-    monkeypatch.setattr("kvstore.mvcc.reads.search.ROWS_MAX", 2)
+    monkeypatch.setattr("kvstore.store.state.mvcc.reads.search.ROWS_MAX", 2)
     state = State(tmp_path / "s")
     sequence = 0
     for index in range(1, 6):

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.history.changes import read_history
-from kvstore.mvcc.store import MvccStore, StoreCorrupt
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import ReadHistoryRequest
+from kvstore.store.state.mvcc.history.changes import read_history
+from kvstore.store.state.mvcc.store import MvccStore, StoreCorrupt
 from tests.kvstore.state.support import State
 
 

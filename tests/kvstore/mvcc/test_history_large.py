@@ -12,16 +12,16 @@ from random import Random
 
 import pytest
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key, is_delete
-from kvstore.mvcc.history.changes import read_history
-from kvstore.mvcc.history.log import events_of
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.history.state import state_at
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import ReadHistoryRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import event_key, is_delete
+from kvstore.store.state.mvcc.history.changes import read_history
+from kvstore.store.state.mvcc.history.log import events_of
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.history.state import state_at
 from tests.kvstore.state.support import State
 
 CHANGES = int(os.environ.get("CHANGES", "100000"))

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.history.retention import due_revision
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.pb.rpc_pb2 import CompactionRequest, PutRequest
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.history.retention import due_revision
 from tests.kvstore.state.support import State
 
 ROUNDS = 60

@@ -5,13 +5,20 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.history.records import check_known, first_known, pruned_error, revision_at, revision_since, time_of
-from kvstore.mvcc.history.retention import SECOND_NS, daily_bytes, due_revision, history_bytes
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.history.records import (
+    check_known,
+    first_known,
+    pruned_error,
+    revision_at,
+    revision_since,
+    time_of,
+)
+from kvstore.store.state.mvcc.history.retention import SECOND_NS, daily_bytes, due_revision, history_bytes
+from kvstore.store.state.mvcc.store import MvccStore
 from tests.kvstore.mvcc.histories import DAY, filled
 from tests.kvstore.state.support import State
 

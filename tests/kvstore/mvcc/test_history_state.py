@@ -9,18 +9,18 @@ import pytest
 
 from kvstore.common.key_ranges import contains
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_kv, is_delete
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history import log, records
-from kvstore.mvcc.history import state as history_state
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.history.retention import history_bytes
-from kvstore.mvcc.history.state import differences, state_at
-from kvstore.mvcc.reads.range import range_
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import EntryRecord
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import event_kv, is_delete
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.history import log, records
+from kvstore.store.state.mvcc.history import state as history_state
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.history.retention import history_bytes
+from kvstore.store.state.mvcc.history.state import differences, state_at
+from kvstore.store.state.mvcc.reads.range import range_
 from tests.kvstore.mvcc.histories import Keys, joined, written
 from tests.kvstore.state.support import State
 
@@ -34,7 +34,7 @@ async def test_past_states_equal_a_model(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(history_state, "KEYS_MAX", keys_max)
     monkeypatch.setattr(history_state, "LIST_EVENTS", 5)
     monkeypatch.setattr(log, "LIST_EVENTS", 7)
-    monkeypatch.setattr("kvstore.mvcc.reads.search.ROWS_MAX", 3)
+    monkeypatch.setattr("kvstore.store.state.mvcc.reads.search.ROWS_MAX", 3)
     state = State(tmp_path / "s")
     rng = Random(keys_max)
     states = await written(state, rng, 150)
@@ -161,7 +161,7 @@ async def test_history_from_before_a_restored_snapshot_file_is_refused(tmp_path:
     batch.delete_range(schema.record_row(0), schema.record_row(5))
     batch.put(
         schema.record_row(4), EntryRecord(index=1, term=1).SerializeToString()
-    )  # as kvstore/backup/etcd/load.py does
+    )  # as kvstore/operations/backup/etcd/load.py does
     state.store.write(batch)
     records.check_known(state.store, 2)  # revision 2 is not compacted yet, so its rows exist
     await state.apply(pb.CompactionRequest(revision=4))

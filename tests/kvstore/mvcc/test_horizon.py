@@ -7,19 +7,19 @@ from random import Random
 import pytest
 
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key, event_kv
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history import pruning
-from kvstore.mvcc.history.digest import digest
-from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.log import events_of
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.history.retention import due_horizon, due_revision
-from kvstore.mvcc.history.state import state_at
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, PrefixAge
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import event_key, event_kv
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.history import pruning
+from kvstore.store.state.mvcc.history.digest import digest
+from kvstore.store.state.mvcc.history.horizon import Horizon
+from kvstore.store.state.mvcc.history.log import events_of
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.history.retention import due_horizon, due_revision
+from kvstore.store.state.mvcc.history.state import state_at
 from tests.kvstore.mvcc.histories import filled, joined, written
 from tests.kvstore.state.support import State
 from tests.support.seed import tiered
@@ -78,7 +78,7 @@ async def test_history_retained_by_prefix_matches_a_model(
             with pytest.raises(KvError, match="has been pruned"):
                 await joined(state_at(store, key, key + b"\0", first - 1))
 
-    monkeypatch.setattr("kvstore.mvcc.history.deletion_progress.fail_async", crash)
+    monkeypatch.setattr("kvstore.store.state.mvcc.history.deletion_progress.fail_async", crash)
     monkeypatch.setattr(pruning, "_EVENTS_PER_STEP", 8)
     monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", seed % 2 * 10**6)
     monkeypatch.setattr(pruning, "_VERSIONS_PER_STEP", 4)

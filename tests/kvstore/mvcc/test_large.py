@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine
-from kvstore.mvcc.hash import corrupt_key
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.store import MvccStore, Reader, StoreCorrupt, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.engine import Engine
+from kvstore.store.state.mvcc.hash import corrupt_key
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.store import MvccStore, Reader, StoreCorrupt, StoreOptions
 from tests.kvstore.state.support import State, live_bytes
 
 SIZE = 20_000

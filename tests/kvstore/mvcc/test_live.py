@@ -3,11 +3,11 @@
 import random
 from pathlib import Path
 
-from kvstore.mvcc import deletes, live, schema
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.live import MARK_BYTES, load_live
-from kvstore.mvcc.store import PAGE_BYTES, MvccStore
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc import deletes, live, schema
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.live import MARK_BYTES, load_live
+from kvstore.store.state.mvcc.store import PAGE_BYTES, MvccStore
 from tests.kvstore.server.snapshot_support import Side, transfer
 from tests.kvstore.state.support import State, live_bytes
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.history.pruning import Compactor
 from tests.kvstore.state.support import State, state_hash
 
 pytestmark = pytest.mark.slow

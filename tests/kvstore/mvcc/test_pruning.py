@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.encoding import event_key
-from kvstore.mvcc.history import pruning
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.store.state.mvcc import deletes, schema
+from kvstore.store.state.mvcc.encoding import event_key
+from kvstore.store.state.mvcc.history import pruning
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.leases import LeaseSweeper
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.store import StoreOptions
 from tests.kvstore.state.support import State
 
 
@@ -134,7 +134,7 @@ async def test_interrupted_pruning_sweep_is_finished_by_reading_events(
             raise InterruptedError
 
     with monkeypatch.context() as patch:
-        patch.setattr("kvstore.mvcc.history.deletion_progress.fail_async", crash)
+        patch.setattr("kvstore.store.state.mvcc.history.deletion_progress.fail_async", crash)
         patch.setattr(pruning, "_BATCH_BYTES", 1)
         with pytest.raises(InterruptedError):
             await Compactor(state.store).run()

@@ -6,10 +6,10 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc.reads.range import range_, range_small
-from kvstore.mvcc.reads.small_range import SMALL_ROWS
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.reads.range import range_, range_small
+from kvstore.store.state.mvcc.reads.small_range import SMALL_ROWS
 from tests.kvstore.state.support import State
 
 

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import COMPACTED, KvError
-from kvstore.mvcc import range_hash, schema
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.range_hash import KeyHash, RangeHash, hash_keys, hash_ranges
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc import range_hash, schema
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.range_hash import KeyHash, RangeHash, hash_keys, hash_ranges
 from tests.kvstore.state.support import State
 
 

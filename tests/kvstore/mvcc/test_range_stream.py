@@ -7,9 +7,9 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.reads.range_stream import RangeChunk, check_range_stream, range_stream
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.reads.range_stream import RangeChunk, check_range_stream, range_stream
 from tests.kvstore.state.support import State
 
 CHUNK = 4000  # bytes

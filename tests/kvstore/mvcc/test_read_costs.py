@@ -12,20 +12,20 @@ from rocksdict import ReadOptions
 
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine, tombstones
-from kvstore.mvcc.entry_cost import RANGES_TOO_COSTLY
-from kvstore.mvcc.history.changes import read_history
-from kvstore.mvcc.history.log import events_of
-from kvstore.mvcc.history.state import differences, state_at
-from kvstore.mvcc.reads import past, rewinding, search
-from kvstore.mvcc.reads.meter import Allowance, Meter, unmetered
-from kvstore.mvcc.reads.range import count_rest, range_
-from kvstore.mvcc.reads.range_stream import range_stream
-from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import ReadHistoryRequest
-from kvstore.server.space.tally import Tally
+from kvstore.queues.space.tally import Tally
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.engine import Engine, tombstones
+from kvstore.store.state.mvcc.entry_cost import RANGES_TOO_COSTLY
+from kvstore.store.state.mvcc.history.changes import read_history
+from kvstore.store.state.mvcc.history.log import events_of
+from kvstore.store.state.mvcc.history.state import differences, state_at
+from kvstore.store.state.mvcc.reads import past, rewinding, search
+from kvstore.store.state.mvcc.reads.meter import Allowance, Meter, unmetered
+from kvstore.store.state.mvcc.reads.range import count_rest, range_
+from kvstore.store.state.mvcc.reads.range_stream import range_stream
+from kvstore.store.state.mvcc.watch import WatchLimits
 from tests.kvstore.mvcc.watching import Watched
 from tests.support.waiting import until
 

@@ -6,17 +6,17 @@ from random import Random
 import pytest
 
 from kvstore.common.key_ranges import contains, range_bounds
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key
-from kvstore.mvcc.events import stored_kv
-from kvstore.mvcc.history.log import events_of
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.reads import past, rewinding, search, version_heap
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.store import MvccStore, StoreOptions
-from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import event_key
+from kvstore.store.state.mvcc.events import stored_kv
+from kvstore.store.state.mvcc.history.log import events_of
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.reads import past, rewinding, search, version_heap
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
+from kvstore.store.state.mvcc.watch import WatchLimits
 from tests.kvstore.mvcc.watching import Watched
 from tests.support.events import read_events
 from tests.support.seed import tiered
@@ -120,7 +120,7 @@ async def test_readers_agree_with_full_scans(tmp_path: Path, monkeypatch: pytest
     limits = WatchLimits(catch_up_revisions=rng.choice([3, 100]), catch_up_bytes=rng.choice([300, 30_000]))
     watched = Watched(tmp_path, limits)
     watched.store.options = StoreOptions(count_walked_min=3)
-    monkeypatch.setattr("kvstore.mvcc.deletes.BIG_DELETE", rng.choice([10, 10_000]))
+    monkeypatch.setattr("kvstore.store.state.mvcc.deletes.BIG_DELETE", rng.choice([10, 10_000]))
     for _ in range(40):
         # Small steps make a reader change its method in the middle of a read.
         monkeypatch.setattr(search, "ROWS_MIN", rng.choice([1, 2, 8]))

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.common.key_ranges import range_bounds
-from kvstore.mvcc import schema
+from kvstore.store.state.mvcc import schema
 
 keys = st.lists(st.sampled_from([b"\0", b"\x01", b"a", b"\xfe", b"\xff"]), min_size=1, max_size=5).map(b"".join)
 revisions = st.integers(1, 2**62)

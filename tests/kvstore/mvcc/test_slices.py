@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history.log import events_of
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.slices import Budget, in_thread
-from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.history.log import events_of
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.slices import Budget, in_thread
+from kvstore.store.state.mvcc.store import StoreOptions
 from tests.kvstore.state.support import State
 
 

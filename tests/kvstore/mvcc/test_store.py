@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict, WriteBatch
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.engine import UnknownStoreFormat
-from kvstore.mvcc.events import kv_at
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.store import PAGE_BYTES, MvccStore, StoreCorrupt, StoreInUse
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.engine import UnknownStoreFormat
+from kvstore.store.state.mvcc.events import kv_at
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.store import PAGE_BYTES, MvccStore, StoreCorrupt, StoreInUse
 from tests.kvstore.state.support import State
 
 ALL = pb.RangeRequest(key=b"\0", range_end=b"\0")
@@ -56,7 +56,7 @@ def test_a_store_in_use_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StoreInUse, match="in use by another process"):
         MvccStore.open(tmp_path / "s")
     script = (
-        "import sys; from pathlib import Path; from kvstore.mvcc.store import MvccStore\n"
+        "import sys; from pathlib import Path; from kvstore.store.state.mvcc.store import MvccStore\n"
         "MvccStore.open(Path(sys.argv[1]))"
     )
     other = subprocess.run(

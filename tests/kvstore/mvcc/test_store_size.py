@@ -7,11 +7,11 @@ import pytest
 
 from kvstore.common import descriptors
 from kvstore.common.descriptors import Callers
-from kvstore.mvcc.engine import cache_size
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
+from kvstore.store.state.mvcc.engine import cache_size
 from tests.kvstore.state.support import State, response
 
 MIB = 1 << 20

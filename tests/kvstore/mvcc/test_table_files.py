@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.engine import Engine, StoreError, table_file
-from kvstore.mvcc.engine.scrubbing import scrub
-from kvstore.mvcc.engine.table_file import TableFile
-from kvstore.mvcc.group import deletion_writer
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc import deletes, schema
+from kvstore.store.state.mvcc.engine import Engine, StoreError, table_file
+from kvstore.store.state.mvcc.engine.scrubbing import scrub
+from kvstore.store.state.mvcc.engine.table_file import TableFile
+from kvstore.store.state.mvcc.group import deletion_writer
+from kvstore.store.state.mvcc.store import MvccStore
 from tests.kvstore.state.support import State, state_hash
 from tests.support.events import read_events
 

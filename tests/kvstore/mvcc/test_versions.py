@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.hash import corrupt_key, hash_kv
-from kvstore.mvcc.reads import versions
-from kvstore.mvcc.reads.versions import Versions
-from kvstore.mvcc.scans import Scan
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.hash import corrupt_key, hash_kv
+from kvstore.store.state.mvcc.reads import versions
+from kvstore.store.state.mvcc.reads.versions import Versions
+from kvstore.store.state.mvcc.scans import Scan
 from tests.kvstore.state.support import State
 
 

@@ -6,12 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.reads.search import EventSearch, StoredEvent
-from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.watch import WatchLimits, stored_events
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.reads.search import EventSearch, StoredEvent
+from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.mvcc.watch import WatchLimits, stored_events
 from tests.kvstore.mvcc.watching import Client, Watched
 
 PUT = kv_pb2.Event.PUT
@@ -270,7 +270,7 @@ async def test_events_of_a_big_delete_are_read_from_the_store(watched: Watched) 
 async def test_big_delete_is_read_once_for_each_kind_of_watcher(
     small: Watched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.mvcc.deletes.BIG_DELETE", 10)
+    monkeypatch.setattr("kvstore.store.state.mvcc.deletes.BIG_DELETE", 10)
     await small.put(*[(b"k%03d" % number, b"value") for number in range(200)])
     clients = [small.client() for _ in range(10)]
     for number, client in enumerate(clients):

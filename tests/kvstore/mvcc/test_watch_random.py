@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.common.key_ranges import contains, range_bounds
-from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.watch import WatchLimits
 from tests.kvstore.mvcc.watching import Client, Watched
 from tests.support.seed import tiered
 

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.state.cluster.epochs import jump
-from kvstore.state.tasks.tasks import Tasks
+from kvstore.queues.state.tasks.tasks import Tasks
+from kvstore.store.state.cluster.epochs import jump
+from kvstore.store.state.mvcc.group.write_group import WriteGroup
+from kvstore.store.state.mvcc.watch import WatchLimits
 from tests.kvstore.mvcc.watching import Watched
 
 

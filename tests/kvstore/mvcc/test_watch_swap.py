@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.store import MvccStore, StoreOptions
-from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.group.write_group import WriteGroup
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
+from kvstore.store.state.mvcc.watch import WatchLimits
 from tests.kvstore.mvcc.watching import Client, Watched
 from tests.support.seed import tiered
 

@@ -5,11 +5,11 @@ from typing import final
 
 from google.protobuf.message import Message
 
-from kvstore.mvcc.events import RevisionEvents
-from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.watch import WatchHub, WatchLimits, WatchStream
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.state.applier import Applier, Result
+from kvstore.store.state.applier import Applier, Result
+from kvstore.store.state.mvcc.events import RevisionEvents
+from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.mvcc.watch import WatchHub, WatchLimits, WatchStream
 from tests.kvstore.state.support import entry
 
 

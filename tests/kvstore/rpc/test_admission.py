@@ -21,7 +21,7 @@ from kvstore.rpc import (
 from kvstore.rpc.certificate_policy import Allowed, read_revoked
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.tls import TlsVersions, client_context
-from kvstore.services import health
+from kvstore.store.services import health
 from tests.kvstore.rpc import tls_listeners
 from tests.kvstore.rpc.tls_listeners import CHECK, Opened, _Health, ask_grpc, tls_of
 from tests.support.certificates import Certificates

@@ -10,8 +10,8 @@ import grpc.aio
 import pytest
 
 from kvstore.errors import GO_DIVERTED
-from kvstore.gateway.access import Access
-from kvstore.gateway.json.rpc import Gateway
+from kvstore.operations.gateway.access import Access
+from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ChannelTls, ServerOptions, ServerTls, make_channel, make_server
 from kvstore.rpc.client import nghttp2

@@ -14,7 +14,7 @@ import pytest
 from kvstore.rpc import ChannelTls, ServerOptions, make_channel, make_server
 from kvstore.rpc.http2.frames import PREFACE
 from kvstore.rpc.live_tls import LiveTls
-from kvstore.services import health
+from kvstore.store.services import health
 from tests.kvstore.rpc import tls_listeners
 from tests.kvstore.rpc.tls_listeners import CHECK, Opened, ask_grpc, tls_of
 from tests.support.certificates import Authority, Certificates, Pair

@@ -20,7 +20,7 @@ from kvstore.rpc import (
 )
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from kvstore.rpc.tls import client_context
-from kvstore.services import health
+from kvstore.store.services import health
 from tests.support.certificates import Certificates, Pair
 
 CHECK = "/grpc.health.v1.Health/Check"

@@ -4,7 +4,7 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvstore.mvcc.engine import Engine
+from kvstore.store.state.mvcc.engine import Engine
 from tests.kvstore.server.live import LiveMember
 from tests.support.waiting import until
 

@@ -2,11 +2,11 @@
 
 import asyncio
 
-from kvstore.server.data.directory import open_member
-from kvstore.server.data.layout import FEATURES_FILE
-from kvstore.server.members.leader_calls import MEMBERS
-from kvstore.server.members.member_views import query_members
-from kvstore.server.server import KvServer
+from kvstore.member.server import KvServer
+from kvstore.store.data.directory import open_member
+from kvstore.store.data.layout import FEATURES_FILE
+from kvstore.store.membership.leader_calls import MEMBERS
+from kvstore.store.membership.member_views import query_members
 from tests.kvstore.server.live import Live, LiveMember
 from tests.kvstore.server.startup_support import close
 from tests.support.waiting import until

@@ -17,13 +17,13 @@ import grpc
 import grpc.aio
 
 from kvstore.errors import Code, KvError
+from kvstore.member.server import KvServer
+from kvstore.member.services import register
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
 from kvstore.rpc import make_peer_channel, make_peer_server, make_server
-from kvstore.server.data.directory import OpenMember, open_member
-from kvstore.server.server import KvServer
-from kvstore.services import register
 from kvstore.settings.config import ServerConfig
+from kvstore.store.data.directory import OpenMember, open_member
 from raft.messages import AppendEntries, Message
 from raft.runtime import Runtime
 from raft.transport.grpc import GrpcTransport, PeerIdentity

@@ -6,12 +6,12 @@ from typing import final
 
 from google.protobuf.message import Message
 
-from kvstore.mvcc.slices import in_thread
-from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.folders import StateFolders
-from kvstore.server.data.snapshots import FolderWriter, Snapshots, configuration_of
-from kvstore.state.cluster.members import ClusterTable, Member
+from kvstore.store.data.folders import StateFolders
+from kvstore.store.data.snapshots import FolderWriter, Snapshots, configuration_of
+from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.mvcc.slices import in_thread
+from kvstore.store.state.mvcc.store import StoreOptions
 from raft.snapshot import ReceivedSnapshot, SnapshotReader
 from raft.types import SnapshotMeta
 from tests.kvstore.state.support import MEMBER, State

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.server.data.directory import BootstrapError, OpenMember
 from kvstore.settings.config import ServerConfig
+from kvstore.store.data.directory import BootstrapError, OpenMember
 from tests.kvstore.backup.files import save
 from tests.kvstore.server.live import Live, LiveMember
 from tests.kvstore.state.support import State

@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.server.replica.CONFIRM_SECONDS", 60.0)
+    monkeypatch.setattr("kvstore.store.replica.CONFIRM_SECONDS", 60.0)
 
 
 async def test_snapshot_hash_and_lease_list_wait_until_a_lagging_member_has_the_write(tmp_path: Path) -> None:

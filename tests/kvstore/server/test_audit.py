@@ -19,13 +19,18 @@ from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from kvstore import errors
+from kvstore.audit_log import record
+from kvstore.audit_log import stream as stream_module
+from kvstore.audit_log.describe import MESSAGES_MAX, Description
+from kvstore.audit_log.stream import AuditStream
 from kvstore.auth import methods
 from kvstore.auth.settings import AuthSettings, OidcOptions
 from kvstore.cli.commands import app
 from kvstore.client import Client, SyncClient
 from kvstore.common.reserved import BACKUP_QUEUE, SUBSCRIPTION_QUEUE
 from kvstore.embedded import Member
-from kvstore.gateway.json.routes import ROUTES
+from kvstore.operations.audit.methods import kind_of, request_type
+from kvstore.operations.gateway.json.routes import ROUTES
 from kvstore.pb import keys_pb2, tasks_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.keys_pb2_grpc import KeysStub
@@ -34,11 +39,6 @@ from kvstore.pb.rpc_pb2_grpc import KVStub, LeaseStub
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.rpc import FRONTS
-from kvstore.server.audit import record
-from kvstore.server.audit import stream as stream_module
-from kvstore.server.audit.describe import MESSAGES_MAX, Description
-from kvstore.server.audit.methods import kind_of, request_type
-from kvstore.server.audit.stream import AuditStream
 from kvstore.settings.audit import AuditRule, AuditSettings
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.server.members.autopilot import Autopilot, ObservedMember, Plan
+from kvstore.store.autopilot.plan import Autopilot, ObservedMember, Plan
 
 
 def voters(count: int, silent: int = 0) -> list[ObservedMember]:
@@ -356,6 +356,6 @@ def test_simulation_detects_bugs_injected_into_the_autopilot(
     bug: dict[str, Any], reported: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in bug.items():
-        monkeypatch.setattr(f"kvstore.server.members.autopilot.{name}", value)
+        monkeypatch.setattr(f"kvstore.store.autopilot.plan.{name}", value)
     with pytest.raises(AssertionError, match=reported):
         changes()

@@ -7,17 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete import codec, identity
-from kvstore.backup.complete.archive import KIND, UNCOPIED, Archive, Header, list_backups
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.codec import BackupError
-from kvstore.backup.complete.pruning import prune_files
-from kvstore.backup.complete.timeline import Base, Timeline, new_name
 from kvstore.client import Client
 from kvstore.common.reserved import BACKUP_QUEUE
+from kvstore.operations.backup.complete import codec, identity
+from kvstore.operations.backup.complete.archive import KIND, UNCOPIED, Archive, Header, list_backups
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.codec import BackupError
+from kvstore.operations.backup.complete.pruning import prune_files
+from kvstore.operations.backup.complete.timeline import Base, Timeline, new_name
+from kvstore.operations.jobs import backup_job
+from kvstore.operations.jobs import worker as jobs
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import TaskSchedule, TaskSetScheduleRequest
-from kvstore.services.tasks import backup_job, jobs
 from kvstore.tasks.function import TaskOptions, make_task
 from tests.kvstore.server.live import Live, LiveMember
 

@@ -10,19 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete import codec
-from kvstore.backup.complete.archive import Archive
 from kvstore.client import Client, SyncClient, errors
 from kvstore.common import levels, room
 from kvstore.errors import KvError
 from kvstore.kvctl.main import build
-from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine, open_read_only
+from kvstore.operations.backup.complete import codec
+from kvstore.operations.backup.complete.archive import Archive
+from kvstore.operations.jobs.backup_job import BackupJob
+from kvstore.operations.recovery import backups
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.data import backups
-from kvstore.services.tasks.backup_job import BackupJob
-from kvstore.state.command import Op
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.engine import Engine, open_read_only
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 
@@ -165,7 +165,7 @@ async def test_backup_without_a_quorum_fails_unless_a_stale_one_is_asked_for(
         with SyncClient(url) as client:
             next(getattr(client, method)())
 
-    monkeypatch.setattr("kvstore.server.replica.CONFIRM_SECONDS", 0.05)
+    monkeypatch.setattr("kvstore.store.replica.CONFIRM_SECONDS", 0.05)
     async with Live(tmp_path, 2) as live:
         await live.members["m2"].stop()
         url = live.members["m1"].url
@@ -192,7 +192,7 @@ async def test_backup_job_without_a_quorum_fails_and_leaves_no_file(
         job = BackupJob(live.members["m1"].server)
         await job.run(keep=1)
         good = sorted(folder.glob("*.db"))
-        monkeypatch.setattr("kvstore.server.replica.CONFIRM_SECONDS", 0.05)
+        monkeypatch.setattr("kvstore.store.replica.CONFIRM_SECONDS", 0.05)
         await live.members["m2"].stop()
         with pytest.raises(codec.BackupError, match="majority"):
             await job.run(keep=1)

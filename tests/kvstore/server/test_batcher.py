@@ -11,12 +11,12 @@ from kvstore.common.histogram import Histogram
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import RequestBatch
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.requests import forwarded_requests, own_requests
-from kvstore.server.requests.batcher import Batcher, MemberState
-from kvstore.server.requests.linger import BatchLinger
-from kvstore.server.requests.proposal import Proposal
-from kvstore.state.applier import AppliedResult, Result
-from kvstore.state.command import Op, decode_batch, encode_batch, encode_request
+from kvstore.store.requests import forwarded_requests, own_requests
+from kvstore.store.requests.batcher import Batcher, MemberState
+from kvstore.store.requests.linger import BatchLinger
+from kvstore.store.requests.proposal import Proposal
+from kvstore.store.state.applier import AppliedResult, Result
+from kvstore.store.state.command import Op, decode_batch, encode_batch, encode_request
 from raft.errors import NotLeader
 from raft.round_trip import IN_FLIGHT_MAX
 
@@ -255,7 +255,7 @@ def test_incomplete_batch_is_sent_when_the_linger_timer_fires(world: World) -> N
 
 
 def test_node_is_not_woken_until_the_batch_can_be_sent(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.server.requests.batcher.ENTRY_REQUESTS_MAX", 4)
+    monkeypatch.setattr("kvstore.store.requests.batcher.ENTRY_REQUESTS_MAX", 4)
     assert world.add(b"a", b"b"), "nothing is on its way"
     world.take()
     world.unapplied = 1
@@ -283,7 +283,7 @@ def test_neither_own_nor_forwarded_requests_starve() -> None:
 
 
 def test_number_of_requests_per_entry_is_limited(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.server.requests.batcher.ENTRY_REQUESTS_MAX", 4)
+    monkeypatch.setattr("kvstore.store.requests.batcher.ENTRY_REQUESTS_MAX", 4)
     world.unapplied = 1
     world.add(b"a", b"b")
     world.batcher.receive(OTHER, [forwarded(1)])

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.server.data.directory import BootstrapError, OpenMember, open_member
 from kvstore.settings.config import ServerConfig
+from kvstore.store.data.directory import BootstrapError, OpenMember, open_member
 from raft.types import Entry, HardState
 
 CLUSTER = (("a", ("http://a:2380",)), ("b", ("http://b:2380",)), ("c", ("http://c:2380",)))

@@ -9,11 +9,11 @@ from random import Random
 import pytest
 
 from kvstore.pb.peer_pb2 import Founder, MemberView
-from kvstore.server.data.directory import BootstrapError
-from kvstore.server.members import auto_join, bootstrap
-from kvstore.server.members.bootstrap import Action, members_of, next_step
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster.members import cluster_id, member_id
+from kvstore.store.data.directory import BootstrapError
+from kvstore.store.joining import auto_join, bootstrap
+from kvstore.store.joining.bootstrap import Action, members_of, next_step
+from kvstore.store.state.cluster.members import cluster_id, member_id
 from tests.kvstore.server.live import Live, LiveMember
 from tests.kvstore.server.startup_support import configs
 from tests.support.waiting import until

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.store import MvccStore
-from kvstore.server.data.directory import BootstrapError, OpenMember, first_members, open_member
-from kvstore.server.data.folders import StateFolders
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster.members import ClusterTable
+from kvstore.store.data.directory import BootstrapError, OpenMember, first_members, open_member
+from kvstore.store.data.folders import StateFolders
+from kvstore.store.state.cluster.members import ClusterTable
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.core.membership import encode_configuration
 from raft.types import Configuration, Entry, HardState
 

@@ -13,16 +13,16 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
-from kvstore.mvcc.history.records import newest_at, time_of
-from kvstore.mvcc.history.time_corrections import date_of, read_offset
+from kvstore.operations.jobs.backup_job import BackupJob
 from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
-from kvstore.server.members import wall_clocks
-from kvstore.server.members.leader_calls import CLOCK
-from kvstore.services.tasks.backup_job import BackupJob
-from kvstore.state.command import Op
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.schedules import read_schedule
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tables.schedules import read_schedule
+from kvstore.store.clocks import wall_clocks
+from kvstore.store.membership.leader_calls import CLOCK
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc.history.records import newest_at, time_of
+from kvstore.store.state.mvcc.history.time_corrections import date_of, read_offset
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 

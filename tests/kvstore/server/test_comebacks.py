@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.data.directory import BootstrapError, open_member
-from kvstore.server.data.rollback import RolledBack
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
+from kvstore.store.data.directory import BootstrapError, open_member
+from kvstore.store.data.rollback import RolledBack
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.ports import free_ports
 from tests.support.waiting import until

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
-from kvstore.server.maintenance import range_hashes
-from kvstore.server.maintenance.comparison import NOBODY, Comparison, dissenting_members
-from kvstore.server.members.leader_calls import HASH_RANGES
+from kvstore.operations.checks import range_hashes
+from kvstore.operations.checks.comparison import NOBODY, Comparison, dissenting_members
+from kvstore.store.membership.leader_calls import HASH_RANGES
 from tests.kvstore.state.support import State
 
 DAMAGED = 2

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.server.requests.entry_clock import Bounds, EntryClock
+from kvstore.store.requests.entry_clock import Bounds, EntryClock
 
 SECOND = 1_000_000_000
 NOW = 10_000 * SECOND

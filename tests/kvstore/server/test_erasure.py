@@ -9,7 +9,8 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client, errors, txn
 from kvstore.common import room
-from kvstore.server.maintenance import erasure, leftovers, local_erasure
+from kvstore.operations.erasure import eraser as erasure
+from kvstore.operations.erasure import leftovers, local_erasure
 from tests.kvstore.server.erasing_support import SECRET, files_with, finished, rows_with
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until

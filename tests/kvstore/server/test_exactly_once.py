@@ -10,15 +10,15 @@ import pytest
 
 from kvstore import errors
 from kvstore.common.idempotency import BAD_KEY, KEY_REUSED
-from kvstore.gateway.access import Access
-from kvstore.gateway.json.rpc import Gateway
-from kvstore.mvcc import schema
+from kvstore.operations.gateway.access import Access
+from kvstore.operations.gateway.json.rpc import Gateway
+from kvstore.operations.recovery.new_cluster import Meter, backup_source, restore_from
 from kvstore.pb import history_pb2, keys_pb2, quota_pb2, tasks_pb2, v3lock_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
-from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.gateway.json_client import post
 from tests.kvstore.server.caller import Caller
 from tests.kvstore.server.erasing_support import files_with

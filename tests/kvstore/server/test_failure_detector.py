@@ -10,8 +10,8 @@ import pytest
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
 from kvstore.gossip.messages import Kind, Message, State, Update
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.members.failure_detector import _encode
-from kvstore.server.members.leader_calls import GOSSIP
+from kvstore.store.membership.failure_detector import _encode
+from kvstore.store.membership.leader_calls import GOSSIP
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 

@@ -14,15 +14,15 @@ from kvstore.client import Client
 from kvstore.client.errors import Unavailable, UpgradeRequired
 from kvstore.common.levels import NEWEST
 from kvstore.errors import TIMEOUT, KvError
-from kvstore.mvcc import schema
+from kvstore.member.server import KvServer
+from kvstore.operations.recovery.restore import restore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.server.data.restore import restore
-from kvstore.server.members import auto_join
-from kvstore.server.members.levels.gate import FeatureGate
-from kvstore.server.server import KvServer
+from kvstore.store.joining import auto_join
+from kvstore.store.levels.gate import FeatureGate
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.server import startup_support
 from tests.kvstore.server.feature_support import create_as_older_release, levels, report_without, start
 from tests.kvstore.server.live import Live, LiveMember

@@ -8,14 +8,14 @@ import pytest
 from kvstore.client import Client
 from kvstore.common.levels import FLOOR
 from kvstore.errors import GO_DIVERTED, Code, KvError
-from kvstore.gateway.health import Health
+from kvstore.operations.gateway.health import Health
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import FeaturesRequest, ListPeersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
-from kvstore.server.members.leader_calls import MEMBERS
-from kvstore.server.members.levels import floor
-from kvstore.services.diversion import GO_CLIENT
-from kvstore.state.command import Op
+from kvstore.store.levels import floor
+from kvstore.store.membership.leader_calls import MEMBERS
+from kvstore.store.services.diversion import GO_CLIENT
+from kvstore.store.state.command import Op
 from tests.kvstore.server.feature_support import create_as_older_release, levels, report_without, start
 from tests.kvstore.server.live import Live, refused
 from tests.support.waiting import until

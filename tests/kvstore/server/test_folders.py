@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.data.folders import FolderError, StateFolders
+from kvstore.store.data.folders import FolderError, StateFolders
 
 
 def found(path: Path) -> list[str]:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.server.data import repair
+from kvstore.store.data import repair
 from raft.receiving import SnapshotInstaller
 from raft.runtime import Runtime
 from raft.snapshot import SnapshotFailed, SnapshotHeader

@@ -16,11 +16,13 @@ from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import InviteRequest, ListPeersRequest, SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
-from kvstore.server.members import auto_join, autopilot, autopilot_loop
-from kvstore.server.members.changes import learner_joins
-from kvstore.server.members.rejections import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster.members import invited_id, token_hash
+from kvstore.store.autopilot import loop as autopilot_loop
+from kvstore.store.autopilot import plan as autopilot
+from kvstore.store.joining import auto_join
+from kvstore.store.membership.changes import learner_joins
+from kvstore.store.membership.rejections import REMOVED_FILE
+from kvstore.store.state.cluster.members import invited_id, token_hash
 from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.kvstore.server.startup_support import joining, peer_url, why_not
 from tests.support.waiting import until

@@ -49,7 +49,7 @@ async def test_calls_authorized_outside_the_log_wait_for_the_newest_permissions(
 async def test_lagging_member_authorizes_every_call_by_the_acknowledged_permissions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.server.auth.guard.AUTHORIZE_SECONDS", 60.0)
+    monkeypatch.setattr("kvstore.store.access.guard.AUTHORIZE_SECONDS", 60.0)
     async with Live(
         tmp_path, 3, heartbeat_interval=100, election_timeout=1000, auth=AuthSettings(bcrypt_cost=4)
     ) as live:

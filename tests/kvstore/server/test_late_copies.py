@@ -14,10 +14,10 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.rpc_descriptors import method_descriptor
 from kvstore.common.rpcs import KEYED_METHODS, RPCS
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.services.tasks.completions import Completions
-from kvstore.state.applier import AppliedResult
-from kvstore.state.apply import request_applier
-from kvstore.state.command import Op
+from kvstore.queues.services.tasks.completions import Completions
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.apply import request_applier
+from kvstore.store.state.command import Op
 from tests.kvstore.server.caller import Caller
 from tests.kvstore.server.live import Live, refused
 

@@ -10,8 +10,8 @@ from kvstore.errors import LEASE_NOT_FOUND, NO_LEADER, NOT_LEADER, TIMEOUT, TIME
 from kvstore.pb import peer_pb2
 from kvstore.rpc import make_peer_channel
 from kvstore.rpc.server.base import UNEXPECTED
-from kvstore.server.members import static_join
-from kvstore.server.members.leader_calls import (
+from kvstore.store.joining import static_join
+from kvstore.store.membership.leader_calls import (
     HASH_TASKS,
     MEMBERS,
     METHODS,
@@ -20,7 +20,7 @@ from kvstore.server.members.leader_calls import (
     Method,
     ask_members,
 )
-from kvstore.state.cluster.members import Member
+from kvstore.store.state.cluster.members import Member
 from raft.transport.grpc import GrpcTransport, PeerIdentity
 from tests.support.ports import free_ports
 

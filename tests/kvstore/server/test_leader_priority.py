@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from kvstore.pb.peer_pb2 import MemberView
-from kvstore.server.members import leader_priority
-from kvstore.server.members.autopilot import Autopilot, ObservedMember
-from kvstore.server.members.leader_calls import MEMBERS, query
-from kvstore.server.members.leader_priority import LeaderPriority
+from kvstore.store.autopilot import leader_priority
+from kvstore.store.autopilot.leader_priority import LeaderPriority
+from kvstore.store.autopilot.plan import Autopilot, ObservedMember
+from kvstore.store.membership.leader_calls import MEMBERS, query
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 

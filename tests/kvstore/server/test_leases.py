@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import Client, KeepAlive
 from kvstore.client.errors import NotFound
 from kvstore.pb.command_pb2 import LeaseRevoke
-from kvstore.state.command import Op
+from kvstore.store.state.command import Op
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 
@@ -195,7 +195,7 @@ async def test_user_renews_a_lease_through_a_follower_while_no_member_applies(
 
         async with Client((await live.follower()).url, user="team", password="password", timeout=60) as user:
             await user.get("key")
-            monkeypatch.setattr("kvstore.state.applier.fail_async", hold)
+            monkeypatch.setattr("kvstore.store.state.applier.fail_async", hold)
             put = asyncio.create_task(user.put("key", lease=lease))
             try:
                 await until(lambda: leader.server.status().commit > leader.server.store.applied_index, "the commit")

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, TOO_MANY_REQUESTS, KvError
-from kvstore.mvcc.leases import LeaseChange, LeaseRow
-from kvstore.server.leases.lessor import CHECKPOINTED, GONE, REVOKING, Lessor
-from kvstore.server.leases.schedule import RATE, REVOKES_MAX, VISITS_MAX
-from kvstore.server.leases.wheel import SLOT_SECONDS
+from kvstore.store.leases.lessor import CHECKPOINTED, GONE, REVOKING, Lessor
+from kvstore.store.leases.schedule import RATE, REVOKES_MAX, VISITS_MAX
+from kvstore.store.leases.wheel import SLOT_SECONDS
+from kvstore.store.state.mvcc.leases import LeaseChange, LeaseRow
 
 START = 1000.0  # a monotonic clock may start at any number
 EXTEND = 1.0  # a new leader extends leases by one election timeout

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from kvstore.server.requests.linger import ENOUGH, FEW, SKIPPED_WAITS_MAX, WAIT_SECONDS, BatchLinger
+from kvstore.store.requests.linger import ENOUGH, FEW, SKIPPED_WAITS_MAX, WAIT_SECONDS, BatchLinger
 
 
 class Timer(asyncio.TimerHandle):

@@ -10,8 +10,8 @@ import pytest
 from kvstore import errors
 from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.data.directory import BootstrapError
-from kvstore.server.members.rejections import LOST_DATA, REMOVED
+from kvstore.store.data.directory import BootstrapError
+from kvstore.store.membership.rejections import LOST_DATA, REMOVED
 from raft.errors import PeerRefused
 from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.ports import free_ports

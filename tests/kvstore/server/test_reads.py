@@ -6,9 +6,9 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.server.background import Background
-from kvstore.server.requests import linger, reads
-from kvstore.server.requests.reads import ReadBarrier
+from kvstore.store.background import Background
+from kvstore.store.requests import linger, reads
+from kvstore.store.requests.reads import ReadBarrier
 from raft.errors import Stopped
 from raft.round_trip import IN_FLIGHT_MAX
 

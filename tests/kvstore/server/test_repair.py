@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.errors import TIMEOUT, KvError
 from kvstore.pb.rpc_pb2 import HashKVResponse
-from kvstore.server.data.repair import NO_MAJORITY, Repair
-from kvstore.state.cluster.members import Member
+from kvstore.store.data.repair import NO_MAJORITY, Repair
+from kvstore.store.state.cluster.members import Member
 from tests.kvstore.server.snapshot_support import Side
 
 OWN = 9

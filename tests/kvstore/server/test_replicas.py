@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.client import Client, errors
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.services.kv import BAD_STALENESS, MAX_STALENESS, TOO_STALE
+from kvstore.store.services.kv import BAD_STALENESS, MAX_STALENESS, TOO_STALE
 from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.waiting import until
 

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.store import MvccStore
-from kvstore.server.data import restore as module
-from kvstore.server.data.directory import first_members, open_member
-from kvstore.server.data.restore import RestoreError, restore
+from kvstore.operations.recovery import restore as module
+from kvstore.operations.recovery.restore import RestoreError, restore
 from kvstore.settings.config import ServerConfig
-from kvstore.state.cluster.members import cluster_id
+from kvstore.store.data.directory import first_members, open_member
+from kvstore.store.state.cluster.members import cluster_id
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.store import MvccStore
 from tests.kvstore.server import startup_support
 from tests.kvstore.server.startup_support import close
 from tests.kvstore.state.support import state_hash
@@ -127,9 +127,9 @@ KILLED = """
 import os, signal, sys
 from pathlib import Path
 from kvstore.settings.config import ServerConfig
-from kvstore.server.data import restore
-from kvstore.server.data.folders import StateFolders
-from kvstore.backup.etcd import load
+from kvstore.operations.recovery import restore
+from kvstore.store.data.folders import StateFolders
+from kvstore.operations.backup.etcd import load
 
 def die(*_, **__):
     os.kill(os.getpid(), signal.SIGKILL)

@@ -8,14 +8,14 @@ import pytest
 from kvstore import errors
 from kvstore.common import levels
 from kvstore.member.opening import open_server
-from kvstore.mvcc import schema
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.requests.proposal import Proposal
 from kvstore.settings.config import ServerConfig
-from kvstore.state.applier import Result
-from kvstore.state.cluster.members import ClusterTable, Member
-from kvstore.state.command import Op
+from kvstore.store.requests.proposal import Proposal
+from kvstore.store.state.applier import Result
+from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.store import MvccStore
 
 CLUSTER = (("a", ("http://127.0.0.1:1",)), ("b", ("http://127.0.0.1:2",)))
 

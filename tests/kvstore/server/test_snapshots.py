@@ -10,17 +10,17 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.deletes import BIG_DELETE
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
-from kvstore.server.data import snapshot_reader, snapshot_writer
-from kvstore.server.data.snapshot_reader import FolderReader
-from kvstore.server.data.snapshot_writer import ROOM_BYTES
-from kvstore.server.data.snapshots import Snapshots, configuration_of
+from kvstore.store.data import snapshot_reader, snapshot_writer
+from kvstore.store.data.snapshot_reader import FolderReader
+from kvstore.store.data.snapshot_writer import ROOM_BYTES
+from kvstore.store.data.snapshots import Snapshots, configuration_of
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.deletes import BIG_DELETE
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from raft.snapshot import ReceivedSnapshot, SnapshotFailed, SnapshotFile
 from raft.types import Configuration, SnapshotMeta
 from tests.kvstore.server.snapshot_support import Side, copy, meta_of, put, transfer

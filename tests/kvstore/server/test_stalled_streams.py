@@ -12,12 +12,12 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest
 
 from kvstore.client import Client
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
+from kvstore.operations.erasure import leftovers, local_erasure
+from kvstore.operations.services import downloads
 from kvstore.pb import history_pb2, peer_pb2, tasks_pb2, v3election_pb2, v3lock_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc.server.local import Origin
-from kvstore.server import open_streams
-from kvstore.server.maintenance import leftovers, local_erasure
-from kvstore.services import downloads
+from kvstore.store.access import open_streams
 from tests.kvstore.server.erasing_support import SECRET, finished
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.channels import make_channel

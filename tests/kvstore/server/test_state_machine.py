@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore.member.exits import explain
-from kvstore.server.state_machine import RECOVERY_PAGE, Housekeeper, Machine
-from kvstore.state.command import CommandError
+from kvstore.store.state.command import CommandError
+from kvstore.store.state_machine import RECOVERY_PAGE, Housekeeper, Machine
 from raft.types import Entry
 from tests.kvstore.state.support import Entry as LogEntry
 from tests.kvstore.state.support import State, entry

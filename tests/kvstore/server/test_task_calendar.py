@@ -7,8 +7,8 @@ import pytest
 
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import TaskSchedule
-from kvstore.server.tasks import cron as task_calendar
-from kvstore.server.tasks.cron import next_time
+from kvstore.queues.timers import cron as task_calendar
+from kvstore.queues.timers.cron import next_time
 
 BERLIN = ZoneInfo("Europe/Berlin")
 

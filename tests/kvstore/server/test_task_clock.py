@@ -9,8 +9,8 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
-from kvstore.server.tasks import cron, schedule_runs, timers
-from kvstore.state.command import Op
+from kvstore.queues.timers import cron, schedule_runs, timers
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 
 

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from kvstore.backup.etcd.messages import Messages
 from kvstore.client import Client
 from kvstore.common.offsets import offset_key
 from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.debug.state import keys
-from kvstore.mvcc import deletes
-from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.server.space.topic_keys import TopicKeys
+from kvstore.operations.backup.etcd.messages import Messages
+from kvstore.operations.debug.state import keys
+from kvstore.queues.space.topic_keys import TopicKeys
+from kvstore.store.state.mvcc import deletes
+from kvstore.store.state.mvcc.leases import LeaseSweeper
 from tests.kvstore.services.member import RunningMember
 
 TOPIC = "orders.#"  # this name looks like a pattern, so it is accepted only if the topic exists

@@ -7,9 +7,9 @@ import pytest
 
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.data.directory import BootstrapError, open_member
-from kvstore.server.members import peers, versions
-from kvstore.state.cluster.versions import Versions
+from kvstore.store.data.directory import BootstrapError, open_member
+from kvstore.store.membership import peers, versions
+from kvstore.store.state.cluster.versions import Versions
 from tests.kvstore.server.live import Live, refused
 from tests.support.waiting import until
 
@@ -107,6 +107,6 @@ async def test_member_older_than_the_cluster_version_does_not_start(
         (member,) = live.running
         await until(lambda: all_at(live, (3, 7)), "a cluster version")
         await member.stop()
-        monkeypatch.setattr("kvstore.server.data.log_and_store.ETCD_VERSION", "3.6.9")
+        monkeypatch.setattr("kvstore.store.data.log_and_store.ETCD_VERSION", "3.6.9")
         with pytest.raises(BootstrapError, match=r"at version 3\.7\.0 and this member at 3\.6\.9"):
             await open_member(member.config)

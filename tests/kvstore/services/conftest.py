@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from kvstore.server.space.jobs import SpaceJobs
-from kvstore.server.space.meter import REPORT_SECONDS
+from kvstore.operations.retention.jobs import SpaceJobs
+from kvstore.queues.space.meter import REPORT_SECONDS
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer
 from tests.kvstore.services.topics import Measure

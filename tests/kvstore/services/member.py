@@ -10,35 +10,35 @@ from unittest.mock import AsyncMock
 from kvstore.auth.settings import AuthSettings
 from kvstore.common import levels
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.mvcc.events import RevisionEvents
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.watch import WatchHub, WatchLimits
+from kvstore.member.services import register
+from kvstore.operations.defragment import Defragmenter
+from kvstore.operations.retention.history_pruning import HistoryPruner
+from kvstore.operations.retention.jobs import SpaceJobs
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.queues.space.reserve import Reserve
+from kvstore.queues.timers.timers import TaskClock
 from kvstore.rpc import make_server
-from kvstore.server.auth import Auth
-from kvstore.server.leases.leases import Leases
-from kvstore.server.maintenance.alarms import Alarms
-from kvstore.server.maintenance.defragment import Defragmenter
-from kvstore.server.members.clocks import Clocks
-from kvstore.server.members.leader_calls import LeaderCalls
-from kvstore.server.members.levels.gate import FeatureGate
-from kvstore.server.members.versions import ClusterVersions
-from kvstore.server.requests.headers import Headers
-from kvstore.server.requests.proposal import Proposal
-from kvstore.server.space.agreement import LimitAgreement
-from kvstore.server.space.history_pruning import HistoryPruner
-from kvstore.server.space.jobs import SpaceJobs
-from kvstore.server.space.quota import Quota
-from kvstore.server.space.reserve import Reserve
-from kvstore.server.tasks.timers import TaskClock
-from kvstore.server.user_quotas import UserQuotas
-from kvstore.server.waiting_room import make_waiting_room
-from kvstore.services import register
-from kvstore.state.applier import AppliedResult, Applier, Result
-from kvstore.state.cluster.members import Member
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.store.access import Auth
+from kvstore.store.access.user_quotas import UserQuotas
+from kvstore.store.access.waiting_room import make_waiting_room
+from kvstore.store.clocks.clocks import Clocks
+from kvstore.store.leases.leases import Leases
+from kvstore.store.levels.gate import FeatureGate
+from kvstore.store.membership.leader_calls import LeaderCalls
+from kvstore.store.membership.versions import ClusterVersions
+from kvstore.store.requests.headers import Headers
+from kvstore.store.requests.proposal import Proposal
+from kvstore.store.space.agreement import LimitAgreement
+from kvstore.store.space.alarms import Alarms
+from kvstore.store.space.quota import Quota
+from kvstore.store.state.applier import AppliedResult, Applier, Result
+from kvstore.store.state.cluster.members import Member
+from kvstore.store.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.mvcc.events import RevisionEvents
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.mvcc.watch import WatchHub, WatchLimits
 from raft.fitness.rule import Fitness
 from raft.node import Node
 from raft.runtime import Runtime

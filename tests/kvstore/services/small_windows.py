@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from kvstore.server.space import subscription_checks
-from kvstore.services.topics import dispatch, dispatchers
+from kvstore.queues.services.topics import dispatch, dispatchers
+from kvstore.queues.space import subscription_checks
 from tests.kvstore.services.member import RunningMember
 
 

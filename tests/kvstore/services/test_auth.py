@@ -24,12 +24,12 @@ from kvstore.pb.history_pb2 import ReadHistoryRequest
 from kvstore.pb.history_pb2_grpc import HistoryStub
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub, LeaseStub, WatchStub
 from kvstore.rpc.server.base import Stream
-from kvstore.server import auth as auth_module
-from kvstore.server.auth import callers, guard
-from kvstore.server.auth.authenticator import Authenticator
-from kvstore.server.passwords import Passwords
-from kvstore.services.reads.long_reads import LONG_READS_MAX
-from kvstore.state.command import Op
+from kvstore.store import access as auth_module
+from kvstore.store.access import callers, guard
+from kvstore.store.access.authenticator import Authenticator
+from kvstore.store.access.passwords import Passwords
+from kvstore.store.services.reads.long_reads import LONG_READS_MAX
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 from tests.support.channels import make_channel
 

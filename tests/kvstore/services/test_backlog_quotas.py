@@ -11,10 +11,10 @@ from kvstore.client import Client, txn
 from kvstore.client.errors import InvalidRequest, NoSpace, QuotaExceeded, RateLimited
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task, TaskAddDeadLetterRequest
-from kvstore.server.space import unindexed_backlogs
-from kvstore.services.topics import dispatch
-from kvstore.services.topics.window import queue_length
-from kvstore.state.command import Op
+from kvstore.queues.services.topics import dispatch
+from kvstore.queues.services.topics.window import queue_length
+from kvstore.queues.space import unindexed_backlogs
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import ORDERS, Measure, both_kinds, publish, read
 from tests.support.clock import rate_limits_outlast_deadlines

@@ -10,9 +10,9 @@ import pytest
 from kvstore.client import Client, txn
 from kvstore.errors import KvError
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand, TasksFeed
-from kvstore.services.topics import dispatch, dispatchers
-from kvstore.services.topics.window import queue_length
-from kvstore.state.command import Op
+from kvstore.queues.services.topics import dispatch, dispatchers
+from kvstore.queues.services.topics.window import queue_length
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from rocksdict import DbClosedError
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine, StoreCorrupt, cold_reads, warming_switch
-from kvstore.mvcc.reads.meter import Meter
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.engine import Engine, StoreCorrupt, cold_reads, warming_switch
+from kvstore.store.state.mvcc.reads.meter import Meter
 from tests.kvstore.services.stubs import Peer
 from tests.support.waiting import until
 
@@ -214,7 +214,7 @@ async def test_reader_threads_stay_active_only_while_many_rows_come_from_disk(
 )
 async def test_slow_engine_reads_activate_the_reader_threads(engine, monkeypatch, read):
     clock = itertools.count()
-    monkeypatch.setattr("kvstore.mvcc.engine.database._now", lambda: next(clock))
+    monkeypatch.setattr("kvstore.store.state.mvcc.engine.database._now", lambda: next(clock))
     monkeypatch.setattr(cold_reads, "_usage_of_this_thread", lambda: cold_reads._DiskUsage(8 * next(clock), 0))
     monkeypatch.setattr(warming_switch, "_ACTIVE_SECONDS", math.inf)
     engine.cold._loop_usage = cold_reads._DiskUsage(0, 0)

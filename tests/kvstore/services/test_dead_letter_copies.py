@@ -7,9 +7,9 @@ import pytest
 from kvstore.client import Client, errors
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.pb.tasks_pb2 import MessageCopy, TaskCommand, TasksCopy
-from kvstore.server.space.dead_letters import delete_erased_copies
-from kvstore.state.command import Op
-from kvstore.state.tasks.tables.message_copies import read_copy
+from kvstore.queues.space.dead_letters import delete_erased_copies
+from kvstore.queues.state.tasks.tables.message_copies import read_copy
+from kvstore.store.state.command import Op
 from tests.kvstore.server.live import Live
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.member import RunningMember

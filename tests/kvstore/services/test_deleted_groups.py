@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from kvstore.client import Client
 from kvstore.client.errors import NotFound
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.server.space import subscription_checks
+from kvstore.queues.space import subscription_checks
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 

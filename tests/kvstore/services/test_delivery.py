@@ -17,10 +17,10 @@ from kvstore.pb import tasks_pb2
 from kvstore.pb.rpc_pb2_grpc import AuthStub
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.v3election_pb2 import LeaderRequest
+from kvstore.queues.services.tasks import workers
 from kvstore.rpc.server.local import Origin
-from kvstore.services.tasks import workers
-from kvstore.services.watch import WatchHandler
-from kvstore.state.checks import ALL_OPS_MAX
+from kvstore.store.services.watch import WatchHandler
+from kvstore.store.state.checks import ALL_OPS_MAX
 from kvstore.tasks import App, TaskFailed, current
 from kvstore.tasks.worker import Worker
 from tests.kvstore.server.live import refused
@@ -114,8 +114,8 @@ async def test_task_id_used_in_another_queue_neither_blocks_nor_duplicates_a_tas
 async def test_task_list_pages_past_unreadable_tasks_without_revealing_their_ids(
     users: Users, monkeypatch, remembered
 ) -> None:
-    monkeypatch.setattr("kvstore.services.tasks.lists.LOOKED_MAX", 4)
-    monkeypatch.setattr("kvstore.services.tasks.lists.SORTED_MAX", 1)
+    monkeypatch.setattr("kvstore.queues.services.tasks.lists.LOOKED_MAX", 4)
+    monkeypatch.setattr("kvstore.queues.services.tasks.lists.SORTED_MAX", 1)
     ann = await users.add("ann", ("read", "kvstore/tasks/ann"))
     others = [Task(id=f"secret {number}", queue="bob") for number in range(10)]
     await users.root.tasks.submit([Task(id="a", queue="ann"), *others, Task(id="z", queue="ann")])
@@ -133,12 +133,12 @@ async def test_prefix_list_skips_the_qualified_ids_of_other_users(users: Users, 
         client = await users.add(name, ("readwrite", f"kvstore/tasks/{name}"))
         submitted = await client.tasks.submit([Task(id="bill-1", queue=name)])
 
-    monkeypatch.setattr("kvstore.services.tasks.lists.LOOKED_MAX", 2)  # the plain id, and the task of eve
+    monkeypatch.setattr("kvstore.queues.services.tasks.lists.LOOKED_MAX", 2)  # the plain id, and the task of eve
     page, after = await client.tasks.find(prefix="bill-")
     assert [task.id for task in page] == list(submitted.ids)
     assert not after
 
-    monkeypatch.setattr("kvstore.services.tasks.lists.SORTED_MAX", 1)
+    monkeypatch.setattr("kvstore.queues.services.tasks.lists.SORTED_MAX", 1)
     assert [task.id async for task in client.tasks.find_all(prefix="bill-")] == list(submitted.ids)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.client import MessagesPruned, txn
 from kvstore.common.offsets import encode_offset, offset_key
-from kvstore.server.space import subscription_checks
+from kvstore.queues.space import subscription_checks
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.topics import both_kinds, prune, publish, read
 

@@ -12,7 +12,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from kvstore.pb import rpc_pb2_grpc
 from kvstore.rpc import FRONTS, make_server
-from kvstore.services import health, reflection
+from kvstore.store.services import health, reflection
 
 SERVING = health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING)
 

@@ -19,8 +19,8 @@ from kvstore.pb.history_pb2 import (
     ReadHistoryRequest,
     StateAtRequest,
 )
-from kvstore.services.history import heartbeats
-from kvstore.services.history.follow import follow
+from kvstore.store.services.history import heartbeats
+from kvstore.store.services.history.follow import follow
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
 from tests.support.channels import make_channel

@@ -16,9 +16,9 @@ from kvstore.client.errors import Unavailable
 from kvstore.client.history import follow_lists
 from kvstore.client.logs import warn
 from kvstore.embedded import Member
-from kvstore.mvcc.reads.range_stream import range_stream
 from kvstore.pb import history_pb2, rpc_pb2
 from kvstore.pb.rpc_pb2_grpc import WatchStub
+from kvstore.store.state.mvcc.reads.range_stream import range_stream
 from tests.kvstore.kvctl.processes import Outcome, run
 from tests.support.waiting import until
 
@@ -161,8 +161,8 @@ async def test_get_stream_survives_a_compaction_between_two_chunks(client: Clien
             yield chunk
             await until(is_compacted.is_set)
 
-    monkeypatch.setattr("kvstore.mvcc.reads.range_stream.FIRST_KEYS", 1)
-    monkeypatch.setattr("kvstore.services.range_stream.range_stream", pausing)
+    monkeypatch.setattr("kvstore.store.state.mvcc.reads.range_stream.FIRST_KEYS", 1)
+    monkeypatch.setattr("kvstore.store.services.range_stream.range_stream", pausing)
     stream = client.get_stream("chunks/", prefix=True, limit=limit)
     assert (await anext(stream)).value == b"a"
     await client.put("chunks/b", "later")

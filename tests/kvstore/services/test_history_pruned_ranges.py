@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.errors import RevisionError
-from kvstore.services.history import changes
+from kvstore.store.services.history import changes
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import prune
 

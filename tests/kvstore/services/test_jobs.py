@@ -10,10 +10,11 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.errors import TIMEOUT, KvError
+from kvstore.operations.checks import task_hashes
+from kvstore.operations.checks.task_hashes import TaskHashes
+from kvstore.operations.jobs import backup_job
+from kvstore.operations.jobs import worker as jobs
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.maintenance import task_hashes
-from kvstore.server.maintenance.task_hashes import TaskHashes
-from kvstore.services.tasks import backup_job, jobs
 from tests.kvstore.server.live import Live
 from tests.kvstore.services.member import RunningMember
 

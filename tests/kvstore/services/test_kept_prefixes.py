@@ -8,12 +8,12 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError, InvalidRequest, RevisionError
-from kvstore.mvcc import schema
-from kvstore.mvcc.history import size
-from kvstore.mvcc.history.digest import digest
-from kvstore.server.space import history_pruning, kept_sizes
-from kvstore.server.space.policy_horizon import HorizonFinder
-from kvstore.state import kept_prefixes
+from kvstore.operations.retention import history_pruning, kept_sizes
+from kvstore.store.space.policy_horizon import HorizonFinder
+from kvstore.store.state import kept_prefixes
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.history import size
+from kvstore.store.state.mvcc.history.digest import digest
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.topics import ORDERS, both_kinds, gaps, prune, publish, read
 

@@ -16,11 +16,11 @@ from kvstore.client import Client, NotANumber, OutOfBounds, SyncClient, txn
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import QuotaExceeded, Unimplemented
 from kvstore.embedded import Member
-from kvstore.mvcc import schema
-from kvstore.mvcc.ttls import ttl_rows
 from kvstore.pb.keys_pb2 import KeysExpiry
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.maintenance.expiry import BUSY_KEYS, IDLE_KEYS, KeyExpiry
+from kvstore.store.leases.key_expiry import BUSY_KEYS, IDLE_KEYS, KeyExpiry
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.ttls import ttl_rows
 from tests.kvstore.kvctl.processes import run
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
@@ -184,7 +184,7 @@ def test_topics_are_listed_in_pages(address: str, monkeypatch: pytest.MonkeyPatc
             found = json.load(response)
         return [b64decode(name) for name in found["names"]], found.get("more", False)
 
-    monkeypatch.setattr("kvstore.services.keys.TOPICS_MAX", 2)
+    monkeypatch.setattr("kvstore.store.services.keys.TOPICS_MAX", 2)
     keys = ("/nameless", "a.b/", "a/1", "a/2", "a0/1", "a:ids/7", "b", "b/1")
     with SyncClient(address) as client:
         client.txn(then=[txn.put(f"kvstore/topics/{key}", "") for key in keys])

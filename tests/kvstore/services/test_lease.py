@@ -12,8 +12,8 @@ from kvstore import errors
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.rpc_pb2_grpc import KVStub, LeaseStub
-from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES
-from kvstore.state.command import Op
+from kvstore.store.membership.leader_calls import KEEP_ALIVE_LEASES
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 from tests.kvstore.services.stubs import header, refused
 from tests.kvstore.state.support import State

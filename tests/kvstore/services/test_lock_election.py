@@ -20,11 +20,11 @@ from kvstore.pb.v3election_pb2_grpc import ElectionStub
 from kvstore.pb.v3lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.v3lock_pb2_grpc import LockStub
 from kvstore.rpc.server.local import LocalStream, Origin
-from kvstore.services import lock_queue
-from kvstore.services.election import NOT_LEADER
-from kvstore.services.lock_queue import Queue, Waiters
-from kvstore.services.loopback import InnerClient, origin_of
-from kvstore.state.command import Op
+from kvstore.store.services import lock_queue
+from kvstore.store.services.election import NOT_LEADER
+from kvstore.store.services.lock_queue import Queue, Waiters
+from kvstore.store.services.loopback import InnerClient, origin_of
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 from tests.kvstore.services.stubs import refused
 from tests.support.channels import make_channel

@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.services.lock_queue import Queue, Waiters
-from kvstore.services.loopback import InnerClient
+from kvstore.store.services.lock_queue import Queue, Waiters
+from kvstore.store.services.loopback import InnerClient
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.embedded import Member
-from kvstore.mvcc.encoding import field
+from kvstore.store.state.mvcc.encoding import field
 
 KEY = field(b"\x0a", b"k")
 

@@ -15,10 +15,10 @@ from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.keys_pb2_grpc import KeysStub
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub, LeaseStub
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.server.auth import REPEATS_MAX
-from kvstore.server.requests.proposal import Proposal
-from kvstore.services.tasks import service
-from kvstore.state.command import Op
+from kvstore.queues.services.tasks import service
+from kvstore.store.access import REPEATS_MAX
+from kvstore.store.requests.proposal import Proposal
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.channels import make_channel
 

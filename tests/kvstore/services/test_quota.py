@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.errors import NO_SPACE
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.space.quota import DEFAULT_BYTES, Quota
-from kvstore.state.command import Op
+from kvstore.store.space.quota import DEFAULT_BYTES, Quota
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
 from tests.support.channels import make_channel

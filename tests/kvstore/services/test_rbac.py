@@ -25,7 +25,7 @@ from kvstore.errors import (
 )
 from kvstore.pb.rpc_pb2 import AuthDisableRequest
 from kvstore.rpc import FRONTS
-from kvstore.server.auth import callers as callers_module
+from kvstore.store.access import callers as callers_module
 from tests.compat.conformance.etcd import BIN, wait_healthy
 from tests.kvstore.services import rbac
 from tests.kvstore.services.member import RunningMember

@@ -124,7 +124,7 @@ async def test_topic_that_was_kept_before_its_first_message_is_not_searched(memb
     with pytest.warns(KvstoreWarning, match="older than the history"):
         await client.set_subscription("late", topic="clicks")
 
-    monkeypatch.delattr("kvstore.mvcc.history.start._oldest_changes")
+    monkeypatch.delattr("kvstore.store.state.mvcc.history.start._oldest_changes")
     for reader in (follow, seek, consume):
         await reader(client, 0)
 
@@ -136,7 +136,7 @@ async def test_limited_read_checks_only_a_part_of_a_large_range_and_says_so(memb
     await publish(client, range(5))
     assert await anext(client.history(ORDERS, prefix=True, limit=1))
 
-    monkeypatch.setattr("kvstore.services.history.changes.CHECKED_CHANGES_MAX", 3)
+    monkeypatch.setattr("kvstore.store.services.history.changes.CHECKED_CHANGES_MAX", 3)
     with pytest.warns(KvstoreWarning, match="too many changes to check"):
         assert await anext(client.history(ORDERS, prefix=True, limit=1))
     await history(client, 0)  # a read of everything checks everything

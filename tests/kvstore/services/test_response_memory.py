@@ -13,12 +13,12 @@ from google.protobuf.message import Message
 from kvstore import errors
 from kvstore.common.memory_budget import STALE_SECONDS, Reservation, ResponseBudget
 from kvstore.errors import KvError
-from kvstore.gateway.json.rpc import Gateway
+from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import LeaseStub, WatchStub
 from kvstore.rpc import FRONTS, ServerOptions, make_server
 from kvstore.rpc.server.local import Origin
-from kvstore.services.reads import long_reads
+from kvstore.store.services.reads import long_reads
 from tests.kvstore.rpc import raw
 from tests.kvstore.services import member as fake
 from tests.kvstore.services.stubs import Peer, refused

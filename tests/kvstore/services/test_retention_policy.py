@@ -10,8 +10,8 @@ import pytest
 from kvstore.client import Client, SyncClient
 from kvstore.common import levels
 from kvstore.embedded import Member
+from kvstore.operations.retention.history_pruning import HistoryPruner
 from kvstore.pb.history_pb2 import HistoryBudget
-from kvstore.server.space.history_pruning import HistoryPruner
 from tests.kvstore.services.member import RunningMember
 
 DAY = timedelta(days=1)

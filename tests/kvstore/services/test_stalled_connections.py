@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from kvstore.gateway.access import Access
-from kvstore.gateway.json.rpc import Gateway
+from kvstore.operations.gateway.access import Access
+from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_channel
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener

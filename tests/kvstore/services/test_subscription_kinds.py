@@ -18,11 +18,11 @@ from kvstore.client.errors import (
     RevisionError,
 )
 from kvstore.client.topics.options import subscription_request
-from kvstore.gateway.metrics.tasks import subscription_metrics
 from kvstore.kvctl.commands.subscription import _line
+from kvstore.operations.gateway.metrics.tasks import subscription_metrics
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.services.topics.lag import LagMeter
-from kvstore.state.command import Op
+from kvstore.queues.services.topics.lag import LagMeter
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
@@ -90,7 +90,7 @@ async def test_unfinished_count_of_the_lag_is_marked(
     client: Client, member: RunningMember, limit: tuple[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await client.set_subscription("mail", topic="orders.*", ordered=True)
-    monkeypatch.setattr(f"kvstore.services.topics.lag.{limit[0]}", limit[1])
+    monkeypatch.setattr(f"kvstore.queues.services.topics.lag.{limit[0]}", limit[1])
     lag, partial, _ = subscription_metrics(await LagMeter(member.server).measure())
     assert [one.value for one in (*lag.samples, *partial.samples)] == [limit[1], 1]
     [found] = await client.tasks.subscriptions()

@@ -18,9 +18,9 @@ from kvstore.client.types import Message
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.topics import dispatch
-from kvstore.services.topics.window import queue_length
-from kvstore.state.command import Op
+from kvstore.queues.services.topics import dispatch
+from kvstore.queues.services.topics.window import queue_length
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 
 

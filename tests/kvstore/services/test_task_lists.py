@@ -10,10 +10,10 @@ from kvstore.client import Client, errors
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.tasks import lists, text_filter
-from kvstore.state.command import Op
-from kvstore.state.tasks.commands import indexing
-from kvstore.state.tasks.reads import list_tasks
+from kvstore.queues.services.tasks import lists, text_filter
+from kvstore.queues.state.tasks.commands import indexing
+from kvstore.queues.state.tasks.reads import list_tasks
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.state.task_index import assert_index_matches
 from tests.support.waiting import until

@@ -15,15 +15,15 @@ from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionEr
 from kvstore.client.history import follow_lists
 from kvstore.kvctl.commands.history.replica import new_replica, row_of
 from kvstore.kvctl.failures import Failure
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key
-from kvstore.mvcc.history.digest import digest
-from kvstore.mvcc.history.retention import history_bytes
-from kvstore.mvcc.live import MARK_BYTES
-from kvstore.server.space import tally, topic_keys
-from kvstore.server.space.jobs import SpaceJobs
-from kvstore.server.space.tally import PRECISION, Series
-from kvstore.state import quota_commands
+from kvstore.operations.retention.jobs import SpaceJobs
+from kvstore.queues.space import tally, topic_keys
+from kvstore.queues.space.tally import PRECISION, Series
+from kvstore.store.state import quota_commands
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import event_key
+from kvstore.store.state.mvcc.history.digest import digest
+from kvstore.store.state.mvcc.history.retention import history_bytes
+from kvstore.store.state.mvcc.live import MARK_BYTES
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import ORDERS, both_kinds, gaps, prune, publish, read
 
@@ -214,9 +214,9 @@ async def test_pruning_many_topics_reads_the_history_once(
         await client.publish(topic, "")
         await client.publish(topic, "")
     await limiter.drop_messages()
-    monkeypatch.setattr("kvstore.mvcc.history.pruning._SWEPT_ROWS_MAX", 0)  # as in a large store
-    monkeypatch.setattr("kvstore.mvcc.history.pruning.event_key", events := Mock(wraps=event_key))
-    monkeypatch.setattr("kvstore.mvcc.history.size.event_key", events)
+    monkeypatch.setattr("kvstore.store.state.mvcc.history.pruning._SWEPT_ROWS_MAX", 0)  # as in a large store
+    monkeypatch.setattr("kvstore.store.state.mvcc.history.pruning.event_key", events := Mock(wraps=event_key))
+    monkeypatch.setattr("kvstore.store.state.mvcc.history.size.event_key", events)
     revisions = await prune(member, client)
     assert member.server.compactor.removed == 10
     assert events.call_count < 3 * revisions  # measuring the history's size also reads the events

@@ -8,7 +8,7 @@ from fnmatch import fnmatch
 import pytest
 
 from kvstore.client import Client, Message, MessagesPruned
-from kvstore.server.space.jobs import SpaceJobs
+from kvstore.operations.retention.jobs import SpaceJobs
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds, prune
 from tests.support.seed import seeds

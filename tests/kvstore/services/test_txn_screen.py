@@ -7,10 +7,10 @@ import pytest
 
 from kvstore import errors
 from kvstore.client.errors import ResponseDropped, from_status
-from kvstore.mvcc import entry_cost
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2 as tasks
 from kvstore.pb.tasks_pb2_grpc import TasksStub
+from kvstore.store.state.mvcc import entry_cost
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
 from tests.support.channels import make_channel

@@ -6,10 +6,10 @@ import pytest
 
 from kvstore.client import Client, errors, txn
 from kvstore.common import levels
-from kvstore.mvcc.live import MARK_BYTES
-from kvstore.server.space import subscription_holds
-from kvstore.server.space.history_pruning import HistoryPruner
-from kvstore.server.space.jobs import SpaceJobs
+from kvstore.operations.retention.history_pruning import HistoryPruner
+from kvstore.operations.retention.jobs import SpaceJobs
+from kvstore.queues.space import subscription_holds
+from kvstore.store.state.mvcc.live import MARK_BYTES
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds, gaps, prune, publish, read

@@ -12,8 +12,8 @@ from kvstore.client import Client, MessagesPruned, SyncClient
 from kvstore.client.errors import RevisionError
 from kvstore.common.offsets import encode_offset, offset_key
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.server.space import subscription_checks
-from kvstore.state.command import Op
+from kvstore.queues.space import subscription_checks
+from kvstore.store.state.command import Op
 from tests.kvstore.services import small_windows
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds, gaps, prune, publish, read

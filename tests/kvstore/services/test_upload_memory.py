@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED, KvError
-from kvstore.gateway.json.memory import next_chunk
-from kvstore.gateway.json.rpc import Gateway
+from kvstore.operations.gateway.json.memory import next_chunk
+from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ServerOptions, make_server
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener

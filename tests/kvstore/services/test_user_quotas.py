@@ -22,9 +22,9 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc, v3lock_pb2, v3lock_pb2_grpc
 from kvstore.rpc.server import rate_limits
 from kvstore.rpc.server.session import ServerSession
-from kvstore.server.user_quotas import UNCOUNTED_STREAMS
-from kvstore.services import lease as lease_service
-from kvstore.state import quota_commands
+from kvstore.store.access.user_quotas import UNCOUNTED_STREAMS
+from kvstore.store.services import lease as lease_service
+from kvstore.store.state import quota_commands
 from tests.kvstore.server.live import Live, refused
 from tests.kvstore.services.member import RunningMember
 from tests.support.channels import make_channel

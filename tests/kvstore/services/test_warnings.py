@@ -20,12 +20,12 @@ from kvstore.common.idempotency import warn_of_empty_key
 from kvstore.kvctl.commands.history.export import csv_rows
 from kvstore.kvctl.invocation import run_reporting
 from kvstore.kvctl.mirroring import Mirror
+from kvstore.operations.retention.jobs import SpaceJobs
 from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc import FRONTS
-from kvstore.server.space.jobs import SpaceJobs
 from kvstore.tasks.change import Change
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds, prune, publish, read

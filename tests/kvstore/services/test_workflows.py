@@ -8,7 +8,7 @@ from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.errors import Code
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
-from kvstore.state.command import Op
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds
 from tests.kvstore.state.workflows.support import Kind, increment, run, signal, then

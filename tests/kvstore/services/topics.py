@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.client import Client, Message
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.state.command import Op
+from kvstore.store.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 

@@ -8,7 +8,7 @@ from google.protobuf.message import Message
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.command_pb2 import Request
-from kvstore.state.command import Op
+from kvstore.store.state.command import Op
 
 HASHED = b64encode(b"$2b$04$hash").decode()
 READWRITE = Permission.READWRITE

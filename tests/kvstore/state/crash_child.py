@@ -18,14 +18,14 @@ from pathlib import Path
 from google.protobuf.message import Message
 from rocksdict import WriteBatch
 
-from kvstore.mvcc import deletes
-from kvstore.mvcc.engine import Engine, table_file
-from kvstore.mvcc.engine.table_file import TableFile
-from kvstore.mvcc.group import deletion_writer, write_group
-from kvstore.mvcc.history import pruning
-from kvstore.mvcc.history.pruning import Compactor
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.store.state.mvcc import deletes
+from kvstore.store.state.mvcc.engine import Engine, table_file
+from kvstore.store.state.mvcc.engine.table_file import TableFile
+from kvstore.store.state.mvcc.group import deletion_writer, write_group
+from kvstore.store.state.mvcc.history import pruning
+from kvstore.store.state.mvcc.history.pruning import Compactor
 from tests.kvstore.state.support import Entry, State, entry
 
 DIED = 9

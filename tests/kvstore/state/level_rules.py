@@ -13,28 +13,28 @@ from kvstore.client import txn
 from kvstore.common.reserved import BACKUP_QUEUE, COMPARISON, QUEUE_KEYS, SUBSCRIPTION_KEYS
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, qualified
 from kvstore.errors import NOT_CONFIRMED, KvError
-from kvstore.mvcc import entry_cost
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand, MemberPublish, UserAdd, UserDelete
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import CANCELLED, FAILED, RUNNING, WAITING, LedgerTotals, Task, TaskCommand
-from kvstore.state.cluster.member_changes import TIMELINE
-from kvstore.state.cluster.members import ClusterTable, Member
-from kvstore.state.receipts import OPAQUE
-from kvstore.state.tasks import tasks as task_state
-from kvstore.state.tasks.admission import limits
-from kvstore.state.tasks.admission.ids import id_to_read
-from kvstore.state.tasks.commands import timers
-from kvstore.state.tasks.commands.indexing import has_index, needs_step
-from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.message_copies import has_copy
-from kvstore.state.tasks.tables.schedules import read_schedule
-from kvstore.state.tasks.timer_rows import SECOND
-from kvstore.state.tasks.totals import bump_tokens
-from kvstore.state.txn import net_writes
+from kvstore.queues.state.tasks import tasks as task_state
+from kvstore.queues.state.tasks.admission import limits
+from kvstore.queues.state.tasks.admission.ids import id_to_read
+from kvstore.queues.state.tasks.commands import timers
+from kvstore.queues.state.tasks.commands.indexing import has_index, needs_step
+from kvstore.queues.state.tasks.ledger.deliveries import NO_TIMEOUT
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tables.message_copies import has_copy
+from kvstore.queues.state.tasks.tables.schedules import read_schedule
+from kvstore.queues.state.tasks.timer_rows import SECOND
+from kvstore.queues.state.tasks.totals import bump_tokens
+from kvstore.store.state.cluster.member_changes import TIMELINE
+from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.mvcc import entry_cost
+from kvstore.store.state.receipts import OPAQUE
+from kvstore.store.state.txn import net_writes
 from tests.kvstore.state.auth_support import permission, setup
 from tests.kvstore.state.task_support import WORKER, ack, feed_of_two, group, put
 from tests.kvstore.state.workflow_fields import encoded

@@ -1,7 +1,7 @@
 """Recounts the keys of a prefix, to compare the result with the usage that its quota records."""
 
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.state.mvcc.store import MvccStore
 
 
 def recount(store: MvccStore, prefix: bytes, below: bytes | None = None) -> tuple[int, int]:

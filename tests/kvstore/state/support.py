@@ -7,21 +7,21 @@ from typing import final
 
 from google.protobuf.message import Message
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.events import RevisionEvents
-from kvstore.mvcc.latest import hides
-from kvstore.mvcc.leases import lease_of
-from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES
-from kvstore.mvcc.scans import LARGE, large_kv
-from kvstore.mvcc.store import MvccStore, StoreOptions
-from kvstore.mvcc.ttls import ttl_bytes, ttl_rows
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import ClusterVersion, FeatureLevel, HistoryCommand, LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest
-from kvstore.state.applier import AppliedResult, Applier, LogEntry, Result
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.applier import AppliedResult, Applier, LogEntry, Result
+from kvstore.store.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.events import RevisionEvents
+from kvstore.store.state.mvcc.latest import hides
+from kvstore.store.state.mvcc.leases import lease_of
+from kvstore.store.state.mvcc.live import KEY_BYTES, LEASE_BYTES
+from kvstore.store.state.mvcc.scans import LARGE, large_kv
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
+from kvstore.store.state.mvcc.ttls import ttl_bytes, ttl_rows
 
 MEMBER = 7
 OPS: dict[type[Message], Op] = {

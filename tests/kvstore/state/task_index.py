@@ -4,18 +4,18 @@ from collections import Counter
 from struct import unpack
 
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, JournalHead, TaskSchedule, TaskSubmitRequest
-from kvstore.state.tasks.commands.staged_rows import PARTS
-from kvstore.state.tasks.ledger import index
-from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.ledger.storage import all_rows
-from kvstore.state.tasks.reads import ENDS, TASKS, read_end, read_status
-from kvstore.state.tasks.redirects import REDIRECTS
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.consumer_groups import is_subscription
-from kvstore.state.tasks.tables.journals import journal_bytes, read_head, successor_id
-from kvstore.state.tasks.tables.message_copies import COPIES
-from kvstore.state.tasks.tables.schedules import SCHEDULES
-from kvstore.state.tasks.totals import count_totals
+from kvstore.queues.state.tasks.commands.staged_rows import PARTS
+from kvstore.queues.state.tasks.ledger import index
+from kvstore.queues.state.tasks.ledger.assignment import Ledger
+from kvstore.queues.state.tasks.ledger.storage import all_rows
+from kvstore.queues.state.tasks.reads import ENDS, TASKS, read_end, read_status
+from kvstore.queues.state.tasks.redirects import REDIRECTS
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.queues.state.tasks.tables.journals import journal_bytes, read_head, successor_id
+from kvstore.queues.state.tasks.tables.message_copies import COPIES
+from kvstore.queues.state.tasks.tables.schedules import SCHEDULES
+from kvstore.queues.state.tasks.totals import count_totals
 
 
 def assert_index_matches(store):

@@ -23,9 +23,9 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitResponse,
     TaskWorkRequest,
 )
-from kvstore.state.applier import AppliedResult, Result
-from kvstore.state.tasks.reads import read_status
-from kvstore.state.tasks.timer_rows import MILLISECOND, SECOND, timers_until
+from kvstore.queues.state.tasks.reads import read_status
+from kvstore.queues.state.tasks.timer_rows import MILLISECOND, SECOND, timers_until
+from kvstore.store.state.applier import AppliedResult, Result
 from tests.kvstore.state.support import State
 
 WORKER = 5

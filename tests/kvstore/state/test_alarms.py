@@ -6,12 +6,12 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.state.applier import AppliedResult, Result
-from kvstore.state.cluster.alarms import UNKNOWN_ALARM, read_alarms
-from kvstore.state.space_cost import op_cost, txn_cost
+from kvstore.store.state.applier import AppliedResult, Result
+from kvstore.store.state.cluster.alarms import UNKNOWN_ALARM, read_alarms
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.space_cost import op_cost, txn_cost
 from tests.kvstore.state.support import State, entry, response, state_hash
 
 GET = pb.AlarmRequest.GET

@@ -6,15 +6,15 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes
-from kvstore.mvcc.group import write_group
-from kvstore.mvcc.reads.range import range_, range_small
-from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import EntryRecord
-from kvstore.state.applier import AppliedResult
-from kvstore.state.command import Op, UnknownFormat, UnknownRequest, encode_batch, encode_request
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.command import Op, UnknownFormat, UnknownRequest, encode_batch, encode_request
+from kvstore.store.state.mvcc import deletes
+from kvstore.store.state.mvcc.group import write_group
+from kvstore.store.state.mvcc.reads.range import range_, range_small
+from kvstore.store.state.mvcc.slices import Budget
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.state.support import Entry, State, entry, response, state_hash
 from tests.support.events import read_events
 

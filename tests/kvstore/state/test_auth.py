@@ -13,16 +13,16 @@ from kvstore.auth.changes import TokenChange
 from kvstore.auth.table import AuthTable
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.leases import LeaseOverlay
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.command_pb2 import Authenticate, FeatureLevel, LeaseRevoke, Request, UserAdd, UserDelete
-from kvstore.state import applier as applier_module
-from kvstore.state import auth
-from kvstore.state.applier import Applier, Result
-from kvstore.state.command import encode_batch, encode_request
+from kvstore.store.state import applier as applier_module
+from kvstore.store.state import auth
+from kvstore.store.state.applier import Applier, Result
+from kvstore.store.state.command import encode_batch, encode_request
+from kvstore.store.state.mvcc import deletes
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.leases import LeaseOverlay
 from tests.kvstore.state.auth_support import HASHED, READWRITE, op_of, permission, setup
 from tests.kvstore.state.support import MEMBER, Entry, State, state_hash
 

@@ -5,7 +5,7 @@ import pytest
 from kvstore import errors
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.state.checks import check_delete_range, check_put, check_range, check_txn
+from kvstore.store.state.checks import check_delete_range, check_put, check_range, check_txn
 
 
 def put(key: bytes) -> pb.RequestOp:

@@ -10,9 +10,9 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCancelRequest, TaskSetSubscriptionRequest, TasksFeed, TaskState
-from kvstore.state.applier import Result
-from kvstore.state.tasks.commands import clearing, timers
-from kvstore.state.tasks.reads import list_tasks
+from kvstore.queues.state.tasks.commands import clearing, timers
+from kvstore.queues.state.tasks.reads import list_tasks
+from kvstore.store.state.applier import Result
 from tests.kvstore.state.task_support import MAIL, Cluster
 
 STEP = 7

@@ -6,9 +6,9 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb.command_pb2 import MemberPublish
-from kvstore.state.applier import AppliedResult
-from kvstore.state.cluster.members import OTHER_INSTANCE, ClusterTable, Member, cluster_id, member_id
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.cluster.members import OTHER_INSTANCE, ClusterTable, Member, cluster_id, member_id
+from kvstore.store.state.command import Op, encode_batch, encode_request
 from tests.kvstore.state.support import Entry, State
 
 # The IDs that etcd 3.5.1 logs for --initial-cluster a=http://127.0.0.1:32380,b=...81,c=...82 with

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.pb.command_pb2 import Request, RequestBatch
 from kvstore.pb.rpc_pb2 import PutRequest, TxnRequest
-from kvstore.state.command import (
+from kvstore.store.state.command import (
     MalformedBatch,
     Op,
     UnknownFormat,

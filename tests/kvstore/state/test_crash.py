@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.engine import table_file
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.store import MvccStore
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.engine import table_file
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.store import MvccStore
 from tests.kvstore.state.crash_child import COMPACTED, compaction_entries, delete_entries
 from tests.kvstore.state.support import Entry, State, state_hash
 

@@ -10,12 +10,12 @@ from google.protobuf.message import Message
 
 from kvstore.common import levels
 from kvstore.errors import TIMEOUT
-from kvstore.mvcc.reads.creation_order import KEYS_MIN, UPDATED_KEYS_MAX, CreationOrder
-from kvstore.mvcc.reads.meter import Allowance, Meter
-from kvstore.mvcc.reads.range import range_
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
+from kvstore.store.state.mvcc.reads.creation_order import KEYS_MIN, UPDATED_KEYS_MAX, CreationOrder
+from kvstore.store.state.mvcc.reads.meter import Allowance, Meter
+from kvstore.store.state.mvcc.reads.range import range_
 from tests.kvstore.state.support import State
 from tests.support.seed import tiered
 
@@ -107,7 +107,7 @@ def random_request(rng: Random, revision: int, has_ttls: bool) -> Message:
 async def test_cached_order_gives_the_results_of_a_scan(
     state: State, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.mvcc.deletes.BIG_DELETE", 6)
+    monkeypatch.setattr("kvstore.store.state.mvcc.deletes.BIG_DELETE", 6)
     rng = Random(seed)
     await state.apply(FeatureLevel(level=levels.TRANSACTIONS))
     cached_entries = 0

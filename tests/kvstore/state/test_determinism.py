@@ -7,14 +7,14 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history.digest import digest
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.state import applier as applier_module
+from kvstore.store.state import applier as applier_module
+from kvstore.store.state.mvcc import deletes
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.history.digest import digest
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.leases import LeaseSweeper
+from kvstore.store.state.mvcc.store import StoreOptions
 from tests.kvstore.state import workload
 from tests.kvstore.state.model import Model
 from tests.kvstore.state.support import Entry, State, entry, state_hash

@@ -5,8 +5,8 @@ from pathlib import Path
 from kvstore.common import levels
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
-from kvstore.state.tasks.reads import TASKS
-from kvstore.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.reads import TASKS
+from kvstore.queues.state.tasks.rows import TaskRows
 from tests.kvstore.state.task_support import MAIL, Cluster
 
 

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 from kvstore import errors
-from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.latest import load_stale_leases
-from kvstore.mvcc.leases import LeaseChange, LeaseRow, LeaseSweeper, keys_of, read_leases
-from kvstore.mvcc.reads.range import range_, range_small
-from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import EntryRecord, LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.state.applier import AppliedResult, Applier
+from kvstore.store.state.applier import AppliedResult, Applier
+from kvstore.store.state.mvcc import deletes, schema
+from kvstore.store.state.mvcc.latest import load_stale_leases
+from kvstore.store.state.mvcc.leases import LeaseChange, LeaseRow, LeaseSweeper, keys_of, read_leases
+from kvstore.store.state.mvcc.reads.range import range_, range_small
+from kvstore.store.state.mvcc.slices import Budget
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.state.support import MEMBER, Entry, Sinks, State, entry, response, state_hash
 from tests.support.events import read_events
 

@@ -8,12 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.state.tasks.ledger import queue_state
-from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.ledger.bulk import enqueue_new
-from kvstore.state.tasks.ledger.ordering import enqueue_in_order, pass_to_successor
-from kvstore.state.tasks.ledger.workers import register_worker, remove_worker
-from kvstore.state.tasks.timer_rows import DELIVERY, SECOND, timer_time
+from kvstore.queues.state.tasks.ledger import queue_state
+from kvstore.queues.state.tasks.ledger.assignment import Ledger
+from kvstore.queues.state.tasks.ledger.bulk import enqueue_new
+from kvstore.queues.state.tasks.ledger.ordering import enqueue_in_order, pass_to_successor
+from kvstore.queues.state.tasks.ledger.workers import register_worker, remove_worker
+from kvstore.queues.state.tasks.timer_rows import DELIVERY, SECOND, timer_time
 from tests.support.seed import tries_all
 
 

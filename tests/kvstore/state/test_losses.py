@@ -6,7 +6,7 @@ from kvstore.common import levels
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskWorkRequest
-from kvstore.state.tasks.commands.losses import TASK_LOSSES, is_suspect
+from kvstore.queues.state.tasks.commands.losses import TASK_LOSSES, is_suspect
 from tests.kvstore.state.task_support import WORKER, Cluster
 
 

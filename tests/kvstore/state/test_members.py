@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from kvstore import errors
-from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import MemberChange, MemberPublish
-from kvstore.state.applier import CONFIGURATION, AppliedResult, Applier
-from kvstore.state.cluster.members import ClusterTable, Member
-from kvstore.state.command import Op, UnknownRequest, encode_batch, encode_request
+from kvstore.store.state.applier import CONFIGURATION, AppliedResult, Applier
+from kvstore.store.state.cluster.members import ClusterTable, Member
+from kvstore.store.state.command import Op, UnknownRequest, encode_batch, encode_request
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.state.support import Entry, State, state_hash
 
 A = 0xA

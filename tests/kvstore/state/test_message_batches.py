@@ -6,8 +6,8 @@ from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteManyRequest, TaskCompleteRequest
-from kvstore.services.tasks.write_requests import prepare_complete, prepare_complete_many
-from kvstore.state.tasks.commands.attempts import MIXED_BATCH, STALE_ATTEMPT
+from kvstore.queues.services.tasks.write_requests import prepare_complete, prepare_complete_many
+from kvstore.queues.state.tasks.commands.attempts import MIXED_BATCH, STALE_ATTEMPT
 from tests.kvstore.state.task_support import Cluster, feed_of_two, put
 
 

@@ -6,16 +6,16 @@ from random import Random
 import pytest
 
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.encoding import range_response
-from kvstore.mvcc.events import prev_kv
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.leases import LeaseSweeper, keys_of, read_leases
-from kvstore.mvcc.reads.range import range_, range_small
-from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.store.state.mvcc import deletes, schema
+from kvstore.store.state.mvcc.encoding import range_response
+from kvstore.store.state.mvcc.events import prev_kv
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.leases import LeaseSweeper, keys_of, read_leases
+from kvstore.store.state.mvcc.reads.range import range_, range_small
+from kvstore.store.state.mvcc.store import StoreOptions
 from tests.kvstore.state import workload
 from tests.kvstore.state.model import Model
 from tests.kvstore.state.support import State, response

@@ -11,7 +11,7 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskFailRequest
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.command import Op, encode_batch, encode_request
 from tests.kvstore.state.support import MEMBER, Entry, State, state_hash
 from tests.kvstore.state.workflow_fields import CHECKPOINT, MALFORMED, SIGNAL, encoded
 

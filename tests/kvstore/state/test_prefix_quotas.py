@@ -10,17 +10,17 @@ from google.protobuf.message import Message
 from kvstore import errors
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes
-from kvstore.mvcc.store import MvccStore
+from kvstore.operations.checks.task_hashes import hash_tasks
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysExpiry, KeysOp, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.quota_pb2 import PrefixQuota, QuotaCommand, RemoveQuotaRequest, SetQuotaRequest, UserQuota
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskSubmitRequest, TaskWorkRequest
-from kvstore.server.maintenance.task_hashes import hash_tasks
-from kvstore.state import quota_commands
-from kvstore.state.applier import AppliedResult, Result
-from kvstore.state.command import Op
+from kvstore.store.state import quota_commands
+from kvstore.store.state.applier import AppliedResult, Result
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc import deletes
+from kvstore.store.state.mvcc.store import MvccStore
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.loading import load_into_folder
 from tests.kvstore.state import support, workload

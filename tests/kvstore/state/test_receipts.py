@@ -14,19 +14,19 @@ from kvstore.common import levels
 from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED, RETENTION_MS, timed_key
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.entry_cost import SHARE_KEYS
-from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.tasks_pb2 import TaskCompleteManyRequest
-from kvstore.server.requests.idempotency_tags import idempotency_tag_of
-from kvstore.state.applier import AppliedResult, Result
-from kvstore.state.apply.response_size import are_small, reads_of
-from kvstore.state.command import encode_batch, encode_request
-from kvstore.state.receipts import RESPONSES_BYTES_MAX
+from kvstore.store.requests.idempotency_tags import idempotency_tag_of
+from kvstore.store.state.applier import AppliedResult, Result
+from kvstore.store.state.apply.response_size import are_small, reads_of
+from kvstore.store.state.command import encode_batch, encode_request
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.entry_cost import SHARE_KEYS
+from kvstore.store.state.mvcc.store import StoreOptions
+from kvstore.store.state.receipts import RESPONSES_BYTES_MAX
 from tests.kvstore.server.erasing_support import rows_with
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, response, state_hash
 

@@ -9,13 +9,13 @@ from kvstore.client import txn
 from kvstore.common import levels
 from kvstore.common.streams import EVENTS_MAX, event_key, version_key
 from kvstore.errors import KvError
-from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest, KeysTxnResponse
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import AlarmRequest
-from kvstore.state.checks import BAD_STREAM, check_txn
-from kvstore.state.txn.streams import TOO_COSTLY, number_appends
+from kvstore.store.state.checks import BAD_STREAM, check_txn
+from kvstore.store.state.mvcc.entry_cost import EntryCost
+from kvstore.store.state.txn.streams import TOO_COSTLY, number_appends
 from tests.kvstore.state.support import State
 from tests.support.seed import seeds
 

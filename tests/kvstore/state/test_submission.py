@@ -8,7 +8,6 @@ import pytest
 
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import (
     FAILED,
@@ -18,10 +17,11 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
-from kvstore.services.tasks.write_requests import prepare_submit
-from kvstore.state.tasks.commands.staging import IDLE_SECONDS, PART_LOST, submit_part
-from kvstore.state.tasks.reads import list_tasks
-from kvstore.state.tasks.tables.groups import GROUP_TAKEN
+from kvstore.queues.services.tasks.write_requests import prepare_submit
+from kvstore.queues.state.tasks.commands.staging import IDLE_SECONDS, PART_LOST, submit_part
+from kvstore.queues.state.tasks.reads import list_tasks
+from kvstore.queues.state.tasks.tables.groups import GROUP_TAKEN
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.state.task_support import Cluster, group, put
 
 GROUP = group("a", "b", "c", "d", "e")

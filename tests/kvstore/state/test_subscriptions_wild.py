@@ -16,9 +16,9 @@ from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskCommand, TaskSubmitRequest
-from kvstore.services.tasks.write_requests import prepare_submit
-from kvstore.state.tasks.commands import clearing
-from kvstore.state.tasks.reads import list_tasks
+from kvstore.queues.services.tasks.write_requests import prepare_submit
+from kvstore.queues.state.tasks.commands import clearing
+from kvstore.queues.state.tasks.reads import list_tasks
 from tests.kvstore.state.support import State, entry, state_hash
 from tests.kvstore.state.task_support import MAIL, WORKER, Cluster, ack, put
 from tests.support.seed import tiered

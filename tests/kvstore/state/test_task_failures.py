@@ -9,11 +9,11 @@ from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskFailure
-from kvstore.services.tasks.new_tasks import prepare_tasks
-from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
-from kvstore.state.tasks.commands.deletion import NOT_DISMISSIBLE
-from kvstore.state.tasks.commands.duplicates import REPLACED_MAX
-from kvstore.state.tasks.reads import NO_TASK, list_tasks, read_status
+from kvstore.queues.services.tasks.new_tasks import prepare_tasks
+from kvstore.queues.state.tasks.commands.attempts import STALE_ATTEMPT
+from kvstore.queues.state.tasks.commands.deletion import NOT_DISMISSIBLE
+from kvstore.queues.state.tasks.commands.duplicates import REPLACED_MAX
+from kvstore.queues.state.tasks.reads import NO_TASK, list_tasks, read_status
 from tests.kvstore.state.task_support import WORKER, Cluster
 
 HANDLER = Task(queue="alerts")

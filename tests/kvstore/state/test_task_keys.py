@@ -8,16 +8,16 @@ import pytest
 
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, DONE, FAILED, WAITING, Task, TaskCommand
-from kvstore.state.tasks import tasks as task_state
-from kvstore.state.tasks.commands import key_limits
-from kvstore.state.tasks.ledger import queue_state
-from kvstore.state.tasks.ledger.storage import all_rows
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.timer_rows import MILLISECOND
-from kvstore.state.tasks.totals import count_totals
+from kvstore.queues.state.tasks import tasks as task_state
+from kvstore.queues.state.tasks.commands import key_limits
+from kvstore.queues.state.tasks.ledger import queue_state
+from kvstore.queues.state.tasks.ledger.storage import all_rows
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.timer_rows import MILLISECOND
+from kvstore.queues.state.tasks.totals import count_totals
+from kvstore.store.state.mvcc.store import MvccStore
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.loading import load_into_folder
 from tests.kvstore.state.task_index import assert_index_matches

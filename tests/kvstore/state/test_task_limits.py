@@ -4,18 +4,18 @@ import pytest
 
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TasksDue
-from kvstore.state.applier import AppliedResult
-from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks import tasks
-from kvstore.state.tasks.admission import limits
-from kvstore.state.tasks.reads import list_tasks, read_options
-from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
-from kvstore.state.tasks.tables.schedules import list_schedules
-from kvstore.state.tasks.timer_rows import MILLISECOND
+from kvstore.queues.state.tasks import tasks
+from kvstore.queues.state.tasks.admission import limits
+from kvstore.queues.state.tasks.reads import list_tasks, read_options
+from kvstore.queues.state.tasks.rows import PIECE_BYTES, TaskRows
+from kvstore.queues.state.tasks.tables.schedules import list_schedules
+from kvstore.queues.state.tasks.timer_rows import MILLISECOND
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.command import UnknownRequest
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.state.support import State, entry
 from tests.kvstore.state.task_support import WORKER, Cluster
 
@@ -64,7 +64,7 @@ async def test_raising_the_feature_level_removes_empty_queue_rows_of_earlier_ver
 async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(isolated, monkeypatch) -> None:
     monkeypatch.setattr(tasks, "STARTS_MAX", 4)
     monkeypatch.setattr(tasks, "RUNNING_MAX", 9)
-    monkeypatch.setattr("kvstore.state.tasks.ledger.assignment.SHARE", 2)
+    monkeypatch.setattr("kvstore.queues.state.tasks.ledger.assignment.SHARE", 2)
     await isolated.submit(*[Task(id=str(number), queue="q") for number in range(11)])
     await isolated.work(100)
     ledger, running = isolated.state.applier.tasks.ledger, []

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSetQueueRequest, TaskSubmitRequest
-from kvstore.state.applier import AppliedResult
-from kvstore.state.apply import shortcuts
-from kvstore.state.tasks import rows
+from kvstore.queues.state.tasks import rows
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.apply import shortcuts
 from tests.kvstore.state.support import state_hash
 from tests.kvstore.state.task_support import Cluster
 

@@ -9,7 +9,6 @@ from google.protobuf.message import Message
 
 from kvstore import errors
 from kvstore.common.task_rules import backoff_ms
-from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.tasks_pb2 import (
     Delivery,
@@ -33,14 +32,15 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskWorkRequest,
 )
-from kvstore.state.applier import AppliedResult
-from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
-from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.reads import NO_TASK, list_tasks, read_status
-from kvstore.state.tasks.tables.groups import NO_GROUP
-from kvstore.state.tasks.tables.schedules import NO_SCHEDULE, list_schedules
-from kvstore.state.tasks.timer_rows import MILLISECOND, SECOND, timers_until
+from kvstore.queues.state.tasks.commands.attempts import STALE_ATTEMPT
+from kvstore.queues.state.tasks.ledger.assignment import Ledger
+from kvstore.queues.state.tasks.reads import NO_TASK, list_tasks, read_status
+from kvstore.queues.state.tasks.tables.groups import NO_GROUP
+from kvstore.queues.state.tasks.tables.schedules import NO_SCHEDULE, list_schedules
+from kvstore.queues.state.tasks.timer_rows import MILLISECOND, SECOND, timers_until
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.command import UnknownRequest
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.state.support import State, entry, state_hash
 from tests.kvstore.state.task_support import WORKER, Cluster, ack, feed_of_two, group, put
 from tests.support.seed import tiered

@@ -12,10 +12,10 @@ from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, WAITING, Task
-from kvstore.services.tasks.new_tasks import prepare_tasks
-from kvstore.state.tasks.reads import list_tasks
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.totals import count_totals
+from kvstore.queues.services.tasks.new_tasks import prepare_tasks
+from kvstore.queues.state.tasks.reads import list_tasks
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.totals import count_totals
 from tests.kvstore.state.task_index import assert_index_matches
 from tests.kvstore.state.task_support import MAIL, WORKER, Cluster, ack, feed_of_two
 from tests.support.seed import tiered

@@ -8,17 +8,17 @@ import pytest
 from kvstore.client import txn
 from kvstore.client.types import Change
 from kvstore.common import levels
-from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.history.changes import read_history
-from kvstore.mvcc.history.digest import digest
-from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.history.ttl_records import ttl_at
-from kvstore.mvcc.ttls import CHANGES_MAX
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.history_pb2 import ReadHistoryRequest
 from kvstore.pb.keys_pb2 import KeysExpiry
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.mvcc import deletes, schema
+from kvstore.store.state.mvcc.history.changes import read_history
+from kvstore.store.state.mvcc.history.digest import digest
+from kvstore.store.state.mvcc.history.pruning import Compactor
+from kvstore.store.state.mvcc.history.ttl_records import ttl_at
+from kvstore.store.state.mvcc.ttls import CHANGES_MAX
 from tests.kvstore.state.support import MEMBER, Entry, State
 from tests.kvstore.state.ttl_support import SECOND, op
 

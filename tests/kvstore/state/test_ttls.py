@@ -9,17 +9,17 @@ import pytest
 from kvstore import errors
 from kvstore.client import txn
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.reads.range import range_, range_small
-from kvstore.mvcc.reads.range_stream import range_stream
-from kvstore.mvcc.store import EXPIRY_GRACE_NS
+from kvstore.operations.checks.task_hashes import hash_tasks
 from kvstore.pb import keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysExpiry
-from kvstore.server.maintenance.task_hashes import hash_tasks
-from kvstore.state import expiry
-from kvstore.state.applier import AppliedResult
-from kvstore.state.checks import check_txn
+from kvstore.store.state import expiry
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.checks import check_txn
+from kvstore.store.state.mvcc import deletes, schema
+from kvstore.store.state.mvcc.reads.range import range_, range_small
+from kvstore.store.state.mvcc.reads.range_stream import range_stream
+from kvstore.store.state.mvcc.store import EXPIRY_GRACE_NS
 from tests.kvstore.state.model import refused
 from tests.kvstore.state.support import State, entry, live_bytes, state_hash
 from tests.kvstore.state.ttl_model import MILLISECOND, TtlModel

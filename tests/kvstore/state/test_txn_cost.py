@@ -13,14 +13,14 @@ from kvstore.common import levels
 from kvstore.common.key_ranges import contains
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
-from kvstore.mvcc import deletes, entry_cost, schema
-from kvstore.mvcc.entry_cost import COMPARES_TOO_COSTLY, COPIES_TOO_COSTLY
-from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.scans import Scan
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
-from kvstore.state.applier import AppliedResult
+from kvstore.store.state.applier import AppliedResult
+from kvstore.store.state.mvcc import deletes, entry_cost, schema
+from kvstore.store.state.mvcc.entry_cost import COMPARES_TOO_COSTLY, COPIES_TOO_COSTLY
+from kvstore.store.state.mvcc.group.write_group import WriteGroup
+from kvstore.store.state.mvcc.scans import Scan
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.state.support import MEMBER, State, entry, state_hash
 from tests.support.seed import tiered
 

@@ -8,7 +8,7 @@ from kvstore import errors
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import ClusterVersion
-from kvstore.state.cluster.versions import Versions, parse_minor, read_versions
+from kvstore.store.state.cluster.versions import Versions, parse_minor, read_versions
 from tests.kvstore.state.support import State, response
 
 VALIDATE, ENABLE, CANCEL = (pb.DowngradeRequest.DowngradeAction.values())[:3]

@@ -1,8 +1,8 @@
 """Encoded fields that members do not know before the feature level of workflows."""
 
-from kvstore.mvcc.encoding import field
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.tasks_pb2 import JournalEntry, TaskCompleteRequest
+from kvstore.store.state.mvcc.encoding import field
 
 SIGNAL = KeysOp(request_signal={"id": "t", "name": "go"}).SerializeToString()
 CHECKPOINT = TaskCompleteRequest(checkpoint={"entry": {"kind": JournalEntry.STEP, "key": "k"}}).SerializeToString()

@@ -4,7 +4,7 @@ from random import Random
 
 from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.state.checks import check_txn
+from kvstore.store.state.checks import check_txn
 
 KEYS = [b"a", b"a\0", b"a\0\0", b"a\0\xff", b"a\x01", b"ab", b"b", b"b\xff", b"\xff", b"\xff\xff", b"c" * 200]
 LEASES = [1, 5, -7, 1 << 62]

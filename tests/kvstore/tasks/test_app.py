@@ -236,8 +236,8 @@ async def test_result_keeps_waiting_during_an_outage(member: RunningMember, work
 async def test_calls_that_wait_for_the_same_task_each_count_against_the_limit(
     member: RunningMember, monkeypatch
 ) -> None:
-    monkeypatch.setattr("kvstore.services.tasks.service.WAITING_MAX", 2)
-    monkeypatch.setattr("kvstore.services.tasks.service.WAIT_SECONDS", 3600)
+    monkeypatch.setattr("kvstore.queues.services.tasks.service.WAITING_MAX", 2)
+    monkeypatch.setattr("kvstore.queues.services.tasks.service.WAIT_SECONDS", 3600)
     async with insecure_channel(member.url.removeprefix("http://")) as channel:
         for _ in range(2):  # the second round shows that calls stop counting once they have a response
             handle = await app.submit(anything)

@@ -23,7 +23,7 @@ from kvstore.client.errors import (
 from kvstore.client.tasks import TaskCalls
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.state.quota_commands import EVERYONE
+from kvstore.store.state.quota_commands import EVERYONE
 from kvstore.tasks import App, InvalidOption, TaskFailed, Worker, current
 from tests.kvstore.kvctl.processes import run
 from tests.kvstore.tasks.workers import working

@@ -11,7 +11,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.durations import InvalidOption
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.tasks import service as task_service
+from kvstore.queues.services.tasks import service as task_service
 from kvstore.tasks import App, TaskFailed, Worker, current
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working

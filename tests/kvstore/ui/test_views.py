@@ -13,8 +13,8 @@ import pytest
 
 from kvstore import embedded
 from kvstore.client import SyncClient, txn
+from kvstore.operations.recovery import progress
 from kvstore.rpc.server.waiting.room import Source, WaitingRoom
-from kvstore.server.recovery import progress
 from kvstore.tasks.function import make_task
 from tests.kvstore.ui.support import MARKUP, OVERRIDE, column, command, go, post, texts
 from tests.support.browser import PROGRAM, Browser

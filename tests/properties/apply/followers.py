@@ -7,16 +7,16 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.hash import hash_kv
-from kvstore.mvcc.history.erasing import erase_rows
-from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.mvcc.store import MvccStore, StoreOptions
-from kvstore.server.state_machine import read_configuration
-from kvstore.state.applier import Applier
-from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.totals import count_totals
+from kvstore.queues.state.tasks.ledger.assignment import Ledger
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.totals import count_totals
+from kvstore.store.state.applier import Applier
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.hash import hash_kv
+from kvstore.store.state.mvcc.history.erasing import erase_rows
+from kvstore.store.state.mvcc.leases import LeaseSweeper
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
+from kvstore.store.state_machine import read_configuration
 from raft.types import Entry
 from tests.kvstore.state.recount import assert_exact
 from tests.kvstore.state.support import Sinks, state_hash

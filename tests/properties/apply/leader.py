@@ -8,8 +8,8 @@ from pathlib import Path
 
 from kvstore.auth.settings import AuthSettings
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.member.server import KvServer
 from kvstore.rpc.server.local import Origin
-from kvstore.server.server import KvServer
 from raft.testing.loop import SECOND
 from raft.types import Entry
 from tests.sim.member.environment import Environment

@@ -17,12 +17,12 @@ from google.protobuf.message_factory import GetMessageClass
 from kvstore.common.idempotency import timed_key
 from kvstore.common.rpcs import KEYED_METHODS
 from kvstore.errors import KvError
-from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.rpc.server.base import UNEXPECTED
-from kvstore.state.command import Op
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc.history.erasing import comparable_view
 from raft.testing import loop as simulated
 from tests.properties.apply.followers import Followers, hashes
 from tests.properties.apply.leader import Leader

@@ -57,7 +57,7 @@ def run(seed: int, steps: int = STEPS) -> Outcome:
     with (
         tempfile.TemporaryDirectory(prefix="isolation-") as folder,
         # Without the batch linger a call takes no virtual time, so its effects are not mixed with those of timers.
-        patch("kvstore.server.requests.linger.WAIT_SECONDS", 0),
+        patch("kvstore.store.requests.linger.WAIT_SECONDS", 0),
     ):
         member = Member(Path(folder), seed, uses_jwt=seed % 4 == 0)
         try:

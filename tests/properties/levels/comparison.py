@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 from kvstore.pb.command_pb2 import RequestBatch
-from kvstore.state.command import decode_batch
+from kvstore.store.state.command import decode_batch
 from tests.support.builds import ROOT, build_of
 from tests.support.releases import previous_release
 

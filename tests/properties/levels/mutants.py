@@ -1,4 +1,4 @@
-"""Rewrites kvstore/state as it is imported, so that any comparison of levels can be moved without a new process.
+"""Rewrites kvstore/store/state as it is imported, so that any comparison of levels can be moved without a new process.
 
 `level >= levels.WRITES` becomes `level >= _moved("FILE FUNCTION levels.WRITES", levels.WRITES)`.
 """
@@ -9,7 +9,8 @@ from importlib.machinery import SourceFileLoader
 
 from tests.support.builds import ROOT
 
-STATE = ROOT / "kvstore/state"
+STATES = [ROOT / "kvstore/store/state", ROOT / "kvstore/queues/state"]
+PATHS = sorted(path for state in STATES for path in state.rglob("*.py") if "mvcc" not in path.relative_to(state).parts)
 BOUND = re.compile(r"(?:(?<=level < )|(?<=level [>=]= ))[\w.]+|[\w.]+(?= <= [\w.]*level\b)")
 
 comparisons: list[str] = []
@@ -25,7 +26,7 @@ def moved(comparison, bound):
 def rewritten(path):
     def replace(match):
         function = re.findall(r"def (\w+)", match.string[: match.start()])[-1]
-        name = f"{path.relative_to(STATE)} {function} {match[0]}"
+        name = f"{path.relative_to(ROOT / 'kvstore')} {function} {match[0]}"
         while name in comparisons:
             name += " again"
         comparisons.append(name)
@@ -35,8 +36,8 @@ def rewritten(path):
 
 
 def install():
-    """Call this before anything imports kvstore.state."""
-    code = {str(path): rewritten(path) for path in sorted(STATE.rglob("*.py"))}
+    """Call this before anything imports kvstore.store.state."""
+    code = {str(path): rewritten(path) for path in PATHS}
     get_code = SourceFileLoader.get_code
     SourceFileLoader.get_code = lambda loader, name: code.get(loader.path) or get_code(loader, name)
     builtins._moved = moved

@@ -6,7 +6,7 @@ from itertools import accumulate
 
 import pytest
 
-from kvstore.state.applier import COMMAND, Applier
+from kvstore.store.state.applier import COMMAND, Applier
 
 # Only the beginning of a log is kept, since it is applied many times.
 ENTRIES_MAX = 500

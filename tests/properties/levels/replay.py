@@ -16,9 +16,9 @@ from zlib import crc32
 import structlog
 
 from kvstore.errors import KvError
-from kvstore.mvcc.store import MvccStore
-from kvstore.state.applier import Applier
-from kvstore.state.command import decode_batch
+from kvstore.store.state.applier import Applier
+from kvstore.store.state.command import decode_batch
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.types import Entry
 
 HASHES = 20  # for a long log; the last state alone would hide a difference in rows that are deleted later

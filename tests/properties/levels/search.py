@@ -1,4 +1,4 @@
-"""Moves each comparison of feature levels in kvstore/state by -1 and by +1, and reports the mutants that survive.
+"""Moves each comparison of feature levels in kvstore/store/state by -1 and by +1, and reports the mutants that survive.
 
 To detect a survivor, name a test whose log reveals it, or add its rule to tests/kvstore/state/level_rules.py.
 """
@@ -14,7 +14,7 @@ from tests.properties.levels.mutants import comparisons, reached, shifts
 from tests.properties.levels.replay import replay
 
 EQUIVALENT = {
-    "apply/batch_applier.py apply ALL_FIELDS_LEVEL +1": "there is no field to remove at that level",
+    "store/state/apply/batch_applier.py apply ALL_FIELDS_LEVEL +1": "there is no field to remove at that level",
 }
 
 

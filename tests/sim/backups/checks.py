@@ -9,18 +9,18 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, final
 
-from kvstore.backup.complete.archive import list_backups
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.catalog import read_catalog
-from kvstore.backup.complete.codec import BackupError, read_keys
-from kvstore.backup.complete.verify import Verifier
 from kvstore.cli.restorer import Restorer
-from kvstore.mvcc.store import MvccStore
-from kvstore.server.data.folders import StateFolders
-from kvstore.server.data.restore import RestoreError
-from kvstore.server.recovery.point_in_time import WARNING, Target
-from kvstore.server.recovery.writer_loops import SHIP_SECONDS
+from kvstore.operations.backup.complete.archive import list_backups
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.catalog import read_catalog
+from kvstore.operations.backup.complete.codec import BackupError, read_keys
+from kvstore.operations.backup.complete.verify import Verifier
+from kvstore.operations.recovery.point_in_time import WARNING, Target
+from kvstore.operations.recovery.restore import RestoreError
+from kvstore.operations.recovery.writer_loops import SHIP_SECONDS
 from kvstore.settings.config import ServerConfig
+from kvstore.store.data.folders import StateFolders
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.testing.loop import SECOND
 from tests.sim.backups.cluster import RETENTION, Cluster, Member, State
 from tests.sim.backups.store import Store

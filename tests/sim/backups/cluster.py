@@ -9,17 +9,17 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple, final
 
-from kvstore.backup.complete.lineage import Lineage
 from kvstore.errors import KvError
-from kvstore.mvcc.store import MvccStore
+from kvstore.member.server import KvServer
+from kvstore.operations.backup.complete.lineage import Lineage
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.data.directory import BootstrapError
-from kvstore.server.server import KvServer
-from kvstore.state.cluster.members import ClusterTable
-from kvstore.state.command import Op
+from kvstore.store.data.directory import BootstrapError
+from kvstore.store.state.cluster.members import ClusterTable
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.testing.loop import SECOND, Process
 from tests.sim.backups.store import FOLDER, Store
 from tests.sim.member import member as simulated

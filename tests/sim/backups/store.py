@@ -8,7 +8,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
 
-from kvstore.backup.complete.drivers import Driver, FolderDriver, Forbidden, Missing, Stored, TimedOut, Transient
+from kvstore.operations.backup.complete.drivers import (
+    Driver,
+    FolderDriver,
+    Forbidden,
+    Missing,
+    Stored,
+    TimedOut,
+    Transient,
+)
 from raft.testing.loop import SECOND
 from tests.sim.member.environment import Environment
 from tests.sim.member.threads import Threads

@@ -13,17 +13,11 @@ from pathlib import Path
 from typing import Any, Final, final
 from unittest.mock import patch
 
-from kvstore.backup.complete import bucket, verify
-from kvstore.backup.complete.codec import BackupError
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.mvcc.engine import Engine
-from kvstore.pb.peer_pb2 import MemberView
-from kvstore.server.data.restore import RestoreError
-from kvstore.server.maintenance.expiry import KeyExpiry
-from kvstore.server.members import static_join
-from kvstore.server.members.failure_detector import FailureDetector
-from kvstore.server.members.leader_calls import MEMBERS
-from kvstore.server.recovery import (
+from kvstore.operations.backup.complete import bucket, verify
+from kvstore.operations.backup.complete.codec import BackupError
+from kvstore.operations.jobs import backup_job, backup_retention
+from kvstore.operations.recovery import (
     base_writer,
     bootstrap,
     coverage,
@@ -36,9 +30,15 @@ from kvstore.server.recovery import (
     writer,
     writer_loops,
 )
-from kvstore.server.recovery.point_in_time import Target
-from kvstore.server.tasks.timers import TaskClock
-from kvstore.services.tasks import backup_job, backup_retention
+from kvstore.operations.recovery.point_in_time import Target
+from kvstore.operations.recovery.restore import RestoreError
+from kvstore.pb.peer_pb2 import MemberView
+from kvstore.queues.timers.timers import TaskClock
+from kvstore.store.joining import static_join
+from kvstore.store.leases.key_expiry import KeyExpiry
+from kvstore.store.membership.failure_detector import FailureDetector
+from kvstore.store.membership.leader_calls import MEMBERS
+from kvstore.store.state.mvcc.engine import Engine
 from raft.testing.loop import MILLISECOND, Process
 from tests.sim.backups.checks import AUDIT, KEEP, LATEST, PROMISE, Checker
 from tests.sim.backups.cluster import Cluster, Member

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 from unittest.mock import patch
 
-from kvstore.mvcc.engine import Engine
-from kvstore.mvcc.engine.cold_reads import ColdReads
+from kvstore.store.state.mvcc.engine import Engine
+from kvstore.store.state.mvcc.engine.cold_reads import ColdReads
 from raft.testing.loop import MILLISECOND
 from tests.sim.member.environment import Environment
 from tests.sim.member.member import Member

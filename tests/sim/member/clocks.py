@@ -6,7 +6,7 @@ true time.
 
 from typing import Final
 
-from kvstore.state.command import decode_batch
+from kvstore.store.state.command import decode_batch
 from raft.testing.loop import SECOND
 from raft.types import Entry, EntryKind
 from tests.sim.raft.rng import SimRng

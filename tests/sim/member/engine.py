@@ -21,9 +21,9 @@ from pathlib import Path
 from struct import Struct
 from typing import Any, Final, TypeAlias, final
 
-from kvstore.mvcc.engine import StoreError, StoreInUse, corrupt_store
-from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
-from kvstore.mvcc.slices import Budget, in_thread
+from kvstore.store.state.mvcc.engine import StoreError, StoreInUse, corrupt_store
+from kvstore.store.state.mvcc.scans import LARGE, Scan, ScanBack, large_kv
+from kvstore.store.state.mvcc.slices import Budget, in_thread
 from raft.testing.loop import SECOND, Process
 from tests.sim.raft.rng import SimRng
 
@@ -220,7 +220,7 @@ class NoDisk:
 
 @final
 class MemoryEngine:
-    """An in-memory implementation of the interface of kvstore.mvcc.engine.Engine."""
+    """An in-memory implementation of the interface of kvstore.store.state.mvcc.engine.Engine."""
 
     def __init__(self, path: Path, rows: Rows, process: Process) -> None:
         if rows.open:

@@ -12,9 +12,9 @@ from unittest.mock import patch
 from kvstore.common import levels
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.pb.peer_pb2 import MemberView
-from kvstore.server.members import admission, auto_join, static_join
-from kvstore.server.members.leader_calls import JOIN, MEMBERS
 from kvstore.settings.config import ServerConfig
+from kvstore.store.joining import admission, auto_join, static_join
+from kvstore.store.membership.leader_calls import JOIN, MEMBERS
 from raft import timeouts
 from raft.testing.loop import Process
 from tests.sim.member.environment import Environment

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final
 from unittest.mock import patch
 
-from kvstore.server.server import _watch_limits
+from kvstore.member.server import _watch_limits
 from tests.sim.member.options import Options
 
 _WATCHES: Final = {
@@ -20,12 +20,12 @@ _WATCHES: Final = {
     "catch_up_revisions": 4,
 }
 _KNOBS: Final = {
-    "kvstore.server.server._watch_limits": lambda config: replace(_watch_limits(config), **_WATCHES),
-    "kvstore.server.data.sharing.PIECE_BYTES": 2048,
-    "kvstore.mvcc.deletes.BIG_DELETE": 1,
-    "kvstore.mvcc.deletes._CHUNK": 1,
-    "kvstore.mvcc.group.deletion_writer.FILE_KEYS_MIN": 1,
-    "kvstore.server.leases.schedule.SILENCE_SECONDS_MIN": 0.0,  # short leases get checkpoints, as long ones do
+    "kvstore.member.server._watch_limits": lambda config: replace(_watch_limits(config), **_WATCHES),
+    "kvstore.store.data.sharing.PIECE_BYTES": 2048,
+    "kvstore.store.state.mvcc.deletes.BIG_DELETE": 1,
+    "kvstore.store.state.mvcc.deletes._CHUNK": 1,
+    "kvstore.store.state.mvcc.group.deletion_writer.FILE_KEYS_MIN": 1,
+    "kvstore.store.leases.schedule.SILENCE_SECONDS_MIN": 0.0,  # short leases get checkpoints, as long ones do
 }
 
 

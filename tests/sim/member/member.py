@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from kvstore.member.opening import OpenedServer
+from kvstore.member.server import KvServer
 from kvstore.member.serving import ServingMember
-from kvstore.mvcc.store import StoreOptions
+from kvstore.operations.recovery.bootstrap import check_backups
 from kvstore.rpc import make_peer_channel, make_peer_server
 from kvstore.rpc.server.local import LocalMethods
-from kvstore.server.data.directory import LOCK_FILE, BootstrapError, OpenMember, first_members, open_member
-from kvstore.server.recovery.bootstrap import check_backups
-from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
+from kvstore.store.data.directory import LOCK_FILE, BootstrapError, OpenMember, first_members, open_member
+from kvstore.store.state.mvcc.store import StoreOptions
 from raft.errors import StorageError
 from raft.runtime import Runtime
 from raft.storage.segmented import SegmentedStorage

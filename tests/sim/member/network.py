@@ -10,8 +10,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.server.members.leader_calls import LeaderCalls
-from kvstore.server.server import KvServer
+from kvstore.member.server import KvServer
+from kvstore.store.membership.leader_calls import LeaderCalls
 from raft import timeouts
 from raft.errors import PeerRefused
 from raft.messages import Message

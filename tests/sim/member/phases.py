@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final, final
 
 from kvstore.client import Client
-from kvstore.mvcc.hash import corrupt_key
 from kvstore.rpc import make_channel
+from kvstore.store.state.mvcc.hash import corrupt_key
 from tests.kvstore.state.support import live_bytes, state_hash
 from tests.sim.member.balancer import start_balancer
 from tests.sim.member.clocks import check_times

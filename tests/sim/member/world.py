@@ -12,12 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, final
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.leases import LeaseChange
-from kvstore.server.data.directory import BootstrapError
-from kvstore.server.members.autopilot import Plan
-from kvstore.server.requests.proposal import Proposal
-from kvstore.server.server import KvServer
+from kvstore.member.server import KvServer
+from kvstore.store.autopilot.plan import Plan
+from kvstore.store.data.directory import BootstrapError
+from kvstore.store.requests.proposal import Proposal
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.leases import LeaseChange
 from raft import timeouts
 from raft.errors import PeerRefused
 from raft.node import Status

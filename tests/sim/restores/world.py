@@ -14,11 +14,11 @@ from unittest.mock import patch
 
 from kvstore.cli.restorer import Restorer
 from kvstore.common import levels
-from kvstore.mvcc.engine import Engine
-from kvstore.server.data.directory import OpenMember
-from kvstore.server.data.layout import FORCED_FILE
-from kvstore.server.recovery.force import force_new_cluster
-from kvstore.server.server import KvServer
+from kvstore.member.server import KvServer
+from kvstore.operations.recovery.force import force_new_cluster
+from kvstore.store.data.directory import OpenMember
+from kvstore.store.data.layout import FORCED_FILE
+from kvstore.store.state.mvcc.engine import Engine
 from raft.testing.loop import SECOND
 from tests.sim.member import member as simulated
 from tests.sim.member.clocks import wrong_offset

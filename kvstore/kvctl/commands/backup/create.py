@@ -7,16 +7,17 @@ from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
-from kvstore.backup.complete import disk
-from kvstore.backup.complete.archive import KIND, Header, Listed
-from kvstore.backup.complete.codec import Recoder, read_key
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import Unimplemented
+from kvstore.common.fsync import write_behind
 from kvstore.kvctl.commands.backup.arguments import KeyFile, Stale, check_output
 from kvstore.kvctl.commands.backup.output import print_result
 from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import SimpleOrJson
+from kvstore.operations.backup.complete import disk
+from kvstore.operations.backup.complete.archive import KIND, Header, Listed
+from kvstore.operations.backup.complete.codec import Recoder, read_key
 
 if TYPE_CHECKING:
     from kvstore.client.types import SnapshotPart
@@ -70,7 +71,7 @@ async def _download(
         async for part in parts:
             disk.check_room(folder, len(part.blob))
             for data in recoder.add(part.blob):
-                disk.write_behind(out, data)
+                write_behind(out, data)
             progress.advance(remaining - part.remaining)
             remaining = part.remaining
 

@@ -21,7 +21,7 @@ from kvstore.kvctl.session import NoFields, Session
 from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
-    from kvstore.backup.complete.catalog import Catalog, Summary
+    from kvstore.operations.backup.complete.catalog import Catalog, Summary
 
 STATUS_TITLES: Final = ("MEMBER", "ROLE", "STATUS")
 
@@ -92,8 +92,8 @@ async def backup_init(
 
     kvctl backup init /mnt/backups
     """
-    from kvstore.backup.complete.bucket import Bucket
-    from kvstore.backup.complete.identity import initialize
+    from kvstore.operations.backup.complete.bucket import Bucket
+    from kvstore.operations.backup.complete.identity import initialize
 
     with reported(folder):
         path = Bucket(folder).folder  # None for an object store
@@ -124,7 +124,7 @@ async def backup_timelines(
 
     kvctl backup timelines s3://backups/prod -w table
     """
-    from kvstore.backup.complete.catalog import TITLES, read_catalog
+    from kvstore.operations.backup.complete.catalog import TITLES, read_catalog
 
     with reported(destination):
         catalog = read_catalog(destination)
@@ -137,7 +137,7 @@ async def backup_timelines(
 
 
 def _timeline_json(timeline: "Summary") -> dict[str, Any]:
-    from kvstore.backup.complete.timeline import cluster_of
+    from kvstore.operations.backup.complete.timeline import cluster_of
 
     return {
         "timeline": timeline.name,

@@ -4,13 +4,13 @@ from typing import Annotated
 
 import typer
 
-from kvstore.backup.complete.archive import Listed, list_backups
-from kvstore.backup.complete.bucket import Bucket
 from kvstore.kvctl.commands.backup.output import TITLES, backup_json, backup_row
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import say
 from kvstore.kvctl.session import NoFields
 from kvstore.kvctl.tables import show_table
+from kvstore.operations.backup.complete.archive import Listed, list_backups
+from kvstore.operations.backup.complete.bucket import Bucket
 
 
 async def backup_list(

@@ -2,10 +2,10 @@
 
 from typing import Any, Final, NamedTuple
 
-from kvstore.backup.complete.archive import Listed
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.formats import escaped, joined, size
 from kvstore.kvctl.session import Session
+from kvstore.operations.backup.complete.archive import Listed
 
 TITLES: Final = ("FILE", "TIME", "REVISION", "SIZE", "CLUSTER", "MEMBER", "NOTE")
 _INTERNAL_FIELDS: Final = ("files", "lineage", "keys", "job", "attempt")  # header fields that -w json omits

@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvstore.backup.complete import disk
-from kvstore.backup.complete.archive import Archive, is_backup
 from kvstore.cli.progress import Progress
 from kvstore.kvctl.commands.backup.arguments import Stale, check_output
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import say, size, write_fields
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
+from kvstore.operations.backup.complete import disk
+from kvstore.operations.backup.complete.archive import Archive, is_backup
 
 if TYPE_CHECKING:
-    from kvstore.backup.etcd.file import SnapshotStatus
+    from kvstore.operations.backup.etcd.file import SnapshotStatus
 
 OMISSIONS_NOTE: Final = (
     "Note: a snapshot leaves out the time and the user of each change, and the history before the last compaction "
@@ -86,7 +86,7 @@ async def snapshot_status(
 
 
 def _snapshot_status(file: Path) -> "SnapshotStatus":
-    from kvstore.backup.etcd.file import SnapshotFileError, database_bytes, has_hash, status, verify
+    from kvstore.operations.backup.etcd.file import SnapshotFileError, database_bytes, has_hash, status, verify
 
     try:
         is_hashed = has_hash(file.stat().st_size)  # a copy of etcd's member/snap/db has no hash
@@ -104,7 +104,7 @@ def _backup_status(file: Path) -> "SnapshotStatus":
 
     `snapshot status` accepts such files because scripts run it on scheduled backups.
     """
-    from kvstore.backup.etcd.file import SnapshotStatus
+    from kvstore.operations.backup.etcd.file import SnapshotStatus
 
     with file.open("rb") as source, Progress("read", file.stat().st_size, in_bytes=True) as progress:
         archive = Archive(source, str(file))

@@ -5,16 +5,16 @@ from typing import Annotated
 
 import typer
 
-from kvstore.backup.complete.archive import Archive, Listed, is_backup
-from kvstore.backup.complete.bucket import Bucket, open_file
-from kvstore.backup.complete.codec import read_keys
-from kvstore.backup.complete.drivers import BucketError, Transient
 from kvstore.cli.progress import Progress
 from kvstore.kvctl.commands.backup.arguments import KeyFile
 from kvstore.kvctl.commands.backup.output import print_result
 from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import say
 from kvstore.kvctl.session import SimpleOrJson
+from kvstore.operations.backup.complete.archive import Archive, Listed, is_backup
+from kvstore.operations.backup.complete.bucket import Bucket, open_file
+from kvstore.operations.backup.complete.codec import read_keys
+from kvstore.operations.backup.complete.drivers import BucketError, Transient
 
 
 async def backup_verify(

@@ -8,17 +8,17 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 
-from kvstore.backup.complete.archive import list_backups
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.catalog import Catalog, Summary, read_catalog
-from kvstore.backup.complete.drivers import BucketError
-from kvstore.backup.complete.verify import Findings, Verifier
 from kvstore.cli.progress import Progress
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.commands.backup.destination import ambiguity_warning
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, say, write, write_json
 from kvstore.kvctl.session import Session
+from kvstore.operations.backup.complete.archive import list_backups
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.catalog import Catalog, Summary, read_catalog
+from kvstore.operations.backup.complete.drivers import BucketError
+from kvstore.operations.backup.complete.verify import Findings, Verifier
 
 PROBLEMS_SHOWN: Final = 20
 

@@ -13,7 +13,7 @@ import random
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvstore.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.routes import ROUTES
 
 KEYS = [b"", b"a", b"b", b"c", b"d", b"\0"]
 STREAMS = frozenset(path for path, route in ROUTES.items() if route.server_streaming)

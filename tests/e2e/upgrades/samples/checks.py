@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvstore.client import Client
 from kvstore.common import levels
-from kvstore.mvcc.store import MvccStore
+from kvstore.store.state.mvcc.store import MvccStore
 from tests.e2e.upgrades.samples.load import LIFETIME
 from tests.support.cluster import Member
 from tests.support.waiting import WAIT_SECONDS

@@ -13,19 +13,19 @@ from cryptography.cobblestone import Cobblestone256Encryptor
 from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor
 
-from kvstore.backup.complete import archive, codec, timeline
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.codec.format import BLOCK_HEAD
 from kvstore.common.times import shown_ns
-from kvstore.server.recovery import parts
+from kvstore.operations.backup.complete import archive, codec, timeline
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.codec.format import BLOCK_HEAD
+from kvstore.operations.recovery import parts
 from raft.types import Entry, EntryKind
 from tests.fuzz.guided.support import CUT, chunks, scratch
 
 MODULES = (
-    "kvstore.backup.complete.codec",
-    "kvstore.backup.complete.archive",
-    "kvstore.backup.complete.timeline",
-    "kvstore.server.recovery.parts",
+    "kvstore.operations.backup.complete.codec",
+    "kvstore.operations.backup.complete.archive",
+    "kvstore.operations.backup.complete.timeline",
+    "kvstore.operations.recovery.parts",
 )
 WORDS = (b"9" * 20, b"[" * 64, b"\\ud800", b"\\n", b"../", b"null", b"1e9", b"-", b"\x02\x00\x10\x00" * 16)
 

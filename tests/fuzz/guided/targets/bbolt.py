@@ -6,13 +6,13 @@ file, and kvstore's bbolt writer must reproduce them.
 
 from contextlib import suppress
 
-from kvstore.backup.etcd import file
-from kvstore.backup.etcd.bbolt import format as fmt
-from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
+from kvstore.operations.backup.etcd import file
+from kvstore.operations.backup.etcd.bbolt import format as fmt
+from kvstore.operations.backup.etcd.bbolt.reader import BboltError, BboltReader
 from tests.fuzz.guided.support import CUT, chunks, scratch
 from tests.kvstore.backup.bbolt.files import decode, encode
 
-MODULES = ("kvstore.backup.etcd.bbolt.reader",)
+MODULES = ("kvstore.operations.backup.etcd.bbolt.reader",)
 WORDS = (b"\xff\xff\xff\xff", b"\x00\x10\x00\x00")
 
 PAGES_MAX = 64

@@ -10,13 +10,17 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 
 from kvstore.errors import Code, KvError
-from kvstore.gateway.json.documents import Documents
-from kvstore.gateway.json.mapping import MappingError, json_of, parse
-from kvstore.gateway.json.responses import error_document
-from kvstore.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.documents import Documents
+from kvstore.operations.gateway.json.mapping import MappingError, json_of, parse
+from kvstore.operations.gateway.json.responses import error_document
+from kvstore.operations.gateway.json.routes import ROUTES
 from tests.fuzz.guided.support import chunks
 
-MODULES = ("kvstore.gateway.json.mapping", "kvstore.gateway.json.documents", "google.protobuf.json_format")
+MODULES = (
+    "kvstore.operations.gateway.json.mapping",
+    "kvstore.operations.gateway.json.documents",
+    "google.protobuf.json_format",
+)
 WORDS = (b"\\ud800", b"\\u0000", b"1e400", b"1e30", b"9" * 20, b'"NaN"', b"null", b"true", b"[]", b"{}", b"[" * 60)
 
 KINDS = sorted({route.request for route in ROUTES.values()}, key=lambda kind: kind.DESCRIPTOR.full_name)

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvstore.common.memory_budget import ResponseBudget
-from kvstore.gateway import ui
-from kvstore.gateway.access import Access
-from kvstore.gateway.app import make_app
-from kvstore.gateway.json.routes import ROUTES
-from kvstore.gateway.json.rpc import Gateway
+from kvstore.operations.gateway import ui
+from kvstore.operations.gateway.access import Access
+from kvstore.operations.gateway.app import make_app
+from kvstore.operations.gateway.json.routes import ROUTES
+from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.http1 import Http1Handover
@@ -22,7 +22,7 @@ from kvstore.rpc.server.native import NativeServer
 from tests.fuzz.guided.support import CUT, Responder, Wire, run
 
 MODULES = (
-    *("kvstore.gateway.access", "kvstore.gateway.json", "kvstore.gateway.ui"),
+    *("kvstore.operations.gateway.access", "kvstore.operations.gateway.json", "kvstore.operations.gateway.ui"),
     *("kvstore.rpc.server.http1", "h11._readers", "uvicorn.protocols.http", "uvicorn.protocols.websockets"),
 )
 HEADERS = (

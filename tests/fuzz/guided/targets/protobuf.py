@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from kvstore.mvcc import encoding
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
-from kvstore.services.kv import KvService
-from kvstore.state import command
-from kvstore.state.command import Op
+from kvstore.store.services.kv import KvService
+from kvstore.store.state import command
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc import encoding
 from raft import codec, messages, packed
 from raft.errors import MalformedMessage
 from raft.pb.peer_pb2 import MessageBatch
@@ -22,8 +22,8 @@ from raft.types import Entry, EntryKind
 from raft.varint import varint
 
 MODULES = (
-    "kvstore.state.command",
-    "kvstore.mvcc.encoding",
+    "kvstore.store.state.command",
+    "kvstore.store.state.mvcc.encoding",
     "raft.codec",
     "raft.packed",
     "raft.varint",

@@ -9,10 +9,10 @@ from pathlib import Path
 from struct import Struct
 from zlib import crc32
 
-from kvstore.debug import log as shown
+from kvstore.operations.debug import log as shown
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.command import Op, encode_batch, encode_request
 from raft.errors import Corrupt, UnknownFormat
 from raft.storage.directory import file_name
 from raft.storage.dump import read_log
@@ -21,7 +21,10 @@ from raft.storage.segmented import SegmentedStorage
 from raft.types import INDEX_MAX, Configuration, Entry, EntryKind, HardState
 from tests.fuzz.guided.support import CUT, scratch
 
-MODULES = (*(f"raft.storage.{name}" for name in ("dump", "record", "recovery", "segment")), "kvstore.debug.log")
+MODULES = (
+    *(f"raft.storage.{name}" for name in ("dump", "record", "recovery", "segment")),
+    "kvstore.operations.debug.log",
+)
 WORDS = (b"\xff" * 8, b"\xff" * 7 + b"\x7f")
 
 PIECE = Struct("<BBBQQ")  # flags, type, kind, index, term

@@ -7,28 +7,28 @@ restore.
 
 from pathlib import Path
 
-from kvstore.backup.etcd import file, schema
-from kvstore.backup.etcd.bbolt.reader import BboltError
-from kvstore.backup.etcd.load import load
 from kvstore.common import levels
 from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.store import MvccStore, StoreOptions
+from kvstore.operations.backup.etcd import file, schema
+from kvstore.operations.backup.etcd.bbolt.reader import BboltError
+from kvstore.operations.backup.etcd.load import load
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Role, User
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
 from kvstore.pb.quota_pb2 import ListQuotasResponse, PrefixQuota, UserQuota
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSubmitRequest, TaskWorkRequest
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.totals import count_totals
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.totals import count_totals
+from kvstore.store.state.mvcc.reads.range import range_
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.fuzz.guided.support import CUT, run, scratch
 from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import save
 from tests.kvstore.state.support import State
 from tests.sim.member.engine import MemoryEngine, Rows, Table
 
-MODULES = tuple(f"kvstore.backup.etcd.{name}" for name in ("load", "quotas", "schema", "ttls"))
+MODULES = tuple(f"kvstore.operations.backup.etcd.{name}" for name in ("load", "quotas", "schema", "ttls"))
 WORDS = (b"\xff" * 9 + b"\x01", b"\xff" * 8 + b"\x7f", b"\x7f" + b"\xff" * 7, bytes(8))
 
 BUCKETS = (

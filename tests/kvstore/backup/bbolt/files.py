@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from kvstore.backup.etcd.bbolt.reader import BboltReader
-from kvstore.backup.etcd.bbolt.writer import HEAD_BYTES, BboltWriter
+from kvstore.operations.backup.etcd.bbolt.reader import BboltReader
+from kvstore.operations.backup.etcd.bbolt.writer import HEAD_BYTES, BboltWriter
 
 Buckets = dict[bytes, dict[bytes, bytes]]
 

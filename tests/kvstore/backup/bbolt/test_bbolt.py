@@ -7,9 +7,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.backup.etcd.bbolt import format as fmt
-from kvstore.backup.etcd.bbolt.reader import BboltReader
-from kvstore.backup.etcd.bbolt.writer import BboltWriter
+from kvstore.operations.backup.etcd.bbolt import format as fmt
+from kvstore.operations.backup.etcd.bbolt.reader import BboltReader
+from kvstore.operations.backup.etcd.bbolt.writer import BboltWriter
 from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.kvstore.backup.programs import ETCDUTL
 

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.backup.etcd.bbolt import format as fmt
-from kvstore.backup.etcd.bbolt import reader as reader_module
-from kvstore.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PAGE_BYTES, PageKind
-from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
+from kvstore.operations.backup.etcd.bbolt import format as fmt
+from kvstore.operations.backup.etcd.bbolt import reader as reader_module
+from kvstore.operations.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PAGE_BYTES, PageKind
+from kvstore.operations.backup.etcd.bbolt.reader import BboltError, BboltReader
 from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.support.descriptors import open_files
 

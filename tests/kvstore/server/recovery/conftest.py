@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.server.recovery import destination_checks, retries, roles, shipper, uploads, writer_loops
+from kvstore.operations.recovery import destination_checks, retries, roles, shipper, uploads, writer_loops
 
 
 @pytest.fixture(scope="module")

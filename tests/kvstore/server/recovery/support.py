@@ -14,16 +14,16 @@ from urllib.request import urlopen
 import pytest
 from typer.testing import CliRunner
 
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.drivers import FolderDriver
-from kvstore.backup.complete.timeline import Timeline, spans, timeline_names
 from kvstore.cli.commands import app
 from kvstore.client import SyncClient
-from kvstore.debug.state import keys, open_state
 from kvstore.embedded import PEER_URL, Member
 from kvstore.kvctl.main import build
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.drivers import FolderDriver
+from kvstore.operations.backup.complete.timeline import Timeline, spans, timeline_names
+from kvstore.operations.debug.state import keys, open_state
 from kvstore.pb.command_pb2 import FeatureLevel
-from kvstore.server.members.levels import first_level
+from kvstore.store.levels import first_level
 from tests.support.waiting import wait_for
 
 ALONE = ("--name=embedded", f"--initial-advertise-peer-urls={PEER_URL}")

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.timeline import Base, Part, Timeline, corruption_mark
-from kvstore.server.recovery.coverage import Coverage
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.timeline import Base, Part, Timeline, corruption_mark
+from kvstore.operations.recovery.coverage import Coverage
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from kvstore.server.recovery.daemon_threads import in_daemon_thread
+from kvstore.common.daemon_threads import in_daemon_thread
 
 
 async def test_consecutive_calls_share_a_thread() -> None:

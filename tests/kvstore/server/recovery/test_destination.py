@@ -11,15 +11,15 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.drivers import BucketError
-from kvstore.backup.complete.identity import PREFIX, Identity, initialize
-from kvstore.backup.complete.lineage import Lineage, Position, may_have_run_since_restore
-from kvstore.backup.complete.timeline import ALIVE, Heartbeat, PartHeader, new_name
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
-from kvstore.mvcc import engine
-from kvstore.server.recovery import coverage, destinations, writer_loops
+from kvstore.operations.backup.complete.bucket import Bucket
+from kvstore.operations.backup.complete.drivers import BucketError
+from kvstore.operations.backup.complete.identity import PREFIX, Identity, initialize
+from kvstore.operations.backup.complete.lineage import Lineage, Position, may_have_run_since_restore
+from kvstore.operations.backup.complete.timeline import ALIVE, Heartbeat, PartHeader, new_name
+from kvstore.operations.recovery import coverage, destinations, writer_loops
+from kvstore.store.state.mvcc import engine
 from tests.kvstore.server.recovery.support import (
     flip_byte,
     kvctl,

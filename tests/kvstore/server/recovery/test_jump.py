@@ -15,20 +15,20 @@ import pytest
 from kvstore.client import SyncClient
 from kvstore.client.errors import Compacted
 from kvstore.common import levels
-from kvstore.debug.state import open_state
 from kvstore.embedded import Member
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.history.hot_counters import counter_horizon
-from kvstore.mvcc.meta_rows import Epoch
+from kvstore.operations.debug.state import open_state
+from kvstore.operations.recovery.new_cluster import NO_HOLD, Meter, restore_from
+from kvstore.operations.recovery.point_in_time import Target
+from kvstore.operations.recovery.rescue import directory_source
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.members.levels import first_level
-from kvstore.server.recovery.new_cluster import NO_HOLD, Meter, restore_from
-from kvstore.server.recovery.point_in_time import Target
-from kvstore.server.recovery.rescue import directory_source
-from kvstore.state.cluster.epochs import BLIND_JUMP, NS_PER_REVISION, jump_target
-from kvstore.state.command import Op
+from kvstore.store.levels import first_level
+from kvstore.store.state.cluster.epochs import BLIND_JUMP, NS_PER_REVISION, jump_target
+from kvstore.store.state.command import Op
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.history.hot_counters import counter_horizon
+from kvstore.store.state.mvcc.meta_rows import Epoch
 from tests.kvstore.server.live import Live
 from tests.kvstore.server.recovery.support import as_after_a_crash, kvctl, restore, running
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete.identity import PREFIX, initialize
-from kvstore.backup.complete.timeline import Heartbeat, body_of, started_at
+from kvstore.operations.backup.complete.identity import PREFIX, initialize
+from kvstore.operations.backup.complete.timeline import Heartbeat, body_of, started_at
 from tests.kvstore.server.recovery.support import flip_byte, kvctl, put_shipped, restore, running, timelines
 
 pytestmark = pytest.mark.usefixtures("quick")
@@ -68,7 +68,7 @@ def test_advice_of_a_refused_restore_stays_on_the_timeline_of_its_time(
 ) -> None:
     old, new = timelines(folder)
     *_, middle, last = [Path(old.bucket.url(part.name)) for part in old.parts()]
-    monkeypatch.setattr("kvstore.server.recovery.log_end.LOSS_SECONDS", 0)
+    monkeypatch.setattr("kvstore.operations.recovery.log_end.LOSS_SECONDS", 0)
     {"stopped": lambda: None, "corrupt": lambda: flip_byte(last, -20), "missing": middle.unlink}[fault]()
     said = restore(tmp_path, folder, f"--at=@{started_at(new.name) / SECOND - 0.001}").refusal()
     advice = re.findall("`(--from .*?)`", said)[0].split()

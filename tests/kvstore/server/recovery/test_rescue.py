@@ -13,24 +13,24 @@ import pytest
 from kvstore.client import SyncClient
 from kvstore.client.errors import Compacted
 from kvstore.common import levels
-from kvstore.debug.directory import state_directory
-from kvstore.debug.state import open_state
-from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import delete_event
-from kvstore.mvcc.store import MvccStore
+from kvstore.operations.debug.directory import state_directory
+from kvstore.operations.debug.state import open_state
+from kvstore.operations.recovery.new_cluster import Meter, restore_from
+from kvstore.operations.recovery.rescue import directory_source
+from kvstore.operations.recovery.restore import RestoreError
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.data.folders import StateFolders
-from kvstore.server.data.identity import read_identity
-from kvstore.server.data.restore import RestoreError
-from kvstore.server.members.levels import first_level
-from kvstore.server.recovery.new_cluster import Meter, restore_from
-from kvstore.server.recovery.rescue import directory_source
+from kvstore.queues.state.tasks.ledger.assignment import Ledger
+from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.settings.config import ServerConfig
-from kvstore.state.command import Op, encode_batch, encode_request
-from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.rows import TaskRows
+from kvstore.store.data.folders import StateFolders
+from kvstore.store.data.identity import read_identity
+from kvstore.store.levels import first_level
+from kvstore.store.state.command import Op, encode_batch, encode_request
+from kvstore.store.state.mvcc import schema
+from kvstore.store.state.mvcc.encoding import delete_event
+from kvstore.store.state.mvcc.store import MvccStore
 from raft.core.membership import encode_configuration
 from raft.storage.dump import read_log
 from raft.storage.record import RecordType

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from kvstore.common.reserved import COMPARISON
-from kvstore.debug.state import open_state
-from kvstore.mvcc.group.write_group import WriteGroup
-from kvstore.mvcc.store import MvccStore, StoreOptions
+from kvstore.operations.checks.comparison import NOBODY
+from kvstore.operations.debug.state import open_state
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
-from kvstore.server.data.folders import StateFolders
-from kvstore.server.data.layout import BootstrapError
-from kvstore.server.maintenance.comparison import NOBODY
-from kvstore.state.cluster.alarms import apply_alarm
-from kvstore.state.cluster.members import ClusterTable
+from kvstore.store.data.folders import StateFolders
+from kvstore.store.data.layout import BootstrapError
+from kvstore.store.state.cluster.alarms import apply_alarm
+from kvstore.store.state.cluster.members import ClusterTable
+from kvstore.store.state.mvcc.group.write_group import WriteGroup
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.server.recovery.support import restore, running
 
 

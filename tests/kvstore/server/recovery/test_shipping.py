@@ -11,17 +11,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.backup.complete import pruning
-from kvstore.backup.complete.bucket import Bucket, BucketError
-from kvstore.backup.complete.timeline import Base, Part, Timeline, spans
 from kvstore.client import Client, SyncClient
 from kvstore.embedded import Member
-from kvstore.mvcc.engine import Engine
-from kvstore.server.maintenance import leftovers, local_erasure
-from kvstore.server.members.levels.first_level import FirstLevel
-from kvstore.server.recovery import base_writer, shipper
+from kvstore.operations.backup.complete import pruning
+from kvstore.operations.backup.complete.bucket import Bucket, BucketError
+from kvstore.operations.backup.complete.timeline import Base, Part, Timeline, spans
+from kvstore.operations.erasure import leftovers, local_erasure
+from kvstore.operations.recovery import base_writer, shipper
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
+from kvstore.store.levels.first_level import FirstLevel
+from kvstore.store.state.mvcc.engine import Engine
 from tests.kvstore.server.erasing_support import files_with
 from tests.kvstore.server.recovery.support import (
     Outcome,
@@ -268,7 +268,7 @@ def test_pruning_keeps_base_backups_according_to_retention_and_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, since: int, free: int, kept: list[int]
 ) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**6, free=free))
-    monkeypatch.setattr("kvstore.backup.complete.disk.check_room", lambda *_: None)
+    monkeypatch.setattr("kvstore.operations.backup.complete.disk.check_room", lambda *_: None)
     timeline = Timeline(Bucket(tmp_path))
     for index in (10, 20, 30, 40):
         timeline.bucket.put(Base(index, index, index).name, bytes(150_000))

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.backup.complete import bucket, verify
-from kvstore.backup.complete.catalog import read_catalog
-from kvstore.backup.complete.timeline import Heartbeat
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
-from kvstore.server.recovery import base_writer, coverage, progress, shipper, writer_loops
+from kvstore.operations.backup.complete import bucket, verify
+from kvstore.operations.backup.complete.catalog import read_catalog
+from kvstore.operations.backup.complete.timeline import Heartbeat
+from kvstore.operations.recovery import base_writer, coverage, progress, shipper, writer_loops
 from tests.kvstore.server.recovery.support import (
     files_of,
     flip_byte,
@@ -116,8 +116,8 @@ def test_a_restored_member_without_the_key_does_not_ship_beside_an_encrypted_log
 
 
 def test_hanging_base_backup_upload_does_not_block_log_parts(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MIN", 600)
-    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MAX", 600)
+    monkeypatch.setattr("kvstore.operations.backup.complete.link.TIMEOUT_SECONDS_MIN", 600)
+    monkeypatch.setattr("kvstore.operations.backup.complete.link.TIMEOUT_SECONDS_MAX", 600)
     monkeypatch.setattr(base_writer, "RENEW_PARTS", 1)
     with Member(backup_url=URL) as member, SyncClient(member.address) as client:
         put_shipped(client, URL, "a")

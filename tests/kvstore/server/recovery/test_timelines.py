@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
-from kvstore.server.data import layout
-from kvstore.server.data.directory import BootstrapError
-from kvstore.server.recovery.shipper import LogShipper
+from kvstore.operations.backup.complete.lineage import Lineage, Position
+from kvstore.operations.recovery.shipper import LogShipper
+from kvstore.store.data import layout
+from kvstore.store.data.directory import BootstrapError
 from tests.kvstore.server.recovery.support import files_of, kvctl, put_shipped, restore, running, timelines
 from tests.support.waiting import wait_for
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete.timeline import new_name
+from kvstore.operations.backup.complete.timeline import new_name
 from tests.kvstore.server.recovery.support import restore
 
 

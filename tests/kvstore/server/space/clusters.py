@@ -3,9 +3,9 @@
 import asyncio
 from dataclasses import replace
 
+from kvstore.operations.recovery.new_cluster import Meter, backup_source, restore_from
+from kvstore.operations.recovery.restore import restore
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.data.restore import restore
-from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
 from tests.kvstore.server.feature_support import connected, start
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.ports import free_ports

@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.errors import COMPACTED, TIMEOUT, KvError
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.space import compaction as auto_compaction
-from kvstore.server.space.compaction import Newest, Periodic, policy
 from kvstore.settings.config import ServerConfig
+from kvstore.store.space import compaction as auto_compaction
+from kvstore.store.space.compaction import Newest, Periodic, policy
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_for
 

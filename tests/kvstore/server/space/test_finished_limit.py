@@ -7,7 +7,7 @@ import pytest
 from kvstore.client import Client, errors
 from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.state.tasks.commands import indexing
+from kvstore.queues.state.tasks.commands import indexing
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.state.task_index import assert_index_matches
 

@@ -5,8 +5,8 @@ import pytest
 from kvstore.client import Client, errors, txn
 from kvstore.client.topics import VersionConflict
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.space import topic_keys
-from kvstore.server.space.topic_keys import TopicKeys
+from kvstore.queues.space import topic_keys
+from kvstore.queues.space.topic_keys import TopicKeys
 from tests.kvstore.services.member import RunningMember
 
 QUOTA = 1_000_000

@@ -10,11 +10,11 @@ from kvstore.cli import etcd
 from kvstore.client import Client
 from kvstore.client.errors import NoSpace
 from kvstore.embedded import Member
-from kvstore.mvcc.history.horizon import Horizon
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.space import task_pruning
-from kvstore.server.space.topic_keys import TopicKeys
+from kvstore.queues.space import task_pruning
+from kvstore.queues.space.topic_keys import TopicKeys
+from kvstore.store.state.mvcc.history.horizon import Horizon
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 

@@ -8,8 +8,8 @@ import pytest
 from kvstore.client import Client, errors, txn
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.totals import count_totals
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.totals import count_totals
 from kvstore.tasks import App
 from kvstore.tasks.workflows import step
 from tests.kvstore.services.member import RunningMember

@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.pb.history_pb2 import HistoryBudget
-from kvstore.server.space.retention import Policies, Usage, plan
-from kvstore.server.space.task_cuts import QueueUsage
+from kvstore.queues.space.retention import Policies, Usage, plan
+from kvstore.queues.space.task_cuts import QueueUsage
 
 DEFAULT = Policies(store_quota_bytes=1600, history=HistoryBudget())
 

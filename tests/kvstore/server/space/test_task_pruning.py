@@ -6,7 +6,7 @@ from kvstore.client import Client
 from kvstore.client.errors import NotFound
 from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.space.task_cuts import cut_largest_first
+from kvstore.queues.space.task_cuts import cut_largest_first
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.state.task_index import assert_index_matches
 from tests.support.waiting import until

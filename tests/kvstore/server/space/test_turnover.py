@@ -11,8 +11,9 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.embedded import Member
+from kvstore.operations.retention import jobs
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.space import jobs, task_pruning, topic_keys
+from kvstore.queues.space import task_pruning, topic_keys
 
 QUOTA = 4_000_000
 VALUE = bytes(20_000)

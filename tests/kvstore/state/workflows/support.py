@@ -7,7 +7,6 @@ from google.protobuf.message import Message
 
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import KvError
-from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
 from kvstore.pb.tasks_pb2 import (
     Delivery,
@@ -19,13 +18,14 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompleteResponse,
     TaskSubmitResponse,
 )
-from kvstore.state.applier import AppliedResult, Applier, Result
-from kvstore.state.command import encode_batch, encode_request
-from kvstore.state.tasks.ledger.storage import all_rows
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.journals import HEADS, read_entries, read_head
-from kvstore.state.tasks.timer_rows import MILLISECOND
-from kvstore.state.tasks.totals import count_totals
+from kvstore.queues.state.tasks.ledger.storage import all_rows
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tables.journals import HEADS, read_entries, read_head
+from kvstore.queues.state.tasks.timer_rows import MILLISECOND
+from kvstore.queues.state.tasks.totals import count_totals
+from kvstore.store.state.applier import AppliedResult, Applier, Result
+from kvstore.store.state.command import encode_batch, encode_request
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.state.auth_support import op_of
 from tests.kvstore.state.support import MEMBER, Entry, State, state_hash
 from tests.kvstore.state.task_index import assert_index_matches

@@ -7,9 +7,9 @@ from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task
-from kvstore.state.tasks.commands import appends
-from kvstore.state.tasks.reads import read_status
-from kvstore.state.tasks.tables import journals
+from kvstore.queues.state.tasks.commands import appends
+from kvstore.queues.state.tasks.reads import read_status
+from kvstore.queues.state.tasks.tables import journals
 from tests.kvstore.state.task_support import WORKER
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, increment, signal, then
 

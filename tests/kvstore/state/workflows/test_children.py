@@ -5,8 +5,8 @@ import pytest
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, DONE, FAILED, RUNNING, Task
-from kvstore.state.tasks.commands import appends
-from kvstore.state.tasks.reads import read_status
+from kvstore.queues.state.tasks.commands import appends
+from kvstore.queues.state.tasks.reads import read_status
 from tests.kvstore.state.task_support import ack
 from tests.kvstore.state.workflows.support import Kind, run
 
@@ -103,7 +103,7 @@ async def test_task_that_replaces_a_cancelled_child_is_not_a_child(runs):
 
 
 async def test_result_that_does_not_fit_the_journal_arrives_as_a_failure(runs, monkeypatch):
-    monkeypatch.setattr("kvstore.state.tasks.transitions.runs.RECORD_BYTES_MAX", 1000)
+    monkeypatch.setattr("kvstore.queues.state.tasks.transitions.runs.RECORD_BYTES_MAX", 1000)
     await runs.start()
     await runs.child(run("c"))
     await runs.finish("c", result=bytes(1000))
@@ -112,7 +112,7 @@ async def test_result_that_does_not_fit_the_journal_arrives_as_a_failure(runs, m
 
 
 async def test_outcome_without_a_result_reaches_a_full_journal_unchanged(runs, monkeypatch):
-    monkeypatch.setattr("kvstore.state.tasks.transitions.runs.RECORD_BYTES_MAX", 1)
+    monkeypatch.setattr("kvstore.queues.state.tasks.transitions.runs.RECORD_BYTES_MAX", 1)
     await runs.start()
     await runs.child(run("c", "idle"))
     await runs.cancel("c")

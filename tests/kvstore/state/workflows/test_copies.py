@@ -1,10 +1,10 @@
 """Raft snapshots, snapshot files and the corruption check include journals and suspensions."""
 
-from kvstore.mvcc import schema
+from kvstore.operations.checks.task_hashes import hash_tasks
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.tasks_pb2 import RUNNING, TaskCommand, TaskCompleteResponse
-from kvstore.server.maintenance.task_hashes import hash_tasks
-from kvstore.state.tasks.reads import read_status
+from kvstore.queues.state.tasks.reads import read_status
+from kvstore.store.state.mvcc import schema
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.loading import load_into_folder
 from tests.kvstore.server.snapshot_support import Side, transfer

@@ -4,8 +4,8 @@ import pytest
 
 from kvstore.errors import KvError
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, DONE, RUNNING, TaskCommand
-from kvstore.state.tasks.commands import timers
-from kvstore.state.tasks.tables import journals
+from kvstore.queues.state.tasks.commands import timers
+from kvstore.queues.state.tasks.tables import journals
 from tests.kvstore.state.workflows.support import DAY, Kind, run, signal
 
 LEDGER_ROWS = {b"n", b"o", b"q"}  # the totals, the worker and its queue

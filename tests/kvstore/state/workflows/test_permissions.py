@@ -8,10 +8,10 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
 from kvstore.pb.tasks_pb2 import RUNNING, Task, TaskCommand, TaskSetScheduleResponse
-from kvstore.state.receipts import OPAQUE
-from kvstore.state.tasks import redirects
-from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.schedules import list_schedules
+from kvstore.queues.state.tasks import redirects
+from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tables.schedules import list_schedules
+from kvstore.store.state.receipts import OPAQUE
 from tests.kvstore.state.auth_support import HASHED, permission, setup
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, assert_counters_match, increment, run, signal, then
 

@@ -10,10 +10,10 @@ from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskCommand
-from kvstore.services.tasks.new_tasks import prepare_tasks
-from kvstore.state.tasks.ledger.refusals import untried_workers
-from kvstore.state.tasks.reads import list_tasks
-from kvstore.state.tasks.tables import journals
+from kvstore.queues.services.tasks.new_tasks import prepare_tasks
+from kvstore.queues.state.tasks.ledger.refusals import untried_workers
+from kvstore.queues.state.tasks.reads import list_tasks
+from kvstore.queues.state.tasks.tables import journals
 from tests.kvstore.state.task_support import WORKER, ack
 from tests.kvstore.state.workflows.support import DAY, NEVER_TRUE, Kind, increment, run, signal
 from tests.support.seed import tiered

@@ -7,8 +7,8 @@ import pytest
 from kvstore.common import levels
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskJournalResponse
-from kvstore.state.tasks import tasks as task_state
-from kvstore.state.tasks.commands.failures import describe_refusals
+from kvstore.queues.state.tasks import tasks as task_state
+from kvstore.queues.state.tasks.commands.failures import describe_refusals
 
 
 async def refuse(runs, id_="r", **options):

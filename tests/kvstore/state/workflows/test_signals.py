@@ -6,9 +6,9 @@ from kvstore.common.transactions import TASKS_MAX
 from kvstore.errors import KvError
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest, KeysTxnResponse
 from kvstore.pb.tasks_pb2 import DONE, FAILED, RUNNING, Task, TaskCommand
-from kvstore.state.receipts import OPAQUE
-from kvstore.state.tasks.commands import signals
-from kvstore.state.tasks.reads import read_status
+from kvstore.queues.state.tasks.commands import signals
+from kvstore.queues.state.tasks.reads import read_status
+from kvstore.store.state.receipts import OPAQUE
 from tests.kvstore.state.task_support import feed_of_two
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, increment, run, signal, then
 

@@ -5,9 +5,9 @@ import pytest
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.tasks_pb2 import BLOCKED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskCommand
-from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
-from kvstore.state.tasks.reads import list_tasks
-from kvstore.state.tasks.timer_rows import SECOND
+from kvstore.queues.state.tasks.commands.attempts import STALE_ATTEMPT
+from kvstore.queues.state.tasks.reads import list_tasks
+from kvstore.queues.state.tasks.timer_rows import SECOND
 from tests.kvstore.state.workflows.support import DAY, Kind, run, signal, then
 
 

@@ -202,7 +202,11 @@ def test_crashes_reveal_state_that_a_step_keeps_in_memory(offline):
 def test_testing_module_needs_no_server_packages():
     check = "import sys, kvstore.tasks.workflows.testing; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True, check=True).stdout.split()
-    assert not [name for name in modules if name.startswith(("raft", "rocks", "kvstore.state", "kvstore.mvcc"))]
+    assert not [
+        name
+        for name in modules
+        if name.startswith(("raft", "rocks", "kvstore.store.state", "kvstore.store.state.mvcc"))
+    ]
 
 
 def writes(app):

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.requests.proposal import Proposal
-from kvstore.state.command import Op
+from kvstore.store.requests.proposal import Proposal
+from kvstore.store.state.command import Op
 from raft.messages import AppendEntries, Forward
 from raft.testing.loop import SECOND
 from tests.sim.member.member import Member

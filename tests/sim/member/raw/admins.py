@@ -7,10 +7,10 @@ survive kills, be part of snapshots, and be the same on all members. The log det
 from collections import defaultdict
 from typing import Any, Final
 
-from kvstore.mvcc.store import load_auth
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
-from kvstore.state.command import decode_batch
+from kvstore.store.state.command import decode_batch
+from kvstore.store.state.mvcc.store import load_auth
 from raft.types import Entry, EntryKind
 from tests.sim.member.raw.base import RawWorkload
 from tests.sim.member.raw.client import Client

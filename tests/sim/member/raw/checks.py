@@ -24,7 +24,7 @@ from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, 
 from kvstore.pb import history_pb2, keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2_grpc import HistoryStub
-from kvstore.state.command import decode_batch
+from kvstore.store.state.command import decode_batch
 from raft.testing.loop import SECOND
 from raft.types import Entry, EntryKind
 from tests.kvstore.state.model import Keys, Model

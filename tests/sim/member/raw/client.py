@@ -11,7 +11,7 @@ from typing import Any, Final, final
 
 from kvstore.errors import NOT_ENOUGH_STARTED, Code, KvError
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.services.kv import MAX_STALENESS
+from kvstore.store.services.kv import MAX_STALENESS
 from raft.testing.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.raw.records import Asked

@@ -9,10 +9,10 @@ from typing import Any, Final, final
 from kvstore.client import txn
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import KvError
-from kvstore.mvcc.store import EXPIRY_GRACE_NS
-from kvstore.mvcc.ttls import ttl_rows
 from kvstore.pb import keys_pb2, tasks_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.store.state.mvcc.store import EXPIRY_GRACE_NS
+from kvstore.store.state.mvcc.ttls import ttl_rows
 from raft.testing.loop import SECOND
 from tests.sim.member.member import Member
 from tests.sim.member.raw.base import RawWorkload

@@ -10,10 +10,10 @@ from typing import Any, Final, final
 from google.protobuf.message import Message
 
 from kvstore.errors import KvError
-from kvstore.mvcc.store import StoreCorrupt
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import SetVotersRequest
 from kvstore.settings.config import resolve
+from kvstore.store.state.mvcc.store import StoreCorrupt
 from raft.testing.loop import SECOND
 from tests.sim.member.environment import Violation
 from tests.sim.member.member import Member

@@ -8,10 +8,10 @@ from typing import Final
 
 from kvstore.client import Client
 from kvstore.errors import KvError
-from kvstore.gateway.metrics.cluster import raft_metrics
+from kvstore.member.server import KvServer
+from kvstore.operations.gateway.metrics.cluster import raft_metrics
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import ListPeersResponse
-from kvstore.server.server import KvServer
 from raft.messages import Forward
 from raft.types import Entry
 from tests.sim.member.link import Link

@@ -1,5 +1,0 @@
-"""The driver for S3 and other object stores, which uses the package obstore."""
-
-from kvstore.backup.complete.object_driver.driver import CHUNKS_AT_ONCE, ObjectDriver
-
-__all__ = ["CHUNKS_AT_ONCE", "ObjectDriver"]

@@ -1,0 +1,1 @@
+"""Compares the members' data, and isolates a member whose copy is wrong."""

@@ -1,0 +1,1 @@
+"""Erases values from the history, and from every file of every member."""

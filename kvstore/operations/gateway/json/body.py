@@ -1,0 +1,81 @@
+"""Reads the body of an HTTP request, and cancels the request's work when its client disconnects."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Coroutine
+from typing import Any, final
+
+from kvstore.common.memory_budget import ResponseBudget
+from kvstore.operations.gateway.json.memory import next_chunk
+from kvstore.operations.gateway.json.responses import Receive
+from kvstore.rpc.wire.framing import PART_BYTES, too_large
+
+
+class Disconnected(Exception):
+    """The client has closed the connection."""
+
+
+@final
+class Body:
+    """Reads the body of a request and detects when the client disconnects."""
+
+    def __init__(self, receive: Receive, bytes_max: int) -> None:
+        self._receive = receive
+        self._bytes_max = bytes_max
+        self._at_end = asyncio.Event()
+        self._is_disconnected = False
+
+    async def chunks(self) -> AsyncGenerator[bytes, None]:
+        """Yield chunks until the body is complete or the client disconnects."""
+        while not self._at_end.is_set():
+            message = await self._receive()
+            if message["type"] == "http.disconnect":
+                self._is_disconnected = True
+                self._at_end.set()
+                return
+            if not message.get("more_body"):
+                self._at_end.set()
+            yield message.get("body", b"")
+
+    async def whole(self, uploads: ResponseBudget) -> bytes:
+        """Return the whole body. Raises KvError or Disconnected.
+
+        While the body is incomplete, its received parts count against the memory budget `uploads`. If the budget needs
+        that memory for other requests, it drops the parts, and this method raises KvError.
+        """
+        parts: list[bytes] = []
+        size = 0
+        buffered_bytes = 0
+        chunks = self.chunks()
+        while (chunk := await next_chunk(chunks, uploads, buffered_bytes, parts.clear)) is not None:
+            parts.append(chunk)
+            size += len(chunk)
+            # A complete body no longer counts against the budget. PART_BYTES is Python's overhead for each part.
+            buffered_bytes = 0 if self._at_end.is_set() else size + PART_BYTES * len(parts)
+            if size > self._bytes_max:
+                raise too_large(size, self._bytes_max)
+        if self._is_disconnected:
+            raise Disconnected
+        return b"".join(parts)
+
+    async def disconnect(self) -> None:
+        """Wait until the client disconnects. Wait for the body to be read first, so as not to consume any of it."""
+        await self._at_end.wait()
+        while not self._is_disconnected:
+            message = await self._receive()
+            if message["type"] == "http.disconnect":
+                return
+
+
+async def while_connected(work: Coroutine[Any, Any, None], gone: Coroutine[Any, Any, None]) -> None:
+    """Run `work`, and cancel it if `gone` returns first, which means that the client has closed the connection."""
+    working = asyncio.create_task(work)
+    tasks = [working, asyncio.create_task(gone)]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if not working.done():
+            raise Disconnected
+        await working
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

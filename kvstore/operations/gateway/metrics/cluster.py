@@ -1,0 +1,154 @@
+"""Metrics of the member's part in the cluster: Raft, clocks, peer connections and snapshot transfers."""
+
+from collections.abc import Iterable
+
+from prometheus_client.metrics_core import Metric
+
+from kvstore.member.server import KvServer
+from kvstore.operations.gateway.metrics.families import counter, counters, gauge, gauges, histograms, short_counters
+from raft.fitness.rule import Condition
+
+
+def raft_metrics(server: KvServer) -> Iterable[Metric]:
+    raft = server.status()
+    is_leader = server.leader_id == server.member_id
+    yield gauge(
+        "etcd_server_has_leader", "Whether or not a leader exists. 1 is existence, 0 is not.", server.has_leader
+    )
+    condition = server.node.fitness.condition
+    yield gauges(
+        "kvstore_member_unfit",
+        "1 if this member is slow, stalled or leaderless. Its log and `kvctl peers` give the reason.",
+        ("condition",),
+        {(unfit.value,): unfit is condition for unfit in Condition if unfit is not Condition.FIT},
+    )
+    yield gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.", is_leader)
+    yield gauge(
+        "etcd_server_is_learner",
+        "Whether or not this member is a learner. 1 if is, 0 otherwise.",
+        server.is_learner,
+    )
+    yield gauge(
+        "kvstore_voters", "The number of voters, whether or not they are reachable.", len(server.peers.voters())
+    )
+    yield gauge(
+        "kvstore_voters_wanted",
+        "The number of voters that `kvctl member voters` has set; 0 if none is set.",
+        server.cluster.voters_wanted(),
+    )
+    yield counter("etcd_server_leader_changes_seen_total", "The number of leader changes seen.", server.leader_changes)
+    yield gauge(
+        "etcd_server_proposals_committed_total", "The total number of consensus proposals committed.", raft.commit
+    )
+    yield gauge(
+        "etcd_server_proposals_applied_total",
+        "The total number of consensus proposals applied.",
+        server.store.applied_index,
+    )
+    yield gauge(
+        "etcd_server_proposals_pending",
+        "The current number of pending proposals to commit.",
+        server.waiting_requests,
+    )
+    yield counter(
+        "etcd_server_proposals_failed_total", "The total number of failed proposals seen.", server.failed_requests
+    )
+    yield counter(
+        "etcd_server_read_indexes_failed_total",
+        "The total number of failed read index requests.",
+        server.reads.failed,
+    )
+    yield counter(
+        "etcd_server_slow_read_indexes_total", "The total number of slow read index rounds.", server.reads.slow
+    )
+    yield counter(
+        "etcd_server_heartbeat_send_failures_total",
+        "The total number of leader heartbeat send failures (likely overloaded from slow disk).",
+        server.node.late_heartbeats,
+    )
+
+
+def clock_metrics(server: KvServer) -> Iterable[Metric]:
+    clocks = server.clocks
+    yield gauge(
+        "kvstore_clock_skew_seconds",
+        "Seconds by which this member's wall clock is ahead of the time confirmed by a majority of voters.",
+        clocks.skews()[server.member_id] / 1e9,
+    )
+    yield gauge(
+        "kvstore_cluster_time_ahead_seconds",
+        "Seconds by which cluster time is ahead of the time confirmed by a majority of voters; negative if behind.",
+        (clocks.cluster_time() - clocks.agreed_time()) / 1e9,
+    )
+
+
+def peer_metrics(server: KvServer) -> Iterable[Metric]:
+    own_id = f"{server.member_id:x}"
+    transport = server.transport
+    traffic = server.peers.traffic
+    labels = ("Local", "Remote")
+    yield gauges(
+        "etcd_network_active_peers",
+        "The current number of active peer connections.",
+        labels,
+        {(own_id, f"{peer:x}"): 1 for peer in transport.connected()},
+    )
+    removed = {(own_id, f"{peer:x}"): 0 for peer in server.cluster.removed()}
+    current = {(own_id, f"{member.id:x}"): 1 for member in server.peers.table()}
+    yield gauges(
+        "etcd_network_known_peers",
+        "The current number of known peers.",
+        labels,
+        removed | current,
+    )
+    yield counters(
+        "etcd_network_disconnected_peers_total",
+        "The total number of disconnected peers.",
+        labels,
+        {(own_id, f"{peer:x}"): count for peer, count in traffic.disconnects.items()},
+    )
+    for name, text, label, values in (
+        ("sent_bytes", "bytes sent to peers", "To", traffic.sent_bytes),
+        ("received_bytes", "bytes received from peers", "From", traffic.received_bytes),
+        ("sent_failures", "send failures from peers", "To", transport.unsent),
+    ):
+        yield counters(
+            f"etcd_network_peer_{name}_total",
+            f"The total number of {text}.",
+            (label,),
+            {(f"{peer:x}",): value for peer, value in values.items()},
+        )
+    yield histograms(
+        "etcd_network_peer_round_trip_time_seconds",
+        "Round-Trip-Time histogram between peers",
+        ("To",),
+        {(f"{peer:x}",): measured for peer, measured in traffic.round_trips.items()},
+    )
+
+
+def snapshot_metrics(server: KvServer) -> Iterable[Metric]:
+    snapshots = server.peers.traffic.snapshots
+    for direction, labels in (("send", ("To",)), ("receive", ("From",))):
+        name = f"etcd_network_snapshot_{direction}"
+        peers = {}
+        for (transfer_direction, peer_id), transfers in snapshots.items():
+            if transfer_direction == direction:
+                peers[(f"{peer_id:x}",)] = transfers
+
+        yield gauges(
+            f"{name}_inflights_total",
+            f"Total number of inflight snapshot {direction}s",
+            labels,
+            {peer: transfers.under_way for peer, transfers in peers.items()},
+        )
+        yield histograms(
+            f"{name}_total_duration_seconds",
+            f"Total latency distributions of v3 snapshot {direction}s",
+            labels,
+            {peer: transfers.seconds for peer, transfers in peers.items()},
+        )
+        # Only successful transfers are timed, so the number of measurements is the number of successes.
+        successes = {peer: sum(transfers.seconds.counts) for peer, transfers in peers.items()}
+        yield short_counters(f"{name}_success", f"Total number of successful snapshot {direction}s", labels, successes)
+        failures = {peer: transfers.failures for peer, transfers in peers.items()}
+        yield short_counters(f"{name}_failures", f"Total number of snapshot {direction} failures", labels, failures)

@@ -1,0 +1,1 @@
+"""The gRPC services for operators: status, alarms, checks, repair, snapshots and backups."""

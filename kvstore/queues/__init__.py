@@ -1,0 +1,1 @@
+"""The member's side of tasks, workflows and topics. Programs use kvstore.tasks and kvstore.client."""

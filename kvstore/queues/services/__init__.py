@@ -1,0 +1,1 @@
+"""The gRPC services of tasks and of subscriptions."""

@@ -1,1 +1,0 @@
-"""Background maintenance: alarms, the expiry of keys, erasure, defragmentation and corruption checks."""

@@ -1,0 +1,1 @@
+"""The cluster's time, which a majority of the voters' wall clocks confirms."""

@@ -1,0 +1,1 @@
+"""The gRPC services of keys, watches, leases, locks, users and members."""
