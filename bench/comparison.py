@@ -1,4 +1,4 @@
-"""`make bench WHAT=comparison`: what the periodic comparison of a large store costs three members under load.
+"""`python -m bench.comparison`: what the periodic comparison of a large store costs three members under load.
 
 The members run twice on the same data, without comparisons and with the default settings. Each time, ten clients
 overwrite 500 random keys a second, and a bystander at each member makes 200 serializable reads a second.

@@ -1,4 +1,4 @@
-"""`make bench WHAT=deletes`: what it costs one member to delete a million keys, and to revoke a lease that has them.
+"""`python -m bench.deletes`: what it costs one member to delete a million keys, and to revoke a lease that has them.
 
 The CPU time is the member's, from the request to its response. Meanwhile one bystander writes another key, and one
 makes linearizable reads of it.

@@ -1,4 +1,4 @@
-"""`make bench WHAT=large`: one member with a large store and 2 GiB of memory, beside one with a tenth of the data.
+"""`python -m bench.large`: one member with a large store and 2 GiB of memory, beside one with a tenth of the data.
 
 A third of the keys have values of 16 KiB, and the others of 256 bytes. No value can be compressed. The limit applies to
 the member's own memory, not to the page cache, from which the store's files are dropped before the member starts.

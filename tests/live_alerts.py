@@ -1,4 +1,6 @@
-"""`make suite WHAT=alerts`: a real Prometheus scrapes three voters and a learner under load, and no alert may fire.
+"""A real Prometheus scrapes three voters and a learner under load, and no alert may fire.
+
+    python -m tests.live_alerts [MINUTES]    # 10 by default; needs micromamba
 
 Prometheus has the configuration of docs/operations/monitoring.md, with the members' addresses as its targets. The run
 also fails if an alert could not have fired: if a rule was not evaluated, or a metric that a rule reads had no series.
@@ -22,6 +24,7 @@ from urllib.request import ProxyHandler, build_opener
 import yaml
 
 from tests.support.cluster import Cluster, Member, clean_environment
+from tests.support.outside_programs import installed
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 from tests.support.writer import Writer
@@ -159,8 +162,10 @@ def run(program: str, minutes: float, folder: Path) -> list[str]:
 
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the members are stopped
+    prometheus = str(installed("prometheus") / "bin/prometheus")
+    minutes = float(sys.argv[1]) if sys.argv[1:] else 10
     with tempfile.TemporaryDirectory(prefix="kvstore-alerts-") as folder:
-        problems = run(sys.argv[1], float(sys.argv[2]), Path(folder))
+        problems = run(prometheus, minutes, Path(folder))
     if problems:
         sys.exit(f"FAILED: {'; '.join(problems)}")
     print("OK: no alert fired")

@@ -1,7 +1,8 @@
-"""`make suite WHAT=proxies`: a worker, a lock, a watch and a consumer behind real nginx, HAProxy and Traefik.
+"""A worker, a lock, a watch and a consumer behind real nginx, HAProxy and Traefik.
 
-The configurations are those of docs/operations/proxies.md. The arguments are the folder with the programs, and the
-seconds for which the clients are idle.
+The configurations are those of docs/operations/proxies.md. The programs come from micromamba and apt.
+
+    python -m tests.live_proxies [IDLE_SECONDS]
 """
 
 import asyncio
@@ -16,6 +17,7 @@ from pathlib import Path
 from kvstore.client import Client, txn
 from kvstore.tasks import App, Worker, current
 from tests.support.cluster import Cluster, clean_environment
+from tests.support.outside_programs import installed
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
@@ -143,13 +145,12 @@ async def run(cluster, addresses, idle_seconds):
         await during("after a rolling restart", restart_all)
 
 
-def main(programs, idle_seconds="180"):
+def main(idle_seconds="180"):
+    programs = installed("proxies")
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         cluster = stack.enter_context(Cluster(3, folder / "cluster"))
-        addresses = {
-            name: stack.enter_context(proxy(name, Path(programs).absolute(), cluster, folder)) for name in PROXIES
-        }
+        addresses = {name: stack.enter_context(proxy(name, programs, cluster, folder)) for name in PROXIES}
         try:
             asyncio.run(run(cluster, addresses, float(idle_seconds)))
         except BaseException:

@@ -1,6 +1,6 @@
 """deploy/chart: its manifests match Kubernetes' schemas, and its pods' commands work as local processes.
 
-`make suite WHAT=chart` (tests/chart) runs it on a control plane.
+`python -m tests.chart` (tests/chart) runs it on a control plane.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Tests `make help`, the targets that take a name in WHAT, and the choice of Python."""
+"""Tests `make help`, the commands that have no target, and the choice of Python."""
 
 import re
 import subprocess
@@ -14,18 +14,11 @@ from tests.docs.pages import HARNESS_PAGES
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent
-FAMILIES = ("bench", "suite", "sim", "spec", "jepsen")
 
 
 def make(*words: str) -> subprocess.CompletedProcess[str]:
     command = ["make", "--no-print-directory", *words]
     return subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
-
-
-def names(family: str) -> set[str]:
-    done = make(family, "WHAT=list")
-    assert done.returncode == 0, done.stderr
-    return {line.split()[0] for line in done.stdout.splitlines()}
 
 
 def test_help_fits_on_one_screen() -> None:
@@ -34,28 +27,18 @@ def test_help_fits_on_one_screen() -> None:
     assert [line for line in lines if len(line) > 80] == []
 
 
-@pytest.mark.parametrize(
-    ("family", "name", "target"),
-    [("bench", "large", "bench-large"), ("suite", "floors", "floors")],
-)
-def test_a_name_runs_the_same_commands_as_its_unlisted_target(family: str, name: str, target: str) -> None:
-    commands = make("-n", family, f"WHAT={name}", "ARGS=--some-flag").stdout
-    assert f".{name} --some-flag" in commands
-    assert commands == make("-n", target, "ARGS=--some-flag").stdout
+def test_help_lists_every_command() -> None:
+    (commands,) = re.findall(r"(?m)^\.PHONY: (.*)", make("--print-data-base", "--question", "help").stdout)
+    listed = re.findall(r"(?m)^  (\S+)", make("help").stdout)
+    assert set(listed) == set(commands.split()) - {"help", "build/unoptimized"}
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-def test_an_unknown_name_fails_and_lists_the_names(family: str) -> None:
-    done = make(family, "WHAT=clean")
-    assert done.returncode != 0
-    assert done.stdout == make(family, "WHAT=list").stdout != ""
-
-
-@pytest.mark.parametrize("family", FAMILIES)
-def test_the_manual_cites_only_names_that_exist(family: str) -> None:
-    pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *HARNESS_PAGES} - {ROOT / "CHANGELOG.md"}
-    text = "\n".join(page.read_text() for page in pages)
-    assert set(re.findall(rf"make {family} WHAT=([a-z0-9-]+)", text)) <= {*names(family), "list", "name"}
+def test_the_pages_cite_only_modules_that_can_be_run() -> None:
+    pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "bench/README.md", *HARNESS_PAGES}
+    text = "\n".join(page.read_text() for page in pages - {ROOT / "CHANGELOG.md"})
+    paths = {ROOT / name.replace(".", "/") for name in re.findall(r"-m ((?:tests|tools|bench)(?:\.[a-z_0-9]+)+)", text)}
+    assert len(paths) > 20
+    assert [path for path in paths if not (path.with_suffix(".py").exists() or (path / "__main__.py").exists())] == []
 
 
 @pytest.mark.parametrize("minor", [10, 11, 14, 15])

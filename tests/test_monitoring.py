@@ -2,8 +2,8 @@
 
 The files are in deploy/chart/monitoring. The samples of a real member are given to promtool as those of three voters
 and two learners, which are scraped at different moments. Each scenario changes some values and lists all alerts that
-fire, so every alert must stay quiet in all other scenarios. `make suite WHAT=alerts` (tests/live_alerts.py) runs the
-rules in a real Prometheus.
+fire, so every alert must stay quiet in all other scenarios. `python -m tests.live_alerts` (tests/live_alerts.py) runs
+the rules in a real Prometheus.
 """
 
 import json

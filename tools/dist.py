@@ -19,6 +19,7 @@ from typing import Final
 from tests.docs.pages import blocks, commands, plain
 from tests.support.installs import ROOT, UV, environment, installed, local, run, run_library_counter
 from tests.support.ports import ports_in_a_row
+from tools import licenses
 from tools.build_compiled import copy_checkout
 
 DIST: Final = ROOT / "dist"
@@ -135,6 +136,8 @@ def run_cibuildwheel_test(sdist: Path, programs: Path) -> None:
 
 
 def main(tools: Path, scratch: Path) -> None:
+    # pyelftools, which auditwheel needs, is in the public domain.
+    licenses.check((*licenses.NOT_SHIPPED, "Public Domain"), f"--python={tools}/python")
     """Build and check the release. `tools` is the folder that has auditwheel and twine."""
     shutil.rmtree(DIST, ignore_errors=True)
     checkout = scratch / "checkout"  # a copy, because setuptools would reuse the file list of an earlier build

@@ -1,11 +1,12 @@
 """Installs, upgrades, scales and restores the Helm chart on a real Kubernetes control plane while a client writes.
 
-Run it with `make suite WHAT=chart`. It needs root, and leaves its logs in build/chart.
+Run it with `python -m tests.chart`. It needs root, and leaves its logs in build/chart.
 
 Everything runs in new network, mount and PID namespaces. When their first process exits, for whatever reason, the
 kernel kills the others and removes the interfaces and mounts.
 
-There are three scenarios, and `ARGS=plain` runs only that one. They use the blocks of docs/operations/kubernetes.md.
+There are three scenarios, and the argument `plain` runs only that one. They use the blocks of
+docs/operations/kubernetes.md.
 
 - `default` installs the chart, tries it as a stranger, loses its key, upgrades it while a pod is down, scales it from 3
   to 5 to 3 to 5, rolls it back, takes a backup, restores it, uninstalls it and installs it again.
@@ -53,6 +54,7 @@ from tests.chart.pod import ROOT
 from tests.chart.steps import SCENARIOS, Release, shell
 from tests.support.builds import build_of
 from tests.support.certificates import Certificates
+from tests.support.outside_programs import installed
 from tests.support.releases import previous_release
 
 LIMIT_SECONDS = 2700
@@ -115,9 +117,10 @@ def main() -> None:
             sys.exit("This needs root, to create namespaces.")
         for code in (ROOT / "kvstore", ROOT / "raft", build_of(previous_release())):  # the pods cannot write bytecode
             compileall.compile_dir(code, quiet=1)
+        path = f"{installed('kubernetes')}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
         unshare = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
         command = [*unshare, sys.executable, "-m", "tests.chart", "--isolated", *sys.argv[1:]]
-        os.execvpe("unshare", command, {"PATH": os.environ["PATH"], "HOME": str(folder)})
+        os.execvpe("unshare", command, {"PATH": path, "HOME": str(folder)})
     threading.excepthook = lambda failure: fail(failure.exc_value)
     signal.signal(signal.SIGALRM, lambda *_: fail(TimeoutError(f"the run took more than {LIMIT_SECONDS} s")))
     signal.alarm(LIMIT_SECONDS)

@@ -1,4 +1,4 @@
-"""`make suite WHAT=floors`: run the tests of each extra on the oldest versions that pyproject.toml allows."""
+"""`python -m tests.compat.floors`: run the tests of each extra on the oldest versions that pyproject.toml allows."""
 
 import argparse
 import subprocess

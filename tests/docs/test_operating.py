@@ -19,7 +19,7 @@ LOSE_DISK = "systemctl kill kvstore; rm -r /var/lib/kvstore/data"
 NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
     *(block for block in page_blocks() if block.startswith("upgrade#")),  # test_upgrading.py runs these
-    *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
+    *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `python -m tests.chart` runs these
     # These need authentication. tests/kvstore/kvctl/test_team.py and the job `extra-sign-on` run their commands.
     *(block for block in page_blocks() if block.startswith(("teams#", "single-sign-on#"))),
     *("deploy#containers", "deploy#containers:2"),  # need Docker; see tests/test_deploy_closed.py

@@ -118,7 +118,7 @@ SCENARIOS = f"{PYTHON} tests.compat.conformance.rare --reference={{}}"
 AVAILABILITY = "python -m tests.jepsen.availability --backend=netns --rounds=1 --seed={seed}"
 PLANTED = "python -m tests.jepsen.mutants"
 SICK = "python -m tests.jepsen.sick --faults={} --seed={seed}"
-FUZZ = "make fuzz TARGET={} MINUTES=3 ARGS=--seed={seed}"
+FUZZ = "python -m tests.fuzz.guided {} --minutes=3 --seed={seed}"
 SNAPSHOTS = f"ETCD_NEWER=$(dirname $(make -s etcd)) {PYTEST} {ON_NEW_ETCD}"
 SIGN_ON = f"PATH=$PWD/build/kubernetes/bin:$PATH {PYTEST} {ON_KUBERNETES}"
 ALL_CASES = f"{PYTEST} --hypothesis-profile=thorough"  # for tests that otherwise take a sample of a finite table
@@ -144,7 +144,7 @@ RELEASE_JOBS = [
     *each((1, 3), Job("differential-3.5.1", 3, RANDOM_CASES)),
     *(job for name in TESTS if name not in ("turnover", "jepsen") for job in pytest_jobs(name)),
     Job("extra-python", 5, "make test-newest-python", ("micromamba",)),
-    Job("extra-windows", 1, f"make windows TESTS={ON_WINDOWS}", ("micromamba", "wine"), "make build/windows/.ready"),
+    Job("extra-windows", 1, f"{PYTEST} {ON_WINDOWS}", ("micromamba", "wine"), "make build/windows/.ready"),
     Job("extra-sign-on", 1, SIGN_ON, ("micromamba",), "make build/kubernetes/.ready"),
     Job("extra-snapshots", 0.5, SNAPSHOTS, ("go",), "make etcd"),
     Job("extra-crash-points", 3, f"{ALL_CASES} {CRASH_POINTS}"),
@@ -181,7 +181,7 @@ OTHER_JOBS = [
         alone("suite-celery-faults", 2, CELERY_FAULTS, "root"),
         Job("suite-pydantic-ai", 1, PYDANTIC_AI),
     ),
-    *after_change_of("the job's parser", *each(PARSERS, Job("fuzz", 5, FUZZ, setup="make build/atheris"))),
+    *after_change_of("the job's parser", *each(PARSERS, Job("fuzz", 5, FUZZ, setup="make build/atheris/.ready"))),
     *after_change_of("the checkers in tests/jepsen", *parts(3, alone("planted", 4, PLANTED, NETNS))),
     *after_change_of(
         "elections, the detection of unfit members, or the client's failover",

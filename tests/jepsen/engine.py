@@ -169,7 +169,7 @@ class Engine:
     def build(self) -> None:
         """Build the image from this checkout.
 
-        The wheels of `make wheels` are used if they exist, because a private engine cannot reach a package index.
+        The wheels of `make docker-base` are used if they exist, because a private engine cannot reach a package index.
         """
         local = self.docker("images", "-q", "--filter", f"label={MADE_HERE}", BUILDER).strip() != ""
         if self.own and not local:

@@ -1,4 +1,4 @@
-"""`make previous-manual`. The arguments go to pytest."""
+"""`python -m tests.previous_manual`. The arguments go to pytest."""
 
 import shutil
 import subprocess

@@ -1,4 +1,4 @@
-"""Fixed seeds of the property test of apply, one for each kind of store. `make properties` tries new ones."""
+"""Fixed seeds of the property test of apply, one for each kind of store. Its command line tries new ones."""
 
 import subprocess
 import sys

@@ -1,4 +1,7 @@
-"""A sample of the generated programs of tests/properties/workflows. `make sim WHAT=programs` runs thousands."""
+"""A sample of the generated programs of tests/properties/workflows.
+
+`python -m tests.properties.workflows 1 5000` runs thousands.
+"""
 
 import pytest
 

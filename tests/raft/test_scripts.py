@@ -1,4 +1,4 @@
-"""Tests that every Raft script produces the output recorded in it. `make golden` rewrites the output; review
+"""Tests that every Raft script produces the output recorded in it. run_scripts.py rewrites the output; review
 the diff.
 """
 

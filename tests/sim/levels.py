@@ -31,7 +31,7 @@ PROGRAMS_PER_SEED: Final = 5  # a single one is much shorter than the seeds of o
 class Level(NamedTuple):
     percent: int  # of the CPU time
     run: Callable[[int], str]  # takes a seed, and returns the violation or ""
-    replay: str  # the arguments of `make sim` that replay a seed
+    replay: str  # the module and the arguments that replay a seed
 
 
 def _run_programs(first: int) -> str:
@@ -49,15 +49,15 @@ def _run_member(seed: int, *workloads: str) -> str:
 
 
 LEVELS: Final = {
-    "raft": Level(9, lambda seed: raft.run(raft.Plan.of(seed)).violation, "LEVEL=raft SEED={}"),
-    "member": Level(25, _run_member, "LEVEL=member SEED={}"),
+    "raft": Level(9, lambda seed: raft.run(raft.Plan.of(seed)).violation, "tests.sim.raft {}"),
+    "member": Level(25, _run_member, "tests.sim.member {}"),
     # Only a few of the member level's seeds draw this workload, and they are short.
-    "restarts": Level(40, lambda seed: _run_member(seed, "restarts"), "LEVEL=member SEED={} ARGS=--workloads=restarts"),
-    "backups": Level(15, lambda seed: backups.run(seed).violation, "WHAT=backups SEED={}"),
-    "restores": Level(5, lambda seed: restores.run(seed).violation, "WHAT=restores SEED={}"),
-    "front-door": Level(3, lambda seed: front_door.run(seed).violation, "WHAT=front-door SEED={}"),
-    "programs": Level(2, _run_programs, f"WHAT=programs FIRST={{}} N={PROGRAMS_PER_SEED}"),
-    "gossip": Level(1, lambda seed: gossip.run(seed)[0], "LEVEL=gossip SEED={}"),
+    "restarts": Level(40, lambda seed: _run_member(seed, "restarts"), "tests.sim.member {} --workloads=restarts"),
+    "backups": Level(15, lambda seed: backups.run(seed).violation, "tests.sim.backups {}"),
+    "restores": Level(5, lambda seed: restores.run(seed).violation, "tests.sim.restores {}"),
+    "front-door": Level(3, lambda seed: front_door.run(seed).violation, "tests.sim.front_door {}"),
+    "programs": Level(2, _run_programs, f"tests.properties.workflows {{}} {PROGRAMS_PER_SEED}"),
+    "gossip": Level(1, lambda seed: gossip.run(seed)[0], "tests.sim.gossip {}"),
 }
 
 
@@ -78,7 +78,7 @@ def play(levels: Mapping[str, Level], first: int, seeds_max: float, minutes: flo
             seeds[name] += 1
             show_progress("")
             if violation:
-                print(f"{violation}\nrepro: make sim {levels[name].replay.format(seed)}\n")
+                print(f"{violation}\nrepro: python -m {levels[name].replay.format(seed)}\n")
                 code = 1
     except KeyboardInterrupt:
         show_progress("")

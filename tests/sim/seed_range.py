@@ -8,11 +8,11 @@ from tests.sim.raft.campaign import Totals, play
 
 
 def main(what: str, description: str, run: Callable[..., Any], totals: Totals, *, traces: bool = False) -> int:
-    """Run the simulation `make sim WHAT=what`, and return the exit code.
+    """Run the simulation in the package tests.sim.`what`, and return the exit code.
 
     traces: whether `run` takes a list as its second argument, to which it appends every event.
     """
-    parser = argparse.ArgumentParser(prog=f"python -m tests.sim.{what.replace('-', '_')}", description=description)
+    parser = argparse.ArgumentParser(prog=f"python -m tests.sim.{what}", description=description)
     parser.add_argument("seeds", help="SEED or FIRST..LAST")
     parser.add_argument("--verbose", action="store_true", help="print a line for every seed")
     parser.add_argument("--stop", action="store_true", help="stop at the first violation")
@@ -31,7 +31,7 @@ def main(what: str, description: str, run: Callable[..., Any], totals: Totals, *
         range(int(first), int(last or first) + 1),
         traced if traces and options.trace else run,
         totals,
-        lambda seed: f"make sim WHAT={what} SEED={seed}" + " ARGS=--trace" * traces,
+        lambda seed: f"{parser.prog} {seed}" + " --trace" * traces,
         verbose=options.verbose,
         stop=options.stop,
     )

@@ -1,6 +1,7 @@
 """Runs a few seeds of the backup simulation.
 
-`make sim WHAT=backups` runs more seeds, and `make mutants ARGS=B-` checks that the simulation finds known bugs.
+`python -m tests.sim.backups` runs more seeds, and `python -m tests.sim.mutants B-` checks that the simulation finds
+known bugs.
 """
 
 import multiprocessing

@@ -1,4 +1,7 @@
-"""Runs some seeds of the gossip simulation, and checks that it finds two known bugs. `make mutants` tries them all."""
+"""Runs some seeds of the gossip simulation, and checks that it finds two known bugs.
+
+`python -m tests.sim.mutants` tries them all.
+"""
 
 import pytest
 

@@ -32,7 +32,7 @@ def test_each_seed_is_new_and_their_number_is_limited() -> None:
 
 
 def test_first_violation_ends_the_run_and_is_printed_first(capsys: pytest.CaptureFixture[str]) -> None:
-    level = Level(100, lambda seed: "write 3 was applied twice\ndetails" if seed > 8 else "", "LEVEL=member SEED={}")
+    level = Level(100, lambda seed: "write 3 was applied twice\ndetails" if seed > 8 else "", "tests.sim.member {}")
     assert play({"member": level}, 7, inf, inf) == 1
     lines = capsys.readouterr().out.splitlines()
-    assert lines[:3] == ["write 3 was applied twice", "details", "repro: make sim LEVEL=member SEED=9"]
+    assert lines[:3] == ["write 3 was applied twice", "details", "repro: python -m tests.sim.member 9"]

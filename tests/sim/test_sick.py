@@ -2,8 +2,8 @@
 
 The clusters have three and five members. At each member, a raw client puts, gets, watches and renews a lease. Calls
 move to the next member after a second, and streams only when they are closed. Under the first fault below, programs
-with the real client run too, and none of their calls may fail. `make mutants ARGS=H-` breaks the rule in sixteen
-ways.
+with the real client run too, and none of their calls may fail. `python -m tests.sim.mutants H-` breaks the rule in
+sixteen ways.
 
 Each fault is followed by what must hold.
 

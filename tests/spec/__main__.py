@@ -20,7 +20,7 @@ from tests.spec.recorder import record
 from tests.spec.traces import validate_seeds
 
 BUILD = Path(__file__).parents[2] / "build" / "spec"
-MUTANT_SEEDS = 200  # as in `make mutants`
+MUTANT_SEEDS = 200  # as in `python -m tests.sim.mutants`
 SURVIVOR_SEEDS = 10  # few seeds for the mutants in SURVIVORS, since no trace rejects them
 
 

@@ -1,8 +1,8 @@
 """Generates the compatibility page, which gives the status of each RPC, setting, endpoint and metric of etcd.
 
-Run `make compatibility`. etcd's names come from surface/surface.tsv, and kvstore's from its table of settings and from
-running members. The explanations come from compatibility_words.py. A missing explanation is an error, and so is an
-unused one.
+Run `python -m tests.compat.conformance.compatibility`. etcd's names come from surface/surface.tsv, and kvstore's from
+its table of settings and from running members. The explanations come from compatibility_words.py. A missing explanation
+is an error, and so is an unused one.
 """
 
 import json
@@ -34,7 +34,7 @@ from tests.compat.conformance.surface.table import Name, releases, table
 from tests.support.cluster import Cluster
 
 FILE = Path(__file__).parents[3] / "docs/reference/etcd-compatibility.md"
-COMMAND = "make compatibility"
+COMMAND = "python -m tests.compat.conformance.compatibility"
 CALL_SECONDS = 8.0  # an RPC counts as implemented unless it returns UNIMPLEMENTED within this time
 RELEASES = releases()
 HEAD = f"""# etcd compatibility

@@ -1,23 +1,24 @@
 """Tests the client on Windows and `kvstore local` on macOS.
 
-The tests in CI imitate those systems by removing from Python whatever they lack. `make suite WHAT=windows` uses a real
+The tests in CI imitate those systems by removing from Python whatever they lack. The job `extra-windows` uses a real
 Windows build of Python, under Wine.
 """
 
 import os
-import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.builds import ROOT
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, clean_environment
 from tests.support.ports import free_ports, ports_in_a_row
 
 pytestmark = pytest.mark.slow
 
+CONDA = ROOT / "build/windows"  # has the Windows build of Python
 PROGRAM = Path(__file__).with_name("program.py")
 # The script imports the standard library before it fakes the platform. Imported later, those modules would look for the
 # extension modules of Windows.
@@ -78,11 +79,12 @@ def test_local_cluster_works_on_imitated_macos(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.skipif("WINDOWS_PYTHON" not in os.environ, reason="run by `make suite WHAT=windows`")
+@pytest.mark.skipif(not (CONDA / ".ready").exists(), reason="run by `make evidence JOBS=extra-windows`")
 @pytest.mark.parametrize(  # grpcio with TLS aborts under Wine
     ("front", "has_tls"), [("native", False), ("native", True), ("grpcio", False)]
 )
 def test_the_client_works_on_windows_python(tmp_path, front, has_tls):
-    python = shlex.split(os.environ["WINDOWS_PYTHON"])
+    variables = ["WINEDEBUG=-all", f"WINEPREFIX={CONDA}/wine", f"WINEPATH={CONDA}/Library/bin", f"PYTHONPATH={ROOT}"]
+    python = ["env", *variables, "wine", str(CONDA / "python.exe")]
     tls = Certificates(tmp_path) if has_tls else None
     assert "works on win32" in run_program(python, tmp_path, tls, KVSTORE_RPC=front)

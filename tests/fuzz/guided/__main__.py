@@ -1,10 +1,11 @@
-"""`make fuzz`: fuzz each parser for some minutes of CPU time, and print a table. Exits with 1 if there is a finding.
+"""Fuzz each parser for some minutes of CPU time, and print a table. Exits with 1 if there is a finding.
 
 The corpus stays for later runs.
 """
 
 import argparse
 import hashlib
+import os
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 from tests.fuzz.guided.targets import NAMES
 from tests.fuzz.guided.worker import read_result, save_finding, update_result
 from tests.support.figures import note_failure, note_row
+from tests.support.outside_programs import installed
 
 
 def findings(folder: Path) -> list[Path]:
@@ -68,6 +70,8 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.targets) - set(NAMES):
         parser.error(f"{', '.join(sorted(unknown))}: the targets are {', '.join(NAMES)}")
+    if options.minutes:
+        os.environ["PYTHONPATH"] = str(installed("atheris"))
     folders = [Path("build/fuzz", name) for name in options.targets or NAMES]
     print("| target | commit | minutes | inputs | corpus | lines reached | findings |\n|---|---|--:|--:|--:|--:|--:|")
     for folder in folders:

@@ -1,4 +1,7 @@
-"""Checks that the targets of `make fuzz` still match the parsers: each must accept its seeds. Needs no atheris."""
+"""Checks that the targets of the guided fuzzer still match the parsers: each must accept its seeds.
+
+Needs no atheris.
+"""
 
 from importlib.util import find_spec
 

@@ -3,7 +3,7 @@
 The members, their logs and RocksDB, the shipper, retention, the backup job and the restore are real. Time, threads, the
 network and the object store are simulated.
 
-    __main__.py  the command line (`make sim WHAT=backups`)
+    __main__.py  the command line (`python -m tests.sim.backups`)
     world.py     runs one seed: its faults, cluster losses and backup jobs
     cluster.py   the members of a cluster, and the client that writes to them
     store.py     the object store, the share and their faults

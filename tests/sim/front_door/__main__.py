@@ -7,4 +7,4 @@ from tests.sim.raft.campaign import Totals
 from tests.sim.seed_range import main
 
 if __name__ == "__main__":
-    sys.exit(main("front-door", __doc__, run, Totals(MARKS, {"reads": ""})))
+    sys.exit(main("front_door", __doc__, run, Totals(MARKS, {"reads": ""})))

@@ -3,7 +3,7 @@
 Only clocks, random numbers, threads, processes, the network and the disks are simulated.
 
 Running a seed:
-    cli.py          the command line (`make sim LEVEL=member`)
+    cli.py          the command line (`python -m tests.sim.member`)
     long_run.py     long runs on all cores (`make evidence JOBS=sim`)
     plan.py         the workloads and faults that a seed draws
     options.py      the settings that it draws, with knobs.py for sizes that have no setting

@@ -165,20 +165,12 @@ def hunt_at_all_levels(mutant: Mutant, minutes: float) -> Found:
         result = simulate(root, first, f"--minutes={minutes}", level="levels")
     spent = re.search(r"violation after \d+ seeds and (\S+) CPU seconds$", result.stdout)
     assert spent is not None, f"{mutant.name}: {result.stdout}{result.stderr}"
-    replay = re.search(r"^repro: (make sim .*?=(\d+).*)$", result.stdout, re.MULTILINE)
+    replay = re.search(r"^repro: python (-m \S+ (\d+).*)$", result.stdout, re.MULTILINE)
     if replay is None:
         return Found(0, float(spent[1]), "")
 
     seed = int(replay[2])
-    # make must not take the variables of the `make mutants` that has started this program.
-    unmutated = subprocess.run(
-        replay[1],
-        shell=True,
-        cwd=ROOT,
-        env=os.environ | {"MAKEFLAGS": "", "ARGS": ""},
-        capture_output=True,
-        check=False,
-    )
+    unmutated = subprocess.run([sys.executable, *replay[1].split()], cwd=ROOT, capture_output=True, check=False)
     if unmutated.returncode:
-        return Found(0, float(spent[1]), f"this fails without the mutant too: {replay[1]}")
+        return Found(0, float(spent[1]), f"this fails without the mutant too: python {replay[1]}")
     return Found(seed, float(spent[1]), result.stdout.splitlines()[0])

@@ -2,7 +2,7 @@
 
 The members, their logs and RocksDB, the restore and the client are real. Time, threads and the network are simulated.
 
-    __main__.py  the command line (`make sim WHAT=restores`)
+    __main__.py  the command line (`python -m tests.sim.restores`)
     world.py     runs one seed: the clusters, their losses and their recoveries
     programs.py  the programs, and the checks of what they get
 

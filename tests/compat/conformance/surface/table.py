@@ -1,6 +1,6 @@
 """Maintains surface.tsv: every flag, YAML key, feature gate and metric of etcd, with the releases that have it.
 
-    make surface RELEASE=3.8.0  # adds that release to the table; `git diff` shows what is new. Needs Go.
+    python -m tests.compat.conformance.surface.table 3.8.0  # adds that release; `git diff` shows what is new. Needs Go.
 
 The names come from the release's own code: two small files (embed/, etcdmain/) are added to a copy of its module, and
 print them.
