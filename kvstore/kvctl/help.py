@@ -6,7 +6,10 @@ from kvstore.cli.help import SUMMARY_LENGTH_MAX, Command
 
 # The sections of `kvctl --help`. Each subcommand and group of the top level is in one of them.
 SECTIONS: Final = {
-    "Keys, watches and history": ("put", "get", "del", "txn", "watch", "history", "increment", "ttl", "expire"),
+    "Keys, watches and history": (
+        *("put", "get", "del", "txn", "watch", "history"),
+        *("ls", "edit", "increment", "ttl", "expire"),
+    ),
     "Leases, locks and elections": ("lease", "lock", "elect"),
     "Messages and tasks": ("topic", "subscription", "stream", "task"),
     "Cluster": ("member", "peers", "endpoint", "move-leader", "time", "feature-level", "downgrade"),

@@ -27,6 +27,8 @@ from kvstore.kvctl.invocation import report, root_options, subcommand
 # The subcommands of each module in commands/, in the order of their group's help text.
 MODULES: Final = {
     "keys": ("put", "get", "del", "txn", "watch"),
+    "edit": ("edit",),
+    "levels": ("ls",),
     "ttl": ("ttl", "expire", "increment"),
     "maintenance": (
         "compact",
@@ -187,6 +189,23 @@ class SubcommandWithGroup(CommandsFirst, Command):
         return [*self.group.shell_complete(ctx, incomplete), *super().shell_complete(ctx, incomplete)]
 
 
+class SubcommandWithCommand(Command):
+    """A subcommand whose argument `command` is what follows `--`, as in `kvctl watch KEY [END] -- COMMAND`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        end = next((at for at, word in enumerate(args) if word == "--" and self._has_key(ctx, args[:at])), len(args))
+        rest = super().parse_args(ctx, args[:end])
+        if ctx.params["command"] and not ctx.resilient_parsing:
+            ctx.fail("write -- before a command")
+        ctx.params["command"] = args[end + 1 :]
+        return rest
+
+    def _has_key(self, ctx: Any, args: list[str]) -> bool:
+        """Before the key, `--` has its usual meaning, so that a key may begin with a hyphen."""
+        values, _, _ = self.make_parser(ctx).parse_args(args)
+        return isinstance(values["key"], str)
+
+
 def build() -> Group:
     # Typer's completion options are needed only when a shell requests completions. Otherwise, leave them out, because
     # users run `kvctl completion` instead.
@@ -200,6 +219,7 @@ def build() -> Group:
     root.commands = _subcommand_factories(_TOP_LEVEL)
     for path in ("history", "check"):
         root.commands[path] = partial(_build_subcommand, path, cls=SubcommandWithGroup)
+    root.commands["watch"] = partial(_build_subcommand, "watch", cls=SubcommandWithCommand)
     root.commands |= {name: partial(_build_group, name, text) for name, text in GROUPS.items()}
     return root
 

@@ -12,7 +12,7 @@ BEYOND = re.compile(
         | [ =/](run|opt|var|etc)/ | \$member             # folders of the system
         | ^[^\#]*(\b[0-9a-f]{16}\b | \bP?ID\b)            # an id that only the reader knows
         | \bauth\ enable\b                                # the other pages would be locked out
-        | Ctrl-C | \bminutes?\b                           # as the comment behind the command says
+        | Ctrl-C | \bminutes?\b | opens\ \$EDITOR         # as the comment behind the command says
     """,
     re.VERBOSE,
 )

@@ -4,9 +4,12 @@ A range is a first key and an exclusive end, which is None for a single key. `os
 an argument. The annotation `NoTable` is a `Session` that refuses `-w table`.
 """
 
+import asyncio
 import os
+import shutil
 import sys
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
@@ -14,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvstore.client.types import DeleteResult, GetResult, KeyValue, WatchResponse
+from kvstore.client.types import DeleteResult, Event, GetResult, KeyValue, PutResult, WatchResponse
 from kvstore.kvctl import printers
 from kvstore.kvctl.arguments import (
     ORDERS,
@@ -30,8 +33,8 @@ from kvstore.kvctl.arguments import (
     value_bytes,
 )
 from kvstore.kvctl.commands.ttl import parse_ttl
-from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import flush, text_of, write, write_table
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import flush, quote, say, text_of, write, write_table
 from kvstore.kvctl.printers import write_result
 from kvstore.kvctl.session import NoTable, Session
 from kvstore.kvctl.settings import WriteOut
@@ -39,6 +42,8 @@ from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.pb.keys_pb2 import KeysPutRequest
+    from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 
 WATCH_PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
@@ -46,6 +51,7 @@ WATCH_PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
     WriteOut.JSON: printers.write_watch_json,
     WriteOut.FIELDS: printers.write_watch_fields,
 }
+VARIABLE_BYTES_MAX: Final = 120 << 10  # Linux starts no program with an environment variable of 128 KiB
 
 
 async def put(
@@ -63,8 +69,15 @@ async def put(
     ] = None,
     idempotency_key: IdempotencyKey = None,
     keep_ttl: Annotated[bool, typer.Option("--keep-ttl", help="Keep the key's TTL, if it has one.")] = False,
+    if_absent: Annotated[bool, typer.Option("--if-absent", help="Write only if the key does not exist.")] = False,
+    if_value: Annotated[str | None, typer.Option(help="Write only if the key has this value.")] = None,
+    if_mod_revision: Annotated[
+        int | None, typer.Option(min=0, help="Write only if the key was last modified at this revision.")
+    ] = None,
 ) -> None:
     """Write a key.
+
+    If a condition does not hold, nothing is written and the exit code is 1.
 
     Examples:
 
@@ -75,27 +88,65 @@ async def put(
     kvctl put config/logo < logo.png
 
     kvctl put numbers/n -- -1
+
+    kvctl put config/color blue --if-value green
     """
+    from kvstore.client import txn as ops
+
     if ignore_value and value is not None:
         raise usage("put: give either a value or --ignore-value")
     if keep_ttl and ttl is not None:
         raise usage("put: give either --ttl or --keep-ttl")
 
-    lease_number = lease_id(lease)  # 0 means no lease
+    options: ops.PutOptions = {
+        "lease": lease_id(lease),  # 0 means no lease
+        "prev_kv": prev_kv,
+        "ignore_value": ignore_value,
+        "ignore_lease": ignore_lease,
+    }
     ttl_seconds = parse_ttl(ttl, "put: --ttl")
+    raw_key = os.fsencode(key)
     data = b"" if ignore_value else value_bytes(value)
-    result = await session.client.put(
-        os.fsencode(key),
-        data,
-        ttl=ttl_seconds,
-        keep_ttl=keep_ttl,
-        lease=lease_number,
-        prev_kv=prev_kv,
-        ignore_value=ignore_value,
-        ignore_lease=ignore_lease,
-        idempotency_key=idempotency_key,
-    )
+    if conditions := _conditions(raw_key, if_absent, if_value, if_mod_revision):
+        request = ops.put(raw_key, data, ttl=ttl_seconds, keep_ttl=keep_ttl, **options)
+        result = await put_if(session.client, conditions, request, idempotency_key)
+    else:
+        result = await session.client.put(
+            raw_key, data, ttl=ttl_seconds, keep_ttl=keep_ttl, idempotency_key=idempotency_key, **options
+        )
     write_result(result, session.write_out)
+
+
+def _conditions(key: bytes, absent: bool, value: str | None, mod_revision: int | None) -> "list[Compare]":
+    from kvstore.client import txn as ops
+
+    conditions = []
+    if absent:
+        conditions.append(ops.version(key).equals(0))
+    if value is not None:
+        conditions.append(ops.value(key).equals(os.fsencode(value)))
+    if mod_revision is not None:
+        conditions.append(ops.mod_revision(key).equals(mod_revision))
+    return conditions
+
+
+async def put_if(
+    client: "Client",
+    conditions: "list[Compare]",
+    request: "PutRequest | KeysPutRequest",
+    idempotency_key: str | None = None,
+) -> PutResult:
+    """Write a key if the conditions hold. Otherwise, raise a Failure that tells the key's state."""
+    from kvstore.client import txn as ops
+
+    read = ops.get(request.key, keys_only=True)
+    result = await client.txn(conditions, [request], [read], idempotency_key=idempotency_key)
+    [response] = result.responses
+    if isinstance(response, PutResult):
+        return replace(response, header=result.header)
+    assert isinstance(response, GetResult)
+    state = f"was last modified at revision {response.kvs[0].mod_revision}" if response.kvs else "does not exist"
+    raise Failure(f"{quote(request.key)} is not as expected: it {state}; nothing was written")
 
 
 class Consistency(StrEnum):
@@ -127,6 +178,9 @@ async def get(
         ),
     ] = "0s",
     print_value_only: Annotated[bool, typer.Option("--print-value-only", help="Print only the values.")] = False,
+    raw: Annotated[
+        bool, typer.Option("--raw", help="Print one key's value exactly, without a newline. The key must exist.")
+    ] = False,
     only_readable: Annotated[
         bool, typer.Option("--only-readable", help="Omit the keys that the user may not read, instead of failing.")
     ] = False,
@@ -144,6 +198,8 @@ async def get(
     kvctl get a m --limit 10
 
     kvctl get config/color --rev 7
+
+    kvctl get config/logo --raw > logo.png
     """
     if sort_by.lower() not in SORT_BY:
         raise usage(f"get: --sort-by {sort_by}: must be CREATE, KEY, MODIFY, VALUE or VERSION")
@@ -157,6 +213,8 @@ async def get(
         raise usage("get: --print-value-only works with -w simple only")
 
     first_key, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
+    if raw and (end is not None or keys_only or count_only or session.write_out is not WriteOut.SIMPLE):
+        raise usage("get: --raw prints the value of one key, so it takes no range, --keys-only, --count-only or -w")
     is_unsorted_range = end is not None and not sort_by and not order
     if only_readable and not is_unsorted_range:
         raise usage("get: --only-readable needs a range of keys, and cannot be sorted")
@@ -179,7 +237,12 @@ async def get(
         max_staleness=staleness,
         serializable=consistency is Consistency.SERIALIZABLE,
     )
-    _print_keys(session, result, count_only, print_value_only)
+    if not raw:
+        _print_keys(session, result, count_only, print_value_only)
+    elif result.value is None:
+        raise Failure(f"{quote(first_key)} does not exist")
+    else:
+        sys.stdout.buffer.write(result.value)
 
 
 def _print_keys(session: Session, result: GetResult, count_only: bool, print_value_only: bool) -> None:
@@ -290,6 +353,9 @@ async def watch(
     session: NoTable,
     key: FirstKey,
     range_end: RangeEnd = None,
+    command: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- COMMAND...]", help="A command to run after each change.")
+    ] = None,
     range_end_option: RangeEndOption = None,
     prefix: Prefix = False,
     from_key: FromKey = False,
@@ -304,12 +370,20 @@ async def watch(
 
     If a member fails, the watch resumes on another member without missing events.
 
+    The command runs once for each changed key, one run at a time. If it fails, kvctl exits with 1. As in etcdctl, its
+    environment has ETCD_WATCH_REVISION, and in double quotes ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and
+    ETCD_WATCH_VALUE. A variable of more than 120 KiB is left out.
+
     Examples:
 
     kvctl watch config/ --prefix
 
     kvctl watch config/color --rev 1 --prev-kv
+
+    kvctl watch config/proxy -- systemctl reload nginx
     """
+    if command and not shutil.which(command[0]):
+        raise usage(f"watch: {command[0]}: no such command; the words after -- are a command to run")
     first_key, end = key_and_range("watch", key, range_end, range_end_option, prefix, from_key)
     show = WATCH_PRINTERS[session.write_out]
     stream = session.client.watch(first_key, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify)
@@ -317,3 +391,18 @@ async def watch(
         async for response in responses:
             show(response)
             flush()
+            if command:
+                for event in response.events:
+                    await _run_after_change(command, event, response.header.revision)
+
+
+async def _run_after_change(command: list[str], event: Event, revision: int) -> None:
+    environment = {**os.environ, "ETCD_WATCH_REVISION": str(revision), "ETCD_WATCH_EVENT_TYPE": f'"{event.type}"'}
+    for name, data in (("ETCD_WATCH_KEY", event.kv.key), ("ETCD_WATCH_VALUE", event.kv.value)):
+        environment[name] = quote(data)
+        if len(environment[name].encode()) > VARIABLE_BYTES_MAX:
+            del environment[name]
+            say(f"warning: {name} is too large for the command's environment at revision {event.kv.mod_revision}")
+    process = await asyncio.create_subprocess_exec(*command, env=environment)
+    if code := await process.wait():
+        raise Failure(f"{command[0]} exited with {code} after the change at revision {event.kv.mod_revision}")

@@ -1,0 +1,83 @@
+"""`kvctl edit`: change a value in the user's editor."""
+
+import asyncio
+import os
+import re
+import shlex
+import shutil
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvstore.client.types import KeyValue, PutResult
+from kvstore.kvctl.commands.keys import put_if
+from kvstore.kvctl.copying import read_deadlines
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import say
+from kvstore.kvctl.printers import write_result
+from kvstore.kvctl.session import NoTable
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+_NAME_CHARACTERS: Final = 100  # the file is named after the key's end, whose suffix tells the editor the syntax
+_FINAL_LINE_BREAK: Final = re.compile(rb"\r?\n\Z")
+
+
+async def edit(session: NoTable, key: Annotated[str, typer.Argument(help="The key. It need not exist.")]) -> None:
+    """Edit a value in $EDITOR, and save it unless the key has changed meanwhile.
+
+    The key keeps its lease and its TTL. If the value has no final line break, the one that editors add is dropped. If
+    your text cannot be saved, it stays in a file, whose name is printed. The default editor is vi.
+
+    Example:
+
+    kvctl edit config/proxy.yaml
+    """
+    raw_key = os.fsencode(key)
+    result = await session.client.get(raw_key)
+    original = result.value or b""
+
+    folder = Path(tempfile.mkdtemp(prefix="kvctl-"))  # only this user can enter it
+    file = folder / ("key-" + re.sub(r"[^A-Za-z0-9.]", "-", key[-_NAME_CHARACTERS:]))
+    file.write_bytes(original)
+    try:
+        await _run_editor(file)
+        edited = file.read_bytes()
+        if not original.endswith(b"\n"):
+            edited = _FINAL_LINE_BREAK.sub(b"", edited)
+        saved = None if edited == original else await _save(session.client, raw_key, edited, result.kvs)
+    except BaseException:
+        if file.exists() and file.read_bytes() != original:
+            say(f"Your text is in {file}")
+        else:
+            shutil.rmtree(folder)
+        raise
+
+    shutil.rmtree(folder)
+    if saved is None:
+        say("The value is unchanged, so nothing was written.")
+    else:
+        write_result(saved, session.write_out)
+
+
+async def _run_editor(file: Path) -> None:
+    command = shlex.split(os.environ.get("EDITOR", "")) or ["vi"]
+    try:
+        process = await asyncio.create_subprocess_exec(*command, file)
+    except OSError as error:
+        raise Failure(f"{command[0]}: {error.strerror}; set EDITOR to your editor") from None
+    if code := await process.wait():
+        raise Failure(f"{command[0]} exited with {code}; nothing was written")
+
+
+async def _save(client: "Client", key: bytes, value: bytes, before: tuple[KeyValue, ...]) -> PutResult:
+    """Write the value if the key is still as in `before`, which is empty if the key did not exist."""
+    from kvstore.client import txn
+
+    revision = before[0].mod_revision if before else 0
+    deadlines = await read_deadlines(client, [key])  # etcd refuses `keep_ttl`, so only a key with a TTL gets it
+    request = txn.put(key, value, ignore_lease=bool(before), keep_ttl=bool(deadlines.get(key)))
+    return await put_if(client, [txn.mod_revision(key).equals(revision)], request)
