@@ -24,6 +24,7 @@ from kvstore.common.redaction import shown_path
 from kvstore.settings.compatible import FILE_KEYS, FILE_SECTIONS
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import RawValue, RawValues, Setting, SettingsError, check_known
+from kvstore.settings.yaml_loader import Loader
 
 # The thresholds for a duration without a unit.
 AMBIGUOUS_MIN: Final = 10**6  # could mean 1 ms or twelve days
@@ -53,13 +54,11 @@ class _TooLarge(Exception):
     """The message continues a sentence that begins with the file's name."""
 
 
-class _Loader(yaml.SafeLoader):
+class _Loader(Loader):
     """Converts no value, since only its setting tells whether it is text. Raises _TooLarge."""
 
     def __init__(self, content: bytes) -> None:
-        # With a file object as input, PyYAML's errors do not quote the line, which may hold a secret.
-        super().__init__(BytesIO(content))
-        self.name = "the file"
+        super().__init__(BytesIO(content))  # its errors do not quote the line, which may hold a secret
         self._depth = 0
         self._bytes = 0  # of all values so far, each alias counting as the value that it repeats
         self._extents: dict[int, tuple[int, int]] = {}  # the bytes and the height of each complete node, by its id
@@ -141,7 +140,7 @@ def read_mapping(path: Path, option: str) -> dict[str, object]:
         raise SettingsError(f"{option}: {path} {error}") from None
     except OSError as error:
         raise SettingsError(f"{option}: {shown_path(path)} cannot be read: {error.strerror}") from None
-    except (yaml.YAMLError, ValueError, OverflowError) as error:  # the last two are for impossible escapes
+    except yaml.YAMLError as error:
         reason = _NAME_IN_ERROR.sub("", " ".join(str(error).split()))
         raise SettingsError(f"{option}: {path} is not YAML: {reason}") from None
     if not isinstance(document, dict | None):

@@ -123,6 +123,12 @@ def test_invalid_setting_gets_a_one_line_error_with_advice(flags: dict[str, str]
     assert "\n" not in str(error.value)
 
 
+def test_config_file_may_have_tabs_between_words(tmp_path: Path) -> None:
+    file = tmp_path / "member.yaml"
+    file.write_text("name:\tm1\t# the first\nheartbeat-interval: 100\t\n")
+    assert resolve({"config-file": str(file)}, {}).name == "m1"
+
+
 @pytest.mark.parametrize(
     ("content", "text"),
     [

@@ -58,7 +58,7 @@ class Reading:
     """The user's options for reading a source, and the warnings that were printed about it."""
 
     format: Format | None = None  # None until it is detected, unless --format is given
-    encoding: str = ""  # detected if empty
+    encoding: str = ""  # of a file without a byte order mark; UTF-8 if empty
     separator: str = "/"  # joins the levels of a nested document in a key
     key_column: str = ""  # a CSV column's name or number; found in the header if empty
     value_column: str = ""

@@ -14,6 +14,7 @@ _SAMPLE_ROWS: Final = 10  # without a header, this many rows determine the delim
 _DELIMITERS: Final = ",;\t|"
 # A first line that names the delimiter for Excel, such as `sep=;`. It may be quoted and followed by empty cells.
 _SEP_LINE: Final = re.compile(r'"?sep=(?P<delimiter>.)"?[,;\t]*\s*', re.IGNORECASE)
+_RULE_CELL: Final = re.compile(r":?-+:?")  # a cell of the row under a Markdown table's header
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +129,9 @@ def read_table(file: IO[str], options: Reading) -> Records:
             raise Unreadable(f"{location}: a quote is misplaced, or the file is truncated: {error}") from None
         if row is None:
             return
-        if _is_data(row, layout):
+        if len(row) == 1 and row[0].lstrip().startswith("#"):
+            options.warn("comments are not stored", location)
+        elif _is_data(row, layout):
             yield _row_to_record(row, location, layout)
 
 
@@ -145,12 +148,9 @@ def _warn_of_losses(layout: Layout, top_lines: list[str], options: Reading) -> N
 
 
 def _is_data(row: list[str], layout: Layout) -> bool:
-    """Return False for an empty row, a repeated header or a comment."""
+    """Return False for an empty row or a repeated header."""
     cells = _normalized(row)
-    if not any(cells) or cells == layout.header:
-        return False
-    is_comment = len(cells) == 1 and cells[0].startswith("#")
-    return not is_comment
+    return any(cells) and cells != layout.header
 
 
 def _row_to_record(row: list[str], location: str, layout: Layout) -> Record | Problem:
@@ -161,10 +161,24 @@ def _row_to_record(row: list[str], location: str, layout: Layout) -> Record | Pr
         return Problem(location, cause)
 
     key = row[layout.key_index]
+    value = row[layout.value_index]
+    if _RULE_CELL.fullmatch(key.strip()) and _RULE_CELL.fullmatch(value.strip()):
+        # The other rows are not skipped one by one, because their padding and escapes would be stored.
+        raise Unreadable(f"{location}: this row is the rule of a Markdown table; save the table as CSV")
+    if layout.delimiter == "|" and layout.is_padded and value.endswith(" "):
+        return Problem(location, "spaces after the value may be padding, as in Markdown; remove the table's padding")
     if layout.is_padded:
         key = key.strip()
     if not key.strip():
         return Problem(location, "an empty key")
+    if _may_be_comment(key, value):
+        return Problem(location, "this row may be a comment; remove it, or use JSON for such a key")
     if key != key.strip():
         return Problem(location, f"the key {key!r} starts or ends with a space")
-    return text_record(location, key, row[layout.value_index])
+    return text_record(location, key, value)
+
+
+def _may_be_comment(key: str, value: str) -> bool:
+    """A spreadsheet adds empty cells to a comment, and a comma splits it. But `#general,on` is a key and its value."""
+    first_word = key.split(maxsplit=1)[0]
+    return first_word.startswith("#") and (not first_word.strip("#") or not value.strip())

@@ -25,9 +25,11 @@ def parse_yaml(text: str) -> list[Node]:
     """Return the YAML documents. Scalars are not converted to Python types, so `no` and `010` stay text."""
     import yaml
 
+    from kvstore.settings.yaml_loader import Loader
+
     documents: list[yaml.Node] = []
     try:
-        loader = yaml.SafeLoader(text)
+        loader = Loader(text)
         while loader.check_node():
             document = loader.get_node()
             assert document is not None
@@ -35,19 +37,24 @@ def parse_yaml(text: str) -> list[Node]:
     except yaml.MarkedYAMLError as error:
         marks = ((error.context, error.context_mark), (error.problem, error.problem_mark))
         causes = [f"line {mark.line + 1}: {cause}" for cause, mark in marks if cause and mark]
-        raise Unreadable(f"not valid YAML: {'; '.join(causes)}{no_break_space_hint(text)}") from None
+        raise Unreadable(
+            f"not valid YAML: {'; '.join(causes)}{_tab_hint(text, error)}{no_break_space_hint(text)}"
+        ) from None
     except yaml.reader.ReaderError as error:
-        line = text.count("\n", 0, error.position) + 1
+        line = text.encode().count(b"\n", 0, error.position) + 1
         raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None
-    except (ValueError, OverflowError):  # PyYAML does not check the range of numbers in escapes and directives
-        cause = "the number in an escape sequence or a directive is too large"
-        raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
 
     # Only what aliases add should count against EXPANSION_MAX. So the nodes that are written in the file get an
     # allowance of their own, which assumes one node for each character.
     own_size_allowance = _NODE_BYTES * len(text)
     expander = _Expander(bytes_max=own_size_allowance + EXPANSION_MAX)
     return [expander.expand(document) for document in documents]
+
+
+def _tab_hint(text: str, error: "yaml.MarkedYAMLError") -> str:
+    mark = error.problem_mark
+    is_at_tab = mark is not None and text[mark.index : mark.index + 1] == "\t"
+    return "; replace the tab with spaces" if is_at_tab else ""
 
 
 class _Expander:

@@ -36,10 +36,25 @@ def imported(file: Path, data: str | bytes, **options: Any) -> dict[str, str]:
 
 @pytest.mark.parametrize("name", SAMPLES)
 def test_each_format_is_read_in_common_encodings_and_line_endings(name: str, tmp_path: Path) -> None:
-    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"):
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-32"):
         for end in ("\n", "\r\n", "\r"):
             for file in (name, "unnamed"):
                 assert imported(tmp_path / file, SAMPLES[name].replace("\n", end).encode(encoding)) == CITY
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "cp1250", "cp1252"])
+def test_encoding_without_a_byte_order_mark_must_be_named(encoding: str, tmp_path: Path) -> None:
+    for name, text in {".env": SAMPLES[".env"], "a.csv": SAMPLES["a.csv"], "a.properties": "app/city=Zürich €"}.items():
+        with pytest.raises(Failure, match="--encoding"):
+            imported(tmp_path / name, text.encode(encoding))
+        assert imported(tmp_path / name, text.encode(encoding), encoding=encoding) == CITY
+        assert imported(tmp_path / name, text.encode("utf-8-sig"), encoding=encoding) == CITY
+
+
+@pytest.mark.parametrize(("encoding", "cause"), [("nope", "unknown"), ("hex", "unknown"), ("utf-16", "not valid")])
+def test_wrong_name_of_an_encoding_is_refused(encoding: str, cause: str, tmp_path: Path) -> None:
+    with pytest.raises(Failure, match=cause):
+        imported(tmp_path / ".env", "A=1\n", encoding=encoding)
 
 
 @pytest.mark.parametrize(
@@ -77,6 +92,8 @@ def test_each_format_is_read_in_common_encodings_and_line_endings(name: str, tmp
             {"A": "x#y", "B": "1\n\\n", "C": '\n"', "D": "", "E": "${A}"},
         ),
         ("a.csv", 'key,value\na,"1,\n""2"""\nb, 007\n', {"a": '1,\n"2"', "b": " 007"}),
+        ("a.csv", "key,value\n#general,on\n# a note\ndash,-\n", {"#general": "on", "dash": "-"}),
+        ("a.yaml", "a:\t1\t# one\nb: x\ty\t\nc: [\n\td]", {"a": "1", "b": "x\ty", "c/0": "d"}),
     ],
 )
 def test_values_stay_as_written(name: str, text: str, expected: dict[str, str], tmp_path: Path) -> None:
@@ -112,8 +129,11 @@ def test_values_stay_as_written(name: str, text: str, expected: dict[str, str], 
         ("a.jsonl", '{"key": "YQ==", "erased": true}', "erased"),
         ("a.yaml", "a: {x: 1}\na: {y: 1}", "line 1 has the same name"),
         ("a.yaml", "a: 1\nb: !Ref c", "line 2: the tag !Ref"),
-        ("a.yaml", 'a: 1\nb: "C:\\U12345678"', "line 2: not valid YAML: the number in an escape sequence"),
-        ("a.yaml", 'a: "\\UFFFFFFFF"', "line 1: not valid YAML: the number in an escape sequence"),
+        ("a.yaml", 'a: 1\nb: "C:\\U12345678"', "line 2: found invalid Unicode character escape"),
+        ("a.yaml", 'a: "\\UFFFFFFFF"', "line 1: found invalid Unicode character escape"),
+        ("a.yaml", "é:\n\tb: 1", "line 2: found character that cannot start any token; replace the tab"),
+        ("a.yaml", "a: éééééé\nb: \x01\n\n\n", "line 2: not valid YAML"),
+        pytest.param("a.yaml", "[" * 100_000, "nested too deeply", id="deep YAML"),
         ("a.yaml", "a: &a [*a]", "contains it"),
         pytest.param("a.yaml", BOMB, "aliases expand", id="alias bomb"),
         ("a.yaml", "a:\n  b:\xa01\n  c: 2", "line 2 has a no-break space"),
@@ -127,6 +147,14 @@ def test_values_stay_as_written(name: str, text: str, expected: dict[str, str], 
         ("a.csv", 'key,value\na,"1\n2"\nb,1,5\n', "line 4: expected 2 cells but found 3"),
         ("a.csv", 'key,value\na,"1\n', "line 2: a quote is misplaced, or the file is truncated"),
         ("a.csv", "a,1\nb,2\n", "no header"),
+        ("a.csv", "key,value\n# network,\nport,80\n", "line 2: this row may be a comment"),
+        ("a.csv", "key,value\nport,80\n#network,\n", "line 3: this row may be a comment"),
+        ("a.csv", "key,value\n# hosts, ports\n", "line 2: this row may be a comment"),
+        ("a.txt", "| key | value |\n|:----|------:|\n| a | 1 |\n", "line 2: this row is the rule of a Markdown"),
+        ("a.txt", "| key | value |\n| a   | 1     |\n", "line 2: spaces after the value"),
+        pytest.param("a.csv", b"key,value\n" + b"a,1\n" * 9000 + b"\xe9,1\n", "line 9002: not valid", id="late byte"),
+        (".env", b"A=1\nB=\xc3", "line 2: not valid UTF-8"),
+        ("a.properties", "a=1".encode("utf-16-le"), "--encoding"),
     ],
 )
 def test_invalid_or_ambiguous_file_is_rejected_with_the_cause(
@@ -167,6 +195,7 @@ def test_node_and_python_dotenv_dialects_parse_differently(tmp_path: Path) -> No
         ("a.jsonl", '{"key_utf8": "a"}', "without a value"),
         ("a.json", '[{"key": "a", "flags": "0", "value": "MQ=="}]', ""),
         ("a.yaml", "---\na: 1\n---\n", ""),
+        ("a.csv", "key,value\n# a note\na,1\n", "comments are not stored (first at line 2)"),
         ("a.jsonl", '{"key_utf8": "a", "value_utf8": "1", "ttl": 5}', "not stored"),
     ],
 )
