@@ -1,4 +1,4 @@
-"""`kvctl export`: write keys to a directory or a JSON Lines file."""
+"""`kvctl export`: write keys to a directory, a file or standard output."""
 
 import json
 import os
@@ -6,6 +6,7 @@ import secrets
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from enum import StrEnum
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated
 
@@ -14,11 +15,15 @@ import typer
 from kvstore.cli.progress import Progress
 from kvstore.client.types import KeyValue
 from kvstore.kvctl.copying import Warnings, pages, read_deadlines
-from kvstore.kvctl.failures import ExitCode, Failure, LeftOut
+from kvstore.kvctl.documents import Values, write_json_document, write_yaml_document
+from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, usage
 from kvstore.kvctl.formats import base64_text, quote
+from kvstore.kvctl.importing.detection import format_by_name
 from kvstore.kvctl.importing.records import Leased
+from kvstore.kvctl.importing.text import CHARACTERS_MAX
 from kvstore.kvctl.printers import kv_json
 from kvstore.kvctl.session import Session
+from kvstore.kvctl.standard_output import is_stdout, open_output, printing_beside
 from kvstore.operations.backup.complete.disk import create_private
 
 if TYPE_CHECKING:
@@ -28,18 +33,30 @@ if TYPE_CHECKING:
 Keys = AsyncIterator[tuple[KeyValue, float | None]]  # each key with its expiry time, or None if it has no TTL
 
 
+class FileFormat(StrEnum):
+    JSONL = "jsonl"
+    JSON = "json"
+    YAML = "yaml"
+
+
 async def export(
     session: Session,
-    destination: Annotated[Path, typer.Argument(metavar="DEST", help="A directory, or a file named *.jsonl.")],
+    destination: Annotated[
+        Path,
+        typer.Argument(metavar="DEST", help="A directory; a file named *.jsonl, *.json or *.yaml; or - for stdout."),
+    ],
     prefix: Annotated[str, typer.Option("--prefix", help="Export the keys with this prefix.")],
     rev: Annotated[int, typer.Option(help="Export the keys as of this revision; 0 means the latest.")] = 0,
     leased: Annotated[Leased, typer.Option(help="Skip keys that have a lease, or export them.")] = Leased.SKIP,
+    format_: Annotated[
+        FileFormat | None, typer.Option("--format", help="The file's format.", show_default="by suffix; jsonl for -")
+    ] = None,
 ) -> None:
-    """Export the keys under a prefix to a directory (one file per key) or to a JSON Lines file.
+    """Export the keys under a prefix to a directory (one file per key), or as JSON Lines, JSON or YAML.
 
-    All values are read at the same revision. In a directory, a file's path is its key without the prefix. Keys that are
-    not a valid path inside the directory are skipped. They are listed on stderr, and the exit code is 5. Only a JSON
-    Lines file has room for TTLs. Only you can read the files and the new directories.
+    All values are read at the same revision. A key without the prefix is a path in the directory, or in the nested JSON
+    or YAML. Keys that the format cannot hold are skipped. They are listed on stderr, and the exit code is 5. JSON Lines
+    holds every key, and only it has room for TTLs. Only you can read the files and the new directories.
 
     A key that has expired or been deleted since the exported revision has no TTL in the file, and kvctl warns of it.
 
@@ -48,14 +65,17 @@ async def export(
     kvctl export --prefix site/ ./site
 
     kvctl export --prefix '' backup.jsonl
+
+    kvctl export --prefix config/ - --format yaml
     """
+    file_format = format_ or _format_of(destination)
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()
     warn = Warnings()
     counted = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
     revision = rev or counted.header.revision
     key_with_ttl = await session.client.find_ttl(raw_prefix)  # None if no key under the prefix has a TTL
-    is_jsonl = destination.suffix == ".jsonl"
+    is_jsonl = file_format is FileFormat.JSONL
     _warn_of_lost_ttls(warn, key_with_ttl, is_jsonl, rev)
 
     # With --rev, a key may have expired since, so `find_ttl` misses it. Reading the TTLs finds and reports such keys.
@@ -66,14 +86,29 @@ async def export(
     with Progress("export", counted.count) as progress:
         if is_jsonl:
             count = await _write_jsonl(destination, kvs, len(raw_prefix), progress)
+        elif file_format:
+            count = await _write_document(destination, file_format, kvs, raw_prefix, left_out, progress)
         else:
             count = await _write_folder(destination, kvs, raw_prefix, left_out, progress)
     _report(session, destination, count, revision, left_out)
 
 
+def _format_of(destination: Path) -> FileFormat | None:
+    """Return the format that the name stands for, or None for a directory."""
+    if is_stdout(destination):
+        return FileFormat.JSONL
+    named = format_by_name(destination) if "." in destination.name else None
+    if named is None or destination.is_dir():
+        return None
+    try:
+        return FileFormat(named)
+    except ValueError:
+        raise usage(f"export: cannot write {named}; name a .jsonl, .json or .yaml file, or a directory") from None
+
+
 def _warn_of_lost_ttls(warn: Warnings, key_with_ttl: bytes | None, is_jsonl: bool, rev: int) -> None:
     if key_with_ttl and not is_jsonl:
-        warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(key_with_ttl))
+        warn("TTLs are not exported in this format; a .jsonl file can hold them", quote(key_with_ttl))
     elif rev:  # the values are read at that revision, but the TTLs are always the current ones
         current_ttls_note = "; keys have the TTLs that they have now" if key_with_ttl else ""
         warn(f"any TTLs that keys had at revision {rev} are not exported{current_ttls_note}")
@@ -82,7 +117,8 @@ def _warn_of_lost_ttls(warn: Warnings, key_with_ttl: bytes | None, is_jsonl: boo
 def _report(session: Session, destination: Path, count: int, revision: int, left_out: LeftOut) -> None:
     """Print the summary. Raises Failure if keys were skipped."""
     document = {"exported": count, "revision": revision, "left_out": left_out.reasons}
-    session.show(document, f"exported {count} keys of revision {revision} to {destination}")
+    with printing_beside(destination):
+        session.show(document, f"exported {count} keys of revision {revision} to {destination}")
     if left_out.reasons:
         raise Failure(
             f"{len(left_out.reasons)} keys were skipped, see above; a .jsonl file can hold them", ExitCode.PARTIAL
@@ -117,7 +153,7 @@ async def _write_jsonl(file: Path, kvs: Keys, prefix_length: int, progress: Prog
     The keys are written without their prefix, so that an import can put them under another prefix.
     """
     count = 0
-    with replacing(str(file)) as out:
+    with open_output(file, replacing) as out:
         async for kv, deadline in kvs:
             record = kv_json(kv) or {}
             record["key"] = base64_text(kv.key[prefix_length:])
@@ -127,6 +163,39 @@ async def _write_jsonl(file: Path, kvs: Keys, prefix_length: int, progress: Prog
             count += 1
             progress.advance()
     return count
+
+
+async def _write_document(
+    file: Path, file_format: FileFormat, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress
+) -> int:
+    """Write a nested document, and return the number of its keys. Skipped keys are added to `left_out`."""
+    values: Values = {}
+    size = 0
+    async for kv, _ in kvs:
+        size += len(kv.key) + len(kv.value)
+        if size > CHARACTERS_MAX:
+            raise Failure(f"a document is limited to {CHARACTERS_MAX >> 20} MiB; a .jsonl file may have any size")
+        name = _text_or_bytes(kv.key[len(prefix) :])
+        value = _text_or_bytes(kv.value)
+        if isinstance(name, bytes):
+            left_out.add(quote(kv.key), "the key is not UTF-8")
+        elif isinstance(value, bytes) and file_format is FileFormat.JSON:
+            left_out.add(quote(kv.key), "the value is not UTF-8")
+        else:
+            values[name] = value
+        progress.advance()
+
+    write_document = write_json_document if file_format is FileFormat.JSON else write_yaml_document
+    with open_output(file, replacing) as out:
+        write_document(values, out)
+    return len(values)
+
+
+def _text_or_bytes(data: bytes) -> str | bytes:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
 
 
 async def _write_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress) -> int:
@@ -196,7 +265,7 @@ def _make_private_folder(path: Path) -> None:
 
 
 @contextmanager
-def replacing(path: str) -> Iterator[IO[bytes]]:
+def replacing(path: str | Path) -> Iterator[IO[bytes]]:
     """Yield a new private file that atomically replaces `path` after the `with` block.
 
     On an exception, the new file is deleted.

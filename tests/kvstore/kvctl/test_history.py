@@ -116,7 +116,8 @@ async def test_export_writes_csv_and_json_lines(kvctl: Kvctl, tmp_path: Path) ->
     assert (await kvctl("history", "export", str(tmp_path / "a.csv"), "c/", "--prefix")).out.startswith(
         "exported 5 changes"
     )
-    with (tmp_path / "a.csv").open(newline="") as file:
+    assert (tmp_path / "a.csv").read_text().count("\ufeff") == 1
+    with (tmp_path / "a.csv").open(newline="", encoding="utf-8-sig") as file:
         rows = list(csv.DictReader(file))
     assert [(row["revision"], row["type"], row["key"], row["value"]) for row in rows][3:] == [
         ("4", "DELETE", "c/b", ""),
@@ -135,6 +136,14 @@ def test_csv_cells_are_escaped_against_formula_injection() -> None:
         *("'=1+1", "'@a", "'-2+3", "'+1", "'\uff1d1")
     ]
     assert [cell(value) for value in (b"-2.5", b'{"a": 1}', b"\xff\n=", -3)] == ["-2.5", '{"a": 1}', "\\xff\\n=", -3]
+
+
+def test_csv_cells_that_would_lose_digits_stay_text() -> None:
+    for text in ("01067", "12345678901234567890", "1.10", "12e4", "-007", ".5"):
+        assert cell(text.encode()) == f"'{text}"
+    for text in ("0", "8080", "0.25", "123456789012345", "10.0.0.1", ""):
+        assert cell(text.encode()) == text
+    assert cell(2**62) == f"'{2**62}"
 
 
 def test_parquet_is_written_in_row_groups(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -96,7 +96,7 @@ async def test_backup_refuses_to_overwrite_the_key_file_or_a_special_file(member
     os.mkfifo("pipe")
     Path("stdout").symlink_to("/proc/self/fd/1")
     for command in (("backup", "create"), ("snapshot", "save")):
-        for target in ("-", "pipe", "stdout"):
+        for target in ("pipe", "stdout"):
             code, _, err = await kvctl(*command, target)
             assert (code, "give the name of a regular file" in err) == (2, True), err
     assert Path("pipe").is_fifo()

@@ -1,11 +1,13 @@
 """The arguments that several backup subcommands take, and the check of a file to write."""
 
+import sys
 from pathlib import Path
 from typing import Annotated, TypeAlias
 
 import typer
 
 from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.standard_output import is_stdout
 
 KeyFile: TypeAlias = Annotated[
     Path | None,
@@ -22,10 +24,14 @@ Stale: TypeAlias = Annotated[
 
 def check_output(path: Path, key_file: Path | None = None) -> None:
     """Refuse an output path that must not be replaced, such as the key file or /dev/stdout."""
+    if is_stdout(path):
+        if sys.stdout.isatty():
+            raise usage("standard output is a terminal; redirect it, or give the name of a file")
+        return
     if key_file is not None and path.exists() and path.samefile(key_file):
         raise usage(f"{path} is the key file; give the backup another name")
-    if str(path) == "-" or _is_stream(path):
-        raise usage(f"cannot write to {path}: give the name of a regular file, not standard output, a pipe or a device")
+    if _is_stream(path):
+        raise usage(f"cannot write to {path}: give the name of a regular file, or - for standard output")
     if not path.parent.is_dir():
         raise Failure(f"cannot create {path}: {path.parent} is not a directory")
 

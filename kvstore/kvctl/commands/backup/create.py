@@ -1,7 +1,8 @@
-"""`kvctl backup create`: stream a complete backup from a member into a local file."""
+"""`kvctl backup create`: stream a complete backup from a member into a local file or to standard output."""
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated
 
@@ -15,6 +16,7 @@ from kvstore.kvctl.commands.backup.output import print_result
 from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import SimpleOrJson
+from kvstore.kvctl.standard_output import is_stdout, open_output, printing_beside
 from kvstore.operations.backup.complete import disk
 from kvstore.operations.backup.complete.archive import KIND, Header, Listed
 from kvstore.operations.backup.complete.codec import Recoder, read_key
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
 
 async def backup_create(
     session: SimpleOrJson,
-    file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write or replace, or - for stdout.")],
     key_file: KeyFile = None,
     stale: Stale = False,
 ) -> None:
@@ -34,9 +36,11 @@ async def backup_create(
     The file is compressed and checksummed, and is named FILE.part until it is complete. With --key-file it is encrypted
     on this machine. `kvstore restore --from FILE` creates a new cluster from it.
 
-    Example:
+    Examples:
 
     kvctl backup create backup.db
+
+    kvctl backup create - | ssh vault 'cat > backup.db'
     """
     if "://" in file:
         raise usage("backup create writes a local file; to write to a URL, see `kvctl job run --help`")
@@ -45,39 +49,44 @@ async def backup_create(
     with reported(file):
         encryption_key = read_key(key_file)
         check_output(path, key_file)
-        with disk.replacing(path) as out:
+        with open_output(path, disk.replacing) as out:
             async with aclosing(session.client.backup(stale=stale)) as parts:
-                header = await _download(parts, out, path.parent, encryption_key)
-            backup = Listed(file, size=out.tell(), header=header, is_encrypted=encryption_key is not None)
+                header, size = await _download(parts, out, path, encryption_key)
 
     if not header.is_current:
         say(f"Warning: member {escaped(header.member)} could not reach a majority, so it may lack the newest writes.")
-    print_result(session, "Backup saved at", backup)
+    with printing_beside(path):
+        print_result(session, "Backup saved at", Listed(file, size, header, is_encrypted=encryption_key is not None))
 
 
 async def _download(
-    parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder: Path, encryption_key: bytes | None
-) -> Header:
-    """Write the streamed backup to `out`, which is a file in `folder`, and return the backup's header."""
+    parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], path: Path, encryption_key: bytes | None
+) -> tuple[Header, int]:
+    """Write the streamed backup to `out`, which stands for `path`, and return the backup's header and size."""
     first_part = await _receive_first_part(parts)
     # The recoder turns the received stream into the file's bytes, which are encrypted if there is a key.
     recoder = Recoder(first_part.blob, "the received backup", KIND, encryption_key)
     header = Header.from_json(recoder.header)
     remaining = header.store_bytes
-    disk.check_room(folder, remaining)
-    out.write(recoder.start)
+    is_file = not is_stdout(path)
+    write = partial(write_behind, out) if is_file else out.write
+    if is_file:
+        disk.check_room(path.parent, remaining)
+    size = out.write(recoder.start)
 
     with Progress("backup", remaining, in_bytes=True) as progress:
         async for part in parts:
-            disk.check_room(folder, len(part.blob))
+            if is_file:
+                disk.check_room(path.parent, len(part.blob))
             for data in recoder.add(part.blob):
-                write_behind(out, data)
+                write(data)
+                size += len(data)
             progress.advance(remaining - part.remaining)
             remaining = part.remaining
 
     if not recoder.is_complete:
         raise Failure("the received backup is incomplete; try again")
-    return header
+    return header, size
 
 
 async def _receive_first_part(parts: "AsyncIterator[SnapshotPart]") -> "SnapshotPart":

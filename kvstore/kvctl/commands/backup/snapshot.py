@@ -12,6 +12,7 @@ from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import say, size, write_fields
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
+from kvstore.kvctl.standard_output import is_stdout, open_output, printing_beside
 from kvstore.operations.backup.complete import disk
 from kvstore.operations.backup.complete.archive import Archive, is_backup
 
@@ -27,7 +28,7 @@ OMISSIONS_NOTE: Final = (
 
 async def snapshot_save(
     session: SimpleOrJson,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write or replace, or - for stdout.")],
     stale: Stale = False,
 ) -> None:
     """Save a snapshot in etcd's format. For a complete copy of a kvstore cluster, use `kvctl backup create`.
@@ -45,16 +46,22 @@ async def snapshot_save(
     with reported(str(file)):
         check_output(file)
     written = 0
-    with reported(str(file)), disk.replacing(file) as out, Progress("save", total=None, in_bytes=True) as progress:
+    with (
+        reported(str(file)),
+        open_output(file, disk.replacing) as out,
+        Progress("save", total=None, in_bytes=True) as progress,
+    ):
         async with aclosing(session.client.snapshot(stale=stale)) as parts:
             async for part in parts:
                 if not written:  # the first part reveals the total size
-                    disk.check_room(file.parent, len(part.blob) + part.remaining, "save the snapshot")
+                    if not is_stdout(file):
+                        disk.check_room(file.parent, len(part.blob) + part.remaining, "save the snapshot")
                     progress.begin(len(part.blob) + part.remaining)
                 out.write(part.blob)
                 written += len(part.blob)
                 progress.advance(len(part.blob))
-    session.show({"file": str(file), "size": written}, f"Snapshot saved at {file}")
+    with printing_beside(file):
+        session.show({"file": str(file), "size": written}, f"Snapshot saved at {file}")
     say(OMISSIONS_NOTE)
 
 

@@ -38,7 +38,9 @@ TITLES: Final = ("revision", "time", "type", "key", "value", "user", "member", "
 GROUP_ROWS: Final = 10_000  # rows per Parquet row group; a whole group is buffered in memory
 # A spreadsheet treats a cell as a formula if it starts with -, =, + or @, or with their full-width forms.
 _FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")
-_NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")  # such as -1.5, which is not a formula
+_NUMBER: Final = re.compile(r" *-?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)? *")  # what a spreadsheet converts to a number
+# The numbers that it gives back as they were written. It keeps 15 digits, and drops the zeros of 01067 and of 1.10.
+_EXACT_NUMBER: Final = re.compile(r"-?(?=.{1,15}$)(0|[1-9]\d*)(\.\d*[1-9])?")
 
 WriteChange = Callable[[Change], object]  # each format has a context manager in WRITERS that yields such a function
 
@@ -84,8 +86,9 @@ async def history_export(
 ) -> None:
     """Export changes to a JSON Lines, CSV or Parquet file.
 
-    JSON Lines encodes keys and values in base64, like `-w json`, and Parquet stores the raw bytes. CSV stores them as
-    readable text: non-printable characters are escaped, and a cell that could be a formula is prefixed with '.
+    JSON Lines encodes keys and values in base64, like `-w json`, and Parquet stores the raw bytes. CSV is for
+    spreadsheets. It has a byte order mark, and escapes non-printable characters. A cell is prefixed with ' if it could
+    be a formula, or would lose digits as a number, such as 01067, 1.10 or a long id.
 
     Examples:
 
@@ -123,7 +126,7 @@ def json_lines(out: IO[bytes]) -> Iterator[WriteChange]:
 
 @contextmanager
 def csv_rows(out: IO[bytes]) -> Iterator[WriteChange]:
-    writer = csv.writer(codecs.getwriter("utf-8")(out))
+    writer = csv.writer(codecs.getwriter("utf-8-sig")(out))  # without the mark, Excel reads the local code page
     writer.writerow(TITLES)
     altered = 0
 
@@ -138,7 +141,7 @@ def csv_rows(out: IO[bytes]) -> Iterator[WriteChange]:
 
     yield write_change
     if altered:
-        say(f"Cells that were escaped, or prefixed with ' as possible formulas (a .jsonl file is exact): {altered}")
+        say(f"Cells that were escaped, or prefixed with ' to stay text (a .jsonl file is exact): {altered}")
 
 
 def _is_altered(value: object, cell_value: object) -> bool:
@@ -166,16 +169,11 @@ def _column_values(change: Change) -> tuple[Any, ...]:
 
 
 def cell(value: Any) -> Any:
-    """Return the value in a form that a spreadsheet will not evaluate as a formula."""
-    if isinstance(value, int):
-        return value
-    if isinstance(value, bytes):
-        value = value.decode(errors="surrogateescape")
-
-    text = escaped(value)
-    if _FORMULA.match(text) and not _NUMBER.fullmatch(text):
+    """Return the value in a form that a spreadsheet will neither evaluate as a formula nor alter as a number."""
+    text = escaped(value.decode(errors="surrogateescape") if isinstance(value, bytes) else str(value))
+    if (_FORMULA.match(text) or _NUMBER.fullmatch(text)) and not _EXACT_NUMBER.fullmatch(text):
         return f"'{text}"
-    return text
+    return value if isinstance(value, int) else text
 
 
 @contextmanager
