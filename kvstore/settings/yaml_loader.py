@@ -2,13 +2,13 @@
 
 from typing import IO
 
+from yaml._yaml import CParser
 from yaml.composer import Composer
 from yaml.constructor import SafeConstructor
-from yaml.cyaml import CParser
 from yaml.resolver import Resolver
 
 
-class Loader(Composer, CParser, SafeConstructor, Resolver):  # type: ignore[misc]
+class Loader(Composer, CParser, SafeConstructor, Resolver):
     """Parses with libyaml, because PyYAML's own parser refuses the tabs that YAML allows between words.
 
     The nodes are composed in Python, because the composer in C overflows the stack on a deeply nested document.
