@@ -117,7 +117,8 @@ async def test_an_export_to_a_directory_warns_of_leases(app: App, kvctl: Kvctl, 
     await app.client.put("a/plain")
     assert not (await kvctl("export", "--prefix", "a/", str(tmp_path / "out"))).err
     async with app.client.lock("a/lock"):
-        assert "leases are not exported" in (await kvctl("export", "--prefix", "a/", str(tmp_path / "out"))).err
+        exported = await kvctl("export", "--prefix", "a/", str(tmp_path / "out"), "--leased=keep")
+        assert "leases are not exported" in exported.err
 
 
 async def test_an_import_warns_of_toml_times_that_lose_digits(kvctl: Kvctl, tmp_path: Path) -> None:
