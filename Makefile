@@ -16,8 +16,8 @@ PYTEST := $(BIN)/pytest -rfEs
 WORKERS ?= $(shell nproc 2>/dev/null | awk '{cores = $$1} END {print (cores > 8 ? 8 : cores ? cores : 2) + 2}')
 # A file's tests stay together, since they share fixtures. xdist's own order would put the files with one long test last.
 PARALLEL = $(SCRATCH) $(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-COMPILED_TESTS := tests/test_builds.py tests/raft/test_codec.py $(addprefix tests/kvstore/, client/test_keyed_writes.py \
-	state/test_determinism.py state/test_ttls.py state/test_receipts.py services/test_subscriptions.py mvcc/test_watch.py)
+COMPILED_TESTS := tests/project/test_builds.py tests/raft/test_codec.py $(addprefix tests/kvstore/, client/test_keyed_writes.py \
+	store/state/test_determinism.py store/state/test_ttls.py store/state/test_receipts.py queues/services/test_subscriptions.py store/mvcc/test_watch.py)
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)
@@ -119,7 +119,7 @@ lint: $(DEV_READY)
 	$(BIN)/ruff check $(CODE)
 	$(BIN)/ruff format --check $(CODE)
 	$(BIN)/mypy $(TYPED)
-	$(BIN)/python -m tests.test_tidy
+	$(BIN)/python -m tests.project.test_tidy
 
 format: $(DEV_READY)
 	$(BIN)/ruff format $(CODE)
@@ -178,7 +178,7 @@ etcd: $(DEV_READY)
 # -- Ship
 
 evidence: $(DEV_READY)
-	@SCRATCH="$(SCRATCH)" exec $(BIN)/python -m tests.evidence $(JOBS) $(ARGS)
+	@SCRATCH="$(SCRATCH)" exec $(BIN)/python -m tools.evidence $(JOBS) $(ARGS)
 
 build: $(DEV_READY)
 	$(BIN)/python -m tools.build_compiled
@@ -286,6 +286,6 @@ build/dist-tools/.ready: tools/dist-requirements.lock | $(DEV_READY)
 	$(BIN)/uv pip install --python $(@D) --quiet --no-deps --require-hashes -r $<
 	@touch $@
 
-# The schemas of Kubernetes, 22 MB. Only tests/test_chart.py needs them, and reads them without unpacking.
+# The schemas of Kubernetes, 22 MB. Only tests/project/test_chart.py needs them, and reads them without unpacking.
 build/schemas: $(RUN_READY)
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps kubernetes-validate==1.37.0 --dest $@

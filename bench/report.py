@@ -27,7 +27,7 @@ def commit() -> str:
     def git(*arguments: str) -> str:
         return subprocess.run(["git", *arguments], capture_output=True, text=True, check=False, cwd=CHECKOUT).stdout
 
-    changed = git("diff", "--name-only", "HEAD", "--", ":!*.md", ":!tests/evidence/records")  # jobs write these
+    changed = git("diff", "--name-only", "HEAD", "--", ":!*.md", ":!tools/evidence/records")  # jobs write these
     name = git("describe", "--always").strip() or "unknown"
     return name + ("-dirty" if changed else "") + ("-compiled" if OWN_BUILD == "compiled" else "")
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tests.support.certificates import Certificates
 
 # Failed assertions then show their values in the support modules of these folders too.
-pytest.register_assert_rewrite("tests.docs", "tests.e2e", "tests.kvstore")
+pytest.register_assert_rewrite("tests.project.docs", "tests.e2e", "tests.kvstore")
 
 pytest_plugins = [f"tests.support.{name}" for name in ("tiers", "compiled", "quick_collection", "quiet.plugin")]
 

@@ -1,1 +1,1 @@
-"""Scripts that generate parts of the manual and build manifests and wheels. They are not shipped."""
+"""Programs that build and check releases, record figures, and generate parts of the manual. They are not shipped."""

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.docs.pages import blocks, commands, plain
+from tests.project.docs.pages import blocks, commands, plain
 from tests.support.installs import ROOT, UV, environment, installed, local, run, run_library_counter
 from tests.support.ports import ports_in_a_row
 from tools import licenses

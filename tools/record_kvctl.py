@@ -26,7 +26,7 @@ def markdown(text: str) -> str:
 
 
 def description(text: str) -> Iterator[str]:
-    """Yield the paragraphs of a help text. Examples become `text` blocks, which tests/docs does not run."""
+    """Yield the paragraphs of a help text. Examples become `text` blocks, which tests/project/docs does not run."""
     examples: list[str] = []
     for paragraph in [*re.sub(r"\[/?bold\]", "", inspect.cleandoc(text)).split("\n\n"), ""]:
         if EXAMPLE.match(paragraph):

@@ -47,7 +47,7 @@ from kvstore.store.state.mvcc.history import kept
 from kvstore.store.state.mvcc.watch.limits import WatchLimits
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"
-FIELDS_PAGE: Final = Path(__file__).parents[1] / "tests/docs/logged-fields.md"
+FIELDS_PAGE: Final = Path(__file__).parents[1] / "tests/project/docs/logged-fields.md"
 NUMBER: Final = r"\d(?:[\d,.]*\d)?(?: [KMG]iB)?"
 DEFAULTS: Final = ServerConfig()
 MINUTE_MS: Final = 60_000

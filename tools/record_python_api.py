@@ -1,6 +1,6 @@
 """Writes docs/reference/python-api.md from signatures and docstrings: `python -m tools.record_python_api`.
 
-tests/docs/test_python_api.py checks that the page is current.
+tests/project/docs/test_python_api.py checks that the page is current.
 """
 
 import ast

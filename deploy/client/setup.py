@@ -1,6 +1,6 @@
 """Builds the client package from the repository's sources, without the server's modules.
 
-tests/test_package.py checks that the wheel holds exactly the modules that the client imports.
+tests/project/test_package.py checks that the wheel holds exactly the modules that the client imports.
 """
 
 import shutil

@@ -17,9 +17,9 @@ TESTS = {
     "langgraph": "tests/kvstore/contrib/test_stores.py",
     "limits": "tests/kvstore/contrib/test_limits.py",
     "pydantic-ai": "tests/kvstore/contrib/test_pydantic_ai.py",
-    "s3": "tests/kvstore/test_bucket.py",
+    "s3": "tests/kvstore/operations/backup/test_bucket.py",
     "srv": "tests/kvstore/test_discovery.py",
-    "tracing": "tests/kvstore/test_tracing.py",
+    "tracing": "tests/kvstore/member/test_tracing.py",
 }
 # These are installed with an extra, because their versions must fit its floor.
 COMPANIONS = {

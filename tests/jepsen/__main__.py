@@ -23,7 +23,7 @@ from tests.jepsen.network import NetworkError
 from tests.jepsen.probe import describe, probe
 from tests.jepsen.run import SERVERS, HarnessError, Options, Run, too_small
 from tests.jepsen.workloads import CLIENTS, programs_of
-from tests.workloads import NAMES, load
+from tests.support.workloads import NAMES, load
 
 HARNESS_FAILED = 2
 CANNOT = 3

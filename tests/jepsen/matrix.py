@@ -23,7 +23,6 @@ from typing import Any
 from zlib import crc32
 
 from bench.builds import update_compiled
-from tests.evidence.records import RELEASE
 from tests.jepsen.apart import HarnessFailedError, row, run
 from tests.jepsen.backends import AUTO, BACKENDS, choose
 from tests.jepsen.engine import EngineError, EngineOnly, chosen_build
@@ -37,6 +36,7 @@ from tests.jepsen.run import possible
 from tests.jepsen.verdicts import FAIL, RESUMED_SECONDS, UNDECIDED
 from tests.jepsen.workloads import WORKLOADS
 from tests.support.figures import note, note_failure, note_missing
+from tools.evidence.records import RELEASE
 
 FOLDER = ROOT / "build" / "jepsen" / "matrix"
 TURNS = 2  # the minimum injections of each fault per run; it does not apply to runs with all faults

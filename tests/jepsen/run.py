@@ -47,7 +47,7 @@ from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.consistency.agreement import fill_tables
 from tests.support.consistency.history import CALL_SECONDS
 from tests.support.waiting import wait_for
-from tests.workloads import load
+from tests.support.workloads import load
 
 WORKER_SECONDS_MAX = 150.0  # the time allowed for the clients' set-up, and for their final reads and checks
 READY = "clients.ready"  # the file that the clients create when the faults may begin

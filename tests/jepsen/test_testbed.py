@@ -14,7 +14,7 @@ from tests.jepsen import testbed
 from tests.jepsen.checkers.programs import CHECKS_MIN, check_programs
 from tests.jepsen.loop import Process, ProcessLoop
 from tests.jepsen.record import Writer
-from tests.workloads.base import Workload
+from tests.support.workloads.base import Workload
 
 
 def complaints_about(program, checks=CHECKS_MIN):

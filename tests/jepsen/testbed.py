@@ -1,4 +1,4 @@
-"""RealTestbed: runs the workloads of tests/workloads in the client process, against real members.
+"""RealTestbed: runs the workloads of tests/support/workloads in the client process, against real members.
 
 The workloads set their own pace and record no calls. The clients of `register` run beside them, so `--clients`,
 `--rate`, `--operations` and the verdicts `operations`, `revisions` and `availability` refer to those clients.
@@ -21,8 +21,8 @@ from kvstore.client import Client
 from kvstore.tasks.processes.keeper import Keeper
 from tests.jepsen.loop import PROCESS, Process
 from tests.jepsen.record import PROGRAMS, Writer
-from tests.workloads.base import Workload
-from tests.workloads.testbed import Program, Testbed
+from tests.support.workloads.base import Workload
+from tests.support.workloads.testbed import Program, Testbed
 
 LIFE_SECONDS = (2.0, 16.0)  # the time between two faults of one supervised program
 PAUSE_SECONDS = (1.0, 5.0)  # many pauses outlast a worker's lease, so that it continues with stale attempts

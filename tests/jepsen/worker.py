@@ -26,7 +26,7 @@ from tests.jepsen.testbed import PATIENCE, RealTestbed
 from tests.jepsen.workloads import CLIENTS, clients_of, is_pruned, programs_of
 from tests.jepsen.workloads.base import FINAL_SECONDS, Client
 from tests.support.consistency.history import CALL_SECONDS, Endpoint
-from tests.workloads import load
+from tests.support.workloads import load
 
 COMPACT_SECONDS = 1.0
 

@@ -14,4 +14,4 @@ def forget_logged_warnings():
 def level_0(monkeypatch):
     """Start each RunningMember at feature level 0, and let clients use it, to fill it as an old release would."""
     monkeypatch.setattr("kvstore.common.levels.FLOOR", 0)
-    monkeypatch.setattr("tests.kvstore.services.member.RunningMember.level", 0)
+    monkeypatch.setattr("tests.kvstore.store.services.member.RunningMember.level", 0)

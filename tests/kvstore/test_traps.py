@@ -17,8 +17,8 @@ from kvstore import errors
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub, MaintenanceStub
 from kvstore.store.state.mvcc.history.pruning import Compactor
-from tests.kvstore.mvcc.watching import Watched
-from tests.kvstore.state.support import State, state_hash
+from tests.kvstore.store.mvcc.watching import Watched
+from tests.kvstore.store.state.support import State, state_hash
 from tests.support.cluster import Cluster
 
 HERE = "kvstore/test_traps.py"
@@ -31,50 +31,52 @@ TRAPS = {
         "raft/test_durability.py::test_failed_fsync_stops_the_node_before_it_acknowledges",
     ],
     "#13766 applied index and data out of step": [
-        "kvstore/state/test_crash.py::test_applied_index_matches_the_data_after_a_crash_during_a_flush"
+        "kvstore/store/state/test_crash.py::test_applied_index_matches_the_data_after_a_crash_during_a_flush"
     ],
     "#18667 #21432 a range at a compacted revision inside a txn": [
         f"{HERE}::test_members_agree_on_a_txn_that_reads_a_compacted_revision"
     ],
     "#14571 members diverge by what is their own": [
-        "kvstore/state/test_determinism.py::test_three_members_agree_at_every_index"
+        "kvstore/store/state/test_determinism.py::test_three_members_agree_at_every_index"
     ],
     "#17780 the revision goes down after a crash in a compaction": [
-        "kvstore/state/test_crash.py::test_crash_during_compaction_keeps_the_visible_state_and_compaction_resumes"
+        "kvstore/store/state/test_crash.py::test_crash_during_compaction_keeps_the_visible_state_and_compaction_resumes"
     ],
     "#14685 a crash while it defragments": [f"{HERE}::test_acknowledged_writes_survive_a_kill_during_defragmentation"],
-    "#18055 two snapshots asked for at once": ["kvstore/backup/test_save.py::test_concurrent_snapshots_are_limited"],
+    "#18055 two snapshots asked for at once": [
+        "kvstore/operations/backup/test_save.py::test_concurrent_snapshots_are_limited"
+    ],
     "#20418 a stale read after a pause": [
         "e2e/faults/test_failures.py::test_paused_leader_serves_no_stale_read_after_it_resumes"
     ],
     # Watch
     "#15220 #17507 #20271 progress before all have everything": [
-        "kvstore/mvcc/test_watch.py::test_progress_response_covers_all_watches_of_the_stream",
-        "kvstore/mvcc/test_watch.py::test_no_periodic_progress_for_a_watcher_that_lacks_events",
+        "kvstore/store/mvcc/test_watch.py::test_progress_response_covers_all_watches_of_the_stream",
+        "kvstore/store/mvcc/test_watch.py::test_no_periodic_progress_for_a_watcher_that_lacks_events",
     ],
     "#20221 progress for a watch of the future": [
-        "kvstore/mvcc/test_watch.py::test_no_progress_while_a_watch_begins_in_the_future"
+        "kvstore/store/mvcc/test_watch.py::test_no_progress_while_a_watch_begins_in_the_future"
     ],
     "#15271 a watch goes back in time": [
         "e2e/storage/test_snapshots.py::test_paused_member_catches_up_by_snapshot_and_its_watch_continues",
-        "kvstore/mvcc/test_watch_swap.py::test_progress_is_withheld_until_the_events_of_a_snapshot_are_delivered",
+        "kvstore/store/mvcc/test_watch_swap.py::test_progress_is_withheld_until_the_events_of_a_snapshot_are_delivered",
     ],
     "#17247 an event twice after a txn": [f"{HERE}::test_events_of_a_txn_are_delivered_exactly_once"],
     "#17529 events lost when it starves": [
-        "kvstore/mvcc/test_watch.py::test_slow_watcher_overtaken_by_compaction_is_canceled_and_never_skips_events"
+        "kvstore/store/mvcc/test_watch.py::test_slow_watcher_overtaken_by_compaction_is_canceled_and_never_skips_events"
     ],
     "#18089 #19179 the delete at the compact revision": [
-        "kvstore/mvcc/test_watch.py::test_the_delete_at_the_compaction_revision_is_seen"
+        "kvstore/store/mvcc/test_watch.py::test_the_delete_at_the_compaction_revision_is_seen"
     ],
     "all events of a revision in one response": [
-        "kvstore/mvcc/test_watch.py::test_large_revision_is_fragmented_only_for_watches_that_request_it",
+        "kvstore/store/mvcc/test_watch.py::test_large_revision_is_fragmented_only_for_watches_that_request_it",
         f"{HERE}::test_events_of_a_txn_are_delivered_exactly_once",
     ],
     "created before events; events is field 11; progress by hand has id -1": [
         f"{HERE}::test_watch_responses_use_etcds_field_numbers_on_the_wire"
     ],
     "prev_kv is absent on a create": [
-        "kvstore/mvcc/test_watch.py::test_prev_kv_is_from_the_previous_revision_if_a_txn_changes_a_key_twice"
+        "kvstore/store/mvcc/test_watch.py::test_prev_kv_is_from_the_previous_revision_if_a_txn_changes_a_key_twice"
     ],
     # Wire
     "one port: h2c, HTTP/1.1 and TLS": [
@@ -86,28 +88,32 @@ TRAPS = {
     ],
     "max receive is max-request-bytes and 512 KiB": [f"{HERE}::test_request_size_limits_match_etcds"],
     "/version has digits only": [
-        "kvstore/gateway/test_gateway.py::test_health_version_and_debug_vars_are_served_and_other_paths_return_404"
+        "kvstore/operations/gateway/test_gateway.py::test_health_version_and_debug_vars_are_served_and_other_paths_return_404"
     ],
     "int64 are JSON strings": [
-        "kvstore/gateway/test_json.py::test_response_is_serialized_with_base64_bytes_and_quoted_integers"
+        "kvstore/operations/gateway/test_json.py::test_response_is_serialized_with_base64_bytes_and_quoted_integers"
     ],
     "gateway errors have error, message and code": [
-        "kvstore/gateway/test_json.py::test_error_response_has_error_message_code_and_details"
+        "kvstore/operations/gateway/test_json.py::test_error_response_has_error_message_code_and_details"
     ],
     "an empty store is at revision 1, and no change is no revision": [
-        "kvstore/mvcc/test_store.py::test_an_empty_store_is_at_revision_1_and_stays_there_without_changes"
+        "kvstore/store/mvcc/test_store.py::test_an_empty_store_is_at_revision_1_and_stays_there_without_changes"
     ],
-    "headers of Cluster have no revision": ["kvstore/services/test_services.py::test_member_list_has_no_revision"],
+    "headers of Cluster have no revision": [
+        "kvstore/store/services/test_services.py::test_member_list_has_no_revision"
+    ],
     "a snapshot is bbolt, with a SHA-256 behind it": [
-        "kvstore/backup/test_save.py::test_snapshot_is_streamed_in_etcds_format"
+        "kvstore/operations/backup/test_save.py::test_snapshot_is_streamed_in_etcds_format"
     ],
     "duplicate keys, also in the branch not taken": [
-        "kvstore/state/test_checks.py::test_duplicate_keys_are_detected_in_either_txn_branch"
+        "kvstore/store/state/test_checks.py::test_duplicate_keys_are_detected_in_either_txn_branch"
     ],
     "nested txns share the budget": [
-        "kvstore/state/test_checks.py::test_txn_operation_limit_is_shared_with_nested_txns"
+        "kvstore/store/state/test_checks.py::test_txn_operation_limit_is_shared_with_nested_txns"
     ],
-    "all is validated before anything is applied": ["kvstore/state/test_applier.py::test_refused_txn_changes_nothing"],
+    "all is validated before anything is applied": [
+        "kvstore/store/state/test_applier.py::test_refused_txn_changes_nothing"
+    ],
     "#16028 a restored cluster uses no revision again": [
         "e2e/backups/test_snapshot_round_trip.py::test_restore_with_bump_revision_never_reuses_a_revision"
     ],

@@ -14,13 +14,13 @@ from itertools import count
 from math import inf
 from typing import Final, NamedTuple
 
-from tests.properties.workflows import checks as programs
-from tests.properties.workflows.worlds import Violation
 from tests.sim import raft
 from tests.sim.backups import world as backups
 from tests.sim.front_door import world as front_door
 from tests.sim.gossip import seeds as gossip
 from tests.sim.member import plan as member
+from tests.sim.properties.workflows import checks as programs
+from tests.sim.properties.workflows.worlds import Violation
 from tests.sim.raft.campaign import INTERRUPTED, show_progress
 from tests.sim.restores import world as restores
 
@@ -56,7 +56,7 @@ LEVELS: Final = {
     "backups": Level(15, lambda seed: backups.run(seed).violation, "tests.sim.backups {}"),
     "restores": Level(5, lambda seed: restores.run(seed).violation, "tests.sim.restores {}"),
     "front-door": Level(3, lambda seed: front_door.run(seed).violation, "tests.sim.front_door {}"),
-    "programs": Level(2, _run_programs, f"tests.properties.workflows {{}} {PROGRAMS_PER_SEED}"),
+    "programs": Level(2, _run_programs, f"tests.sim.properties.workflows {{}} {PROGRAMS_PER_SEED}"),
     "gossip": Level(1, lambda seed: gossip.run(seed)[0], "tests.sim.gossip {}"),
 }
 

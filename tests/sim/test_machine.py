@@ -10,8 +10,8 @@ import pytest
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from raft.testing.loop import SECOND, Process, SimLoop, Stuck
-from tests.kvstore.state.support import State, state_hash
-from tests.kvstore.state.workload import a_write
+from tests.kvstore.store.state.support import State, state_hash
+from tests.kvstore.store.state.workload import a_write
 from tests.sim.member.engine import MemoryBatch, MemoryEngine, RowsOnDisk
 from tests.sim.raft.rng import SimRng
 

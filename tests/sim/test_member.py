@@ -14,7 +14,6 @@ import pytest
 from kvstore.common.rpcs import RPCS, Idempotency
 from kvstore.rpc.client.connector import Connector
 from raft.testing.loop import SECOND
-from tests import workloads
 from tests.sim.member import cli
 from tests.sim.member.options import Options
 from tests.sim.member.phases import Phases
@@ -24,8 +23,9 @@ from tests.sim.member.raw.leases import check_leases
 from tests.sim.member.raw.records import LeaseLog
 from tests.sim.member.restarts.workload import EPISODES, Episode, Script
 from tests.sim.member.world import World, new_world
+from tests.support import workloads
 from tests.support.seed import seeds
-from tests.workloads.base import Workload
+from tests.support.workloads.base import Workload
 
 # The writes that no workload has to send
 OMITTED = (
@@ -96,7 +96,7 @@ def test_all_programs_together_do_the_same_in_two_processes(process, monkeypatch
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_workloads_send_every_writing_rpc() -> None:
-    """A new writing RPC needs a story in tests/workloads/writes.py."""
+    """A new writing RPC needs a story in tests/support/workloads/writes.py."""
     assert set(OMITTED) <= set(RPCS)
     unsent = {path for path, rpc in RPCS.items() if rpc.idempotency is not Idempotency.READ and path not in OMITTED}
     start_call = Connector._start_call

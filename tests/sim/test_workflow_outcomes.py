@@ -1,6 +1,6 @@
 """Compares a run on real workers and a whole member with plain asyncio.
 
-tests/properties/test_workflows.py does that for many more programs, with a stand-in for both.
+tests/sim/properties/test_workflows.py does that for many more programs, with a stand-in for both.
 """
 
 import asyncio

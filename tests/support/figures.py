@@ -17,7 +17,7 @@ def note(**figure: object) -> None:
 
 
 def note_row(table: str, labels: Sequence[str], cells: Sequence[object]) -> None:
-    """Add to a row of one of the tables in tests/evidence/tables.py."""
+    """Add to a row of one of the tables in tools/evidence/tables.py."""
     note(table=table, labels=labels, cells=cells)
 
 

@@ -1,6 +1,6 @@
 """Code that is generated from proto/ works beside etcd's clients: the examples in Go and Node, and a program in Java.
 
-Building them downloads packages and takes a minute or more, so tests/test_proto_options.py checks proto/ in CI.
+Building them downloads packages and takes a minute or more, so tests/project/test_proto_options.py checks proto/ in CI.
 """
 
 import asyncio

@@ -187,7 +187,9 @@ def every_downgrade(side: Side) -> None:
         before = len(side.lines)
         side.downgrade(0, form.format(side.minor - 1))
         side.lines[before] = side.lines[before].replace(form.format(side.minor - 1), form)
-    side.downgrade(5, "")  # CANCEL (2) is left to server/test_versions.py, because etcd changed its response in 3.6.
+    side.downgrade(
+        5, ""
+    )  # CANCEL (2) is left to store/membership/test_versions.py, because etcd changed its response in 3.6.
 
 
 @pytest.mark.parametrize("ask", [every_alarm, every_downgrade])

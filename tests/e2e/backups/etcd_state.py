@@ -13,7 +13,7 @@ from kvstore.client import txn as ops
 from kvstore.client.types import KeyValue
 from kvstore.operations.backup.etcd.schema import split_revision
 from kvstore.pb.kv_pb2 import KeyValue as KeyValueMessage
-from tests.kvstore.backup.programs import ETCD, ETCDCTL, ETCDUTL
+from tests.kvstore.operations.backup.programs import ETCD, ETCDCTL, ETCDUTL
 from tests.support import nursery
 from tests.support.cluster import Member
 from tests.support.ports import free_ports

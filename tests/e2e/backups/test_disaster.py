@@ -24,7 +24,7 @@ from kvstore.operations.backup.complete.bucket import Bucket
 from kvstore.operations.backup.complete.timeline import Timeline, spans, timeline_names
 from kvstore.pb.rpc_pb2 import PutRequest
 from tests.e2e.backups.workload import LOST_SECONDS_MAX, URL, Load, check_state
-from tests.kvstore.server.recovery.support import put_shipped, restore, running, timelines
+from tests.kvstore.operations.recovery.support import put_shipped, restore, running, timelines
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster
 from tests.support.s3 import served_bucket

@@ -32,8 +32,8 @@ from tests.e2e.backups.etcd_state import (
     restore,
     revisions_of,
 )
-from tests.kvstore.backup.bbolt.files import decode
-from tests.kvstore.backup.programs import ETCD_34, ETCD_NEWER, ETCDCTL_34
+from tests.kvstore.operations.backup.bbolt.files import decode
+from tests.kvstore.operations.backup.programs import ETCD_34, ETCD_NEWER, ETCDCTL_34
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.store.joining.bootstrap import PROMISE_FILE
-from tests.kvstore.server.recovery.support import put_shipped
+from tests.kvstore.operations.recovery.support import put_shipped
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 

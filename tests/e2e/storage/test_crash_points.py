@@ -53,7 +53,7 @@ from tests.e2e.storage.crash_points_child import (
     stop_server,
     workload,
 )
-from tests.kvstore.state.support import State
+from tests.kvstore.store.state.support import State
 from tests.support.cluster import clean_environment
 from tests.support.events import read_events
 from tests.support.seed import share

@@ -8,7 +8,7 @@ from kvstore.client import SyncClient
 from raft.failpoints import PANIC_EXIT
 from tests.e2e.failpoints import ERASING
 from tests.kvstore.kvctl.processes import Outcome, run
-from tests.kvstore.server.erasing_support import files_with
+from tests.kvstore.operations.erasing_support import files_with
 from tests.support.cluster import Cluster
 
 SECRET = secrets.token_hex(12)

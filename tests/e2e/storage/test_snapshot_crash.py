@@ -32,7 +32,7 @@ from kvstore.store.data.directory import OpenMember
 from kvstore.store.state.applier import Applier
 from raft.types import Entry, HardState
 from tests.e2e.storage.snapshot_crash_child import META, SNAPSHOT, Step, close, opened, snapshots_of
-from tests.kvstore.state.support import MEMBER, Sinks, entry, state_hash
+from tests.kvstore.store.state.support import MEMBER, Sinks, entry, state_hash
 from tests.support.cluster import clean_environment
 from tests.support.seed import share
 

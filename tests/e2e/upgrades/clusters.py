@@ -12,7 +12,7 @@ from kvstore.client.errors import UpgradeRequired
 from kvstore.operations.checks.task_hashes import hash_tasks
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.state.mvcc.store import MvccStore
-from tests.kvstore.state.task_index import assert_index_matches
+from tests.kvstore.queues.state.task_index import assert_index_matches
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for

@@ -1,4 +1,4 @@
-"""This build and the previous release compute the same state from the same log (tests/properties/levels)."""
+"""This build and the previous release compute the same state from the same log (tests/sim/properties/levels)."""
 
 import shutil
 import subprocess
@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.properties.levels.comparison import at_level, differences, record, released_level, saved_logs
+from tests.sim.properties.levels.comparison import at_level, differences, record, released_level, saved_logs
 from tests.support.builds import ROOT, build_of
 from tests.support.releases import previous_release
 
@@ -35,7 +35,7 @@ def test_rule_that_begins_a_level_too_early_is_detected(release, tmp_path):
 
 @pytest.mark.long
 def test_previous_release_agrees_on_the_logs_of_all_tests_of_state_at_each_level():
-    logs = record("tests/kvstore/state")
+    logs = record("tests/kvstore/store/state", "tests/kvstore/queues/state")
     assert logs
     for level in range(released_level() + 1):
         variants = {variant: test for log, test in logs.items() for variant in at_level(log, level)}
@@ -44,4 +44,4 @@ def test_previous_release_agrees_on_the_logs_of_all_tests_of_state_at_each_level
 
 @pytest.mark.plain_only("it rewrites the source of modules")
 def test_every_moved_comparison_of_levels_is_detected():
-    subprocess.run([sys.executable, "-m", "tests.properties.levels"], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "-m", "tests.sim.properties.levels"], cwd=ROOT, check=True)

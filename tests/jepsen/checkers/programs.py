@@ -1,4 +1,4 @@
-"""Judges what the testbed has recorded about the workloads of tests/workloads, which check themselves."""
+"""Judges what the testbed has recorded about the workloads of tests/support/workloads, which check themselves."""
 
 from collections import Counter
 from collections.abc import Sequence

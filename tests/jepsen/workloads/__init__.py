@@ -1,6 +1,6 @@
 """The client workloads, one module each. base.py has the shared code.
 
-A run has one of these, or any *programs*: the workloads of tests/workloads, which the simulator also runs.
+A run has one of these, or any *programs*: the workloads of tests/support/workloads, which the simulator also runs.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from tests.jepsen.workloads.register import Register
 from tests.jepsen.workloads.set import Set
 from tests.jepsen.workloads.ttl import Ttl
 from tests.jepsen.workloads.watch import Watch
-from tests.workloads import NAMES, load
+from tests.support.workloads import NAMES, load
 
 CLIENTS: dict[str, Callable[[], Workload]] = {
     "register": Register,

@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import Client, SyncClient, errors, txn
 from kvstore.kvctl.main import build
 from tests.kvstore.client.lossy_channel import LossyChannel
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 
 
 async def test_writes_whose_responses_are_lost_are_applied_once(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.errors import LeaseNotFound, SessionExpired
 from kvstore.client.recipes.session import Session
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 
 
 @pytest.fixture

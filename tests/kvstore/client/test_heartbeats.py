@@ -11,7 +11,7 @@ from kvstore.client.tasks.work import WorkStream
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc import FRONTS
 from kvstore.rpc.server import gate
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.relay import Relay
 from tests.support.waiting import until
 

@@ -13,7 +13,7 @@ from kvstore.client.history import nanoseconds
 from kvstore.operations.services.peers import PeersService
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc
 from kvstore.store.state.mvcc.history import log, state
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.channels import make_channel
 
 MESSAGES = 3

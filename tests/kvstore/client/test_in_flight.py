@@ -14,7 +14,7 @@ from kvstore.client.calls.in_flight import CallsInFlight
 from kvstore.errors import rate_limited
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.client.fake import FakeMember, answer, hang
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 from tests.support.waiting import until
 
 PLACES = 2

@@ -17,7 +17,7 @@ from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.kvctl.mirror_requests import Deadlines, Destination
 from kvstore.pb.tasks_pb2 import Task
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 
 
 class Delay:

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.client import Client, SyncClient, errors
 from tests.compat.conformance.etcd import ETCD, Members
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 from tests.support.waiting import until
 
 TTL = 600  # so long that no renewal reports a loss during a test

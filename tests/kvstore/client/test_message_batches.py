@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.client import Client, SyncClient, txn
 from kvstore.client.durations import InvalidOption
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.waiting import until
 
 KEYS = [b"a", b"b", b"poison", b"c"]

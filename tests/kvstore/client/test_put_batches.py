@@ -16,7 +16,7 @@ from kvstore.pb.keys_pb2 import PutManyRequest
 from kvstore.pb.keys_pb2_grpc import KeysServicer, KeysStub, add_KeysServicer_to_server
 from tests.kvstore.client.fake import Script, die, hang
 from tests.kvstore.client.keyed_member import LEADER_CHANGED, Member, connect
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.channels import make_channel
 from tests.support.waiting import until
 

@@ -8,7 +8,7 @@ import pytest
 from kvstore import rpc
 from kvstore.client import Client, SyncClient, errors
 from kvstore.pb.tasks_pb2 import Task
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 from tests.support.relay import Relay
 from tests.support.waiting import until
 

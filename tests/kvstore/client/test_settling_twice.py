@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.client import Client, SyncClient, errors, txn
 from kvstore.pb.tasks_pb2 import Task
-from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.topics import both_kinds
+from tests.kvstore.queues.services.topics import both_kinds
+from tests.kvstore.store.services.member import RunningMember
 
 
 @pytest.mark.parametrize("is_ordered", [False, True])

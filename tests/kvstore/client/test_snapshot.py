@@ -10,8 +10,8 @@ import pytest
 
 from kvstore.client import Client, SnapshotPart, errors
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from tests.kvstore.backup.bbolt.files import decode
 from tests.kvstore.client.clusters import Cluster
+from tests.kvstore.operations.backup.bbolt.files import decode
 
 BLOBS = [b"a" * 512, b"b" * 512]
 HASH = hashlib.sha256(b"".join(BLOBS)).digest()

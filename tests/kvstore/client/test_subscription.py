@@ -11,7 +11,7 @@ from kvstore.client import Client, SyncClient, txn
 from kvstore.client.errors import SessionExpired, Unavailable
 from kvstore.client.subscription import Subscription
 from kvstore.pb.tasks_pb2 import Task
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.waiting import until
 
 

@@ -14,7 +14,7 @@ from kvstore.client import Client, Message, SyncClient, txn
 from kvstore.client.errors import NoSpace, SessionExpired
 from kvstore.client.subscription import Subscription
 from kvstore.errors import NO_SPACE
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.waiting import until
 
 

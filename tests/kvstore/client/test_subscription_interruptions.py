@@ -15,7 +15,7 @@ from kvstore.client.errors import Unavailable
 from kvstore.client.history import follow_lists
 from kvstore.client.topics import gaps
 from kvstore.client.topics.failures import failure_of
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 
 
 @pytest.fixture

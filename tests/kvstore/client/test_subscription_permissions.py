@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, errors
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 
 
 async def test_permissions_for_exactly_one_subscription(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from kvstore.client.errors import InvalidRequest, Unavailable
 from kvstore.client.topics import session as subscription_session
 from kvstore.embedded import Member
 from kvstore.queues.services.tasks import service as task_service
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.waiting import until
 
 QUEUE = "kvstore/subscription/view"

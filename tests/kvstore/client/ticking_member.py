@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.kvctl.main import build
 from kvstore.tasks import App
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 
 
 class Outcome(NamedTuple):

@@ -19,7 +19,7 @@ from raft.storage.segmented import SegmentedStorage
 from raft.trace import JsonlTracer
 from raft.types import Configuration, Entry, EntryKind, HardState
 from tests.kvstore.kvctl.processes import Outcome, run
-from tests.kvstore.state.support import Sinks, entry
+from tests.kvstore.store.state.support import Sinks, entry
 
 pytestmark = pytest.mark.slow
 

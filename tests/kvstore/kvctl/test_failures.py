@@ -15,9 +15,9 @@ from kvstore import errors as table
 from kvstore.client.errors import from_status
 from kvstore.errors import KvError
 from kvstore.kvctl.failures import ExitCode, explain
-from tests.kvstore.backup.bbolt.files import encode
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import run
+from tests.kvstore.operations.backup.bbolt.files import encode
 from tests.support import certificates
 from tests.support.ports import free_ports
 

@@ -20,7 +20,7 @@ from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.main import build
 from kvstore.store.state.mvcc import schema
 from tests.kvstore.kvctl.in_process import Kvctl, Outcome
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import typer
 from kvstore.client import Client
 from kvstore.kvctl.main import build
 from tests.kvstore.kvctl.in_process import Kvctl, Outcome
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from kvstore.kvctl.commands.task.watch import share
 from kvstore.pb.tasks_pb2 import TaskLimits
 from kvstore.tasks import App, Worker, current
 from tests.kvstore.kvctl.processes import Outcome, environment, program, run
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

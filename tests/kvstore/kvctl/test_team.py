@@ -20,9 +20,9 @@ from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.tasks import App, Worker
 from kvstore.tasks.function import make_task
 from kvstore.tasks.workflows import child, wait_for
-from tests.kvstore.backup.loading import load_file
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import kvctl
+from tests.kvstore.operations.backup.loading import load_file
 from tests.support import cluster, waiting
 
 pytestmark = pytest.mark.slow

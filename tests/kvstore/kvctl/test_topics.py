@@ -10,8 +10,8 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.errors import PreconditionFailed
 from tests.kvstore.kvctl.processes import Outcome, run
-from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.topics import prune
+from tests.kvstore.queues.services.topics import prune
+from tests.kvstore.store.services.member import RunningMember
 
 pytestmark = pytest.mark.slow
 

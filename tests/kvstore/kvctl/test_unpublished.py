@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2 as pb
-from tests.kvstore.server.live import Live
+from tests.kvstore.store.live import Live
 from tests.support.cluster import clean_environment
 from tests.support.ports import free_ports
 

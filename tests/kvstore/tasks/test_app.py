@@ -18,7 +18,7 @@ from kvstore.errors import NO_LEADER, TOO_MANY_REQUESTS
 from kvstore.pb.tasks_pb2 import Task, TaskGetRequest, TaskState
 from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.tasks import App, Attempt, InlineAttempt, InvalidOption, Retry, SyncApp, Worker, current
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.cluster import clean_environment
 from tests.support.waiting import until
 

@@ -20,7 +20,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Handle, NonRetryable, Retry, TaskFailed, current
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.worker import task_log
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 

@@ -14,7 +14,7 @@ from kvstore.client.calls.idempotency import KeySource
 from kvstore.tasks import App
 from kvstore.tasks.threads import Threads
 from kvstore.tasks.worker.job import ReportLinger
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 

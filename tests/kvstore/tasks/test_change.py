@@ -8,7 +8,7 @@ import pytest
 from kvstore.client import errors, txn
 from kvstore.client.types import ExpireResult, PutResult, TxnResult
 from kvstore.tasks import App, Change, InvalidOption
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 
 LEASE = 7
 

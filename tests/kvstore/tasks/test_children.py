@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.tasks import App, TaskFailed
 from kvstore.tasks.processes.loading import Loader, LoadRequest
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.unruly_app import (
     app,
     describe_child,

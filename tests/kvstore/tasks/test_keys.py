@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.client.errors import InvalidRequest
 from kvstore.tasks import App, TaskCancelled, current, workflows
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 
 

@@ -13,7 +13,7 @@ from kvstore.client.durations import InvalidOption
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.queues.services.tasks import service as task_service
 from kvstore.tasks import App, TaskFailed, Worker, current
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 

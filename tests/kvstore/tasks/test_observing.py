@@ -23,7 +23,7 @@ from kvstore.common.task_rules import HANDLER_BYTES_MAX
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import AttemptOutcome, InvalidOption, SyncApp, TaskCancelled, TaskFailed, Worker
 from kvstore.tasks.change import running
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.traced_app import accept, app, killed, misbehave, where
 from tests.kvstore.tasks.workers import working
 from tests.support.ports import free_ports

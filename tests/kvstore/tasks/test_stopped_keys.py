@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client.errors import PreconditionFailed
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current, workflows
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks import unruly_app
 from tests.kvstore.tasks.workers import family, is_alive, working
 from tests.support.waiting import WAIT_SECONDS, until

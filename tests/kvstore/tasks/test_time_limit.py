@@ -12,7 +12,7 @@ from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 from kvstore.tasks import App, TaskFailed, TimeLimitExceeded, Worker, current
 from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.worker.job import Job
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import WAIT_SECONDS, until, wait_for
 

@@ -13,7 +13,7 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, InlineAttempt, NotCommitted, SyncApp, TaskFailed, current
 from kvstore.tasks.change import Change
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 
 

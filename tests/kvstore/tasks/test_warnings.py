@@ -18,7 +18,7 @@ from kvstore.tasks import App, Attempt, InlineAttempt, InvalidOption, NotCommitt
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows import step, wait_for
 from kvstore.tasks.workflows.testing import InlineRun
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 

@@ -16,7 +16,7 @@ from kvstore.client.errors import InvalidRequest, NotFound, PreconditionFailed
 from kvstore.client.tasks import Completed, TaskCalls
 from kvstore.pb.tasks_pb2 import Task, TaskWorkResponse
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.store.services.member import RunningMember
 from tests.support.cluster import clean_environment
 from tests.support.waiting import until
 

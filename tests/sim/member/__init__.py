@@ -11,7 +11,7 @@ Running a seed:
     marks.py        rare situations that the seeds must reach
 
 What runs:
-    testbed.py      the processes, clients and users of the programs in tests/workloads
+    testbed.py      the processes, clients and users of the programs in tests/support/workloads
     raw/            the workloads of the raw etcd client, and the model that checks them
     restarts/       the workload of an operator who restarts members while others are unwell
     link.py         a plain gRPC connection to one member

@@ -13,7 +13,7 @@ from typing import Final, final
 from kvstore.client import Client
 from kvstore.rpc import make_channel
 from kvstore.store.state.mvcc.hash import corrupt_key
-from tests.kvstore.state.support import live_bytes, state_hash
+from tests.kvstore.store.state.support import live_bytes, state_hash
 from tests.sim.member.balancer import start_balancer
 from tests.sim.member.clocks import check_times
 from tests.sim.member.environment import Violation
@@ -25,7 +25,7 @@ from tests.sim.member.raw.membership import Membership
 from tests.sim.member.restarts.workload import Restarts
 from tests.sim.member.testbed import SimTestbed
 from tests.sim.member.world import World, until
-from tests.workloads.base import Workload, persistently
+from tests.support.workloads.base import Workload, persistently
 
 TIMEOUT_SECONDS: Final = 90.0  # the virtual seconds that each step without faults may take
 

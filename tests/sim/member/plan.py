@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raft.testing.loop import SECOND
-from tests import workloads as programs
 from tests.sim.member import raw
 from tests.sim.member.environment import Violation
 from tests.sim.member.faults.nemesis import MEMBER_FAULTS, PROGRAM_FAULTS, Fault
@@ -16,7 +15,8 @@ from tests.sim.member.phases import Phases
 from tests.sim.member.restarts.workload import HARMLESS, Restarts
 from tests.sim.member.world import new_world
 from tests.sim.raft.rng import SimRng
-from tests.workloads.base import Workload
+from tests.support import workloads as programs
+from tests.support.workloads.base import Workload
 
 SECONDS: Final = 15.0  # the duration of the faults, in virtual time
 WORKLOADS: Final = {

@@ -11,7 +11,7 @@ from kvstore.client import Client
 from raft.testing.loop import SECOND, Process
 from tests.sim.member.balancer import BALANCER
 from tests.sim.member.world import World
-from tests.workloads.testbed import Program, Testbed
+from tests.support.workloads.testbed import Program, Testbed
 
 _PREFIXES: Final = ("", "kvstore/tasks/", "kvstore/topics/", "kvstore/subscriptions/", "kvstore/streams/")
 _TIMEOUTS: Final = (1.0, 5.0, 5.0, 30.0, 3600.0)

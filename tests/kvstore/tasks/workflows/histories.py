@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import wraps
 
 from kvstore.tasks import App
-from tests.properties.workflows.worlds import Durable, Kind, run_virtually
+from tests.sim.properties.workflows.worlds import Durable, Kind, run_virtually
 
 
 class History(Durable):

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
 from tests.kvstore.tasks.workflows.histories import History
-from tests.properties.workflows.worlds import run_virtually
+from tests.sim.properties.workflows.worlds import run_virtually
 
 
 class Page(BaseModel):

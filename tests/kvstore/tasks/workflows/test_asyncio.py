@@ -1,4 +1,4 @@
-"""What asyncio's constructs, cancellation and I/O outside of steps do in a workflow. See also tests/properties."""
+"""What asyncio's constructs, cancellation and I/O outside of steps do in a workflow. See also tests/sim/properties."""
 
 import asyncio
 import logging

@@ -11,7 +11,7 @@ from kvstore.tasks import NonRetryable
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.cache import RunCache
 from tests.kvstore.tasks.workflows.histories import History, in_virtual_time
-from tests.properties.workflows.worlds import Kind
+from tests.sim.properties.workflows.worlds import Kind
 
 
 @in_virtual_time

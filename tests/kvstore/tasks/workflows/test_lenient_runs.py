@@ -8,7 +8,7 @@ from kvstore.tasks import workflows as wf
 from tests.kvstore.tasks.workflows.histories import in_virtual_time
 from tests.kvstore.tasks.workflows.lenient_runs import RELEASES
 from tests.kvstore.tasks.workflows.lenient_runs.resuming import resume, stored_runs
-from tests.properties.workflows.worlds import Kind
+from tests.sim.properties.workflows.worlds import Kind
 
 HANDLERS = (Exception, (Exception, asyncio.CancelledError))
 ASTRAY = ("astray", [])

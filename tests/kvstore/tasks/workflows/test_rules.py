@@ -1,4 +1,4 @@
-"""How a run is cancelled, and that it must repeat its past. tests/properties/workflows has generated programs."""
+"""How a run is cancelled, and that it must repeat its past. tests/sim/properties/workflows has generated programs."""
 
 import asyncio
 from contextlib import suppress
@@ -15,7 +15,7 @@ from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows import deploys
 from tests.kvstore.tasks.workflows.histories import in_virtual_time
 from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, suspended
-from tests.properties.workflows.worlds import Kind
+from tests.sim.properties.workflows.worlds import Kind
 
 
 def test_ordinary_function_gets_the_cancellation_of_asyncio():

@@ -17,7 +17,7 @@ from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.identity import digest
 from tests.kvstore.tasks.workflows import released_journal
 from tests.kvstore.tasks.workflows.histories import in_virtual_time
-from tests.properties.workflows.worlds import Kind, run_virtually
+from tests.sim.properties.workflows.worlds import Kind, run_virtually
 
 
 def dataclass_with(**defaults):

@@ -9,7 +9,7 @@ from kvstore.client.errors import ClientError, Compacted, IdempotencyKeyExpired,
 from raft.testing.loop import SECOND, Process
 from tests.sim.member.testbed import Caller, SimTestbed
 from tests.sim.raft.rng import SimRng
-from tests.workloads.base import OUTAGES, persistently
+from tests.support.workloads.base import OUTAGES, persistently
 
 _BURST_CALLS: Final = 50
 _BURST_BYTES: Final = 30_000

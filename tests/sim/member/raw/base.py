@@ -1,7 +1,7 @@
 """The base class of the raw etcd client's workloads."""
 
 from tests.sim.member.testbed import SimTestbed
-from tests.workloads.base import Workload
+from tests.support.workloads.base import Workload
 
 
 class RawWorkload(Workload):

@@ -27,8 +27,8 @@ from kvstore.pb.history_pb2_grpc import HistoryStub
 from kvstore.store.state.command import decode_batch
 from raft.testing.loop import SECOND
 from raft.types import Entry, EntryKind
-from tests.kvstore.state.model import Keys, Model
-from tests.kvstore.state.ttl_model import TtlModel
+from tests.kvstore.store.state.model import Keys, Model
+from tests.kvstore.store.state.ttl_model import TtlModel
 from tests.sim.member.member import Member
 from tests.sim.member.raw.records import Asked
 from tests.sim.member.world import World
