@@ -12,6 +12,7 @@ ROOT: Final = Path(__file__).parent.parent
 # A benchmark may also be started in build/compiled, a copy of the checkout which the next build deletes.
 CHECKOUT: Final = ROOT.parents[1] if ROOT.match("build/compiled") else ROOT
 OWN_BUILD: Final = "plain" if ROOT == CHECKOUT else "compiled"
+SOURCES: Final = ("setup.py", "tools/compiler.py", "raft/**/*.py", "kvstore/**/*.py")
 
 
 def builds_of(checkout: Path) -> dict[str, Path]:
@@ -38,7 +39,7 @@ def update_compiled(checkout: Path = CHECKOUT) -> None:
 
 def is_current(copy: Path, checkout: Path) -> bool:
     """Whether the copy has the checkout's sources, and its wheel is the one in dist/, not an unoptimized one."""
-    sources = [checkout / "setup.py", *checkout.glob("raft/**/*.py"), *checkout.glob("kvstore/**/*.py")]
+    sources = [file for pattern in SOURCES for file in checkout.glob(pattern)]
     wheels = [(wheel, checkout / "dist" / wheel.name) for wheel in copy.glob("*.whl")]
     pairs = [*wheels, *[(source, copy / source.relative_to(checkout)) for source in sources]]
     return bool(wheels) and all(two.exists() and filecmp.cmp(one, two, shallow=False) for one, two in pairs)

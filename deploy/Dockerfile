@@ -16,6 +16,7 @@ RUN python -m venv /opt/kvstore && \
     $install -r requirements.lock && \
     $install -r compile-requirements.lock --no-compile --target /opt/mypyc
 COPY pyproject.toml setup.py LICENSE README.md ./
+COPY tools/compiler.py tools/
 COPY raft raft
 COPY kvstore kvstore
 COPY proto proto

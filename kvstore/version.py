@@ -14,6 +14,6 @@ CLUSTER_VERSION: Final = "3.7.0"
 
 
 def is_compiled() -> bool:
-    """Return whether this is the compiled build (see setup.py)."""
+    """Return whether this is the compiled build (see tools/compiler.py)."""
     site_folder = os.path.dirname(os.path.dirname(__file__))
     return PathFinder.find_spec("kvstore_compiled__mypyc", [site_folder]) is not None

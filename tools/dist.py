@@ -136,9 +136,9 @@ def run_cibuildwheel_test(sdist: Path, programs: Path) -> None:
 
 
 def main(tools: Path, scratch: Path) -> None:
+    """Build and check the release. `tools` is the folder that has auditwheel and twine."""
     # pyelftools, which auditwheel needs, is in the public domain.
     licenses.check((*licenses.NOT_SHIPPED, "Public Domain"), f"--python={tools}/python")
-    """Build and check the release. `tools` is the folder that has auditwheel and twine."""
     shutil.rmtree(DIST, ignore_errors=True)
     checkout = scratch / "checkout"  # a copy, because setuptools would reuse the file list of an earlier build
     copy_checkout(checkout)

@@ -194,8 +194,8 @@ BANS = [
         )
         for folder in DETERMINISTIC
     ),
-    Ban("raft/", banned("tests", "bench"), "what is shipped does not need what is not"),
-    Ban("kvstore/", banned("tests", "bench"), "what is shipped does not need what is not"),
+    Ban("raft/", banned("tests", "bench", "tools"), "what is shipped does not need what is not"),
+    Ban("kvstore/", banned("tests", "bench", "tools"), "what is shipped does not need what is not"),
 ]
 
 FILE_LINES, FUNCTION_LINES = 800, 60  # anything longer may be doing two things

@@ -45,7 +45,7 @@ def _is_fixed(owner: object, name: str) -> bool:
         return _is_compiled(class_.__module__) and name not in getattr(class_, "__mypyc_attrs__", ())
     if not _is_compiled(owner.__name__):
         return False
-    from setup import VARIABLE_LIMITS
+    from tools.compiler import VARIABLE_LIMITS
 
     if name.isupper():
         return name not in VARIABLE_LIMITS

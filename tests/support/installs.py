@@ -35,7 +35,7 @@ def environment() -> dict[str, str]:
 def wheel(project: Path, folder: Path, *, from_sdist: bool = True) -> Path:
     """Build a project's wheel, and return the wheel's path."""
     source = folder / "source"  # build from a copy, because a build leaves files in the source tree
-    for name in ("kvstore", "raft", "proto", "deploy"):
+    for name in ("kvstore", "raft", "proto", "deploy", "tools"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)

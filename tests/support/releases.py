@@ -8,7 +8,7 @@ from tests.support.builds import ROOT, commit_of
 PAGE = ROOT / "docs/operations/upgrade.md"
 ROW = re.compile(r"^\| (\d[^|]*) \| `(\w+)` \|$", re.MULTILINE)
 # Two commits that agree in these paths give the same results.
-SERVER_CODE = ("raft", "kvstore", "setup.py", ":(exclude)raft/testing", ":(exclude)*.md")
+SERVER_CODE = ("raft", "kvstore", "setup.py", "tools/compiler.py", ":(exclude)raft/testing", ":(exclude)*.md")
 
 
 def releases() -> dict[str, str]:

@@ -14,7 +14,7 @@ from kvstore.version import VERSION
 
 RELEASE = VERSION.removesuffix(".dev0")
 FOLDER = Path(__file__).with_name("records")
-PRODUCT = ("kvstore/**/*", "raft/**/*", "setup.py", "requirements.lock")
+PRODUCT = ("kvstore/**/*", "raft/**/*", "setup.py", "tools/compiler.py", "requirements.lock")
 
 PASSED = "passed"
 FAILED = "failed"

@@ -10,9 +10,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from setup import FILES
 from tests.sim.mutants.mutant import ROOT, Mutant, simulate
 from tools.build_compiled import copy_checkout
+from tools.compiler import FILES
 
 FOLDER = ROOT / "build" / "mutants"
 SWITCH = 'import os as _os\n_MUTANT = _os.environ.get("MUTANT", "")'
