@@ -29,8 +29,8 @@ SECTIONS: Final = {
         "value version create_revision mod_revision lease"
     },
     "Watches, leases and locks": {
-        "kvstore.client": "Watch KeepAlive Session Lock Election",
-        "kvstore.client.sync": "SyncWatch SyncLock",
+        "kvstore.client": "Watch View KeepAlive Session Lock Election",
+        "kvstore.client.sync": "SyncWatch SyncView SyncLock",
     },
     "Topics": {
         "kvstore.client.consumer": "Consumer DeadLetter",

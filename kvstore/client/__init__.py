@@ -74,6 +74,7 @@ if TYPE_CHECKING:
         TxnResult,
         WatchResponse,
     )
+    from kvstore.client.view import View
     from kvstore.client.watch import Watch
 
 
@@ -143,6 +144,7 @@ __all__ = [
     "TxnResult",
     "UserQuota",
     "VersionConflict",
+    "View",
     "Watch",
     "WatchResponse",
     "errors",
@@ -162,6 +164,7 @@ _SOURCES = [
     "quotas",
     "lease",
     "watch",
+    "view",
     "recipes",
     # Only some programs need these.
     "consumer",

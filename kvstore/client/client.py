@@ -12,11 +12,11 @@ When a member fails, a call is retried on another member (calls/attempts.py). A 
 that it is still applied only once (calls/keyed_write.py). A watch resumes after the last revision that it delivered.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, overload
 
 from kvstore import rpc
 from kvstore.client.calls import Calls
@@ -33,6 +33,8 @@ from kvstore.client.recipes import RecipeCalls
 from kvstore.client.settings import ConnectionSettings, resolve_settings
 from kvstore.client.topics import TopicCalls
 from kvstore.client.topics.subscribing import SubscriptionCalls
+from kvstore.client.types import Bytes, to_bytes
+from kvstore.client.view import T, View
 from kvstore.client.watch_hub import WatchHub
 
 if TYPE_CHECKING:
@@ -121,6 +123,7 @@ class Client(
         self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
         self._membership = Membership(self._pool, has_tls=settings.tls is not None)
         self._watches = WatchHub(self._pool, dial_timeout)
+        self._views: set[View[Any]] = set()
         self._leases = LeaseHub(self._pool, dial_timeout)
         self._direct_gets: DirectGets | None = None  # set by the blocking client
 
@@ -141,12 +144,28 @@ class Client(
         await self.close()
 
     async def close(self) -> None:
-        """Close all watches and connections, and stop renewing leases. `async with` calls this on exit."""
+        """Close all watches, views and connections, and stop renewing leases. `async with` calls this on exit."""
         self._pool.is_closed = True
         self._membership.close()
+        while self._views:
+            await self._views.pop().close()
         await self._watches.close()
         await self._leases.close()
         await self._pool.connections.close()
+
+    @overload
+    def view(self, prefix: Bytes) -> View[Mapping[str, bytes]]: ...
+    @overload
+    def view(self, prefix: Bytes, model: type[T]) -> View[T]: ...
+    def view(self, prefix: Bytes, model: Any = None) -> View[Any]:
+        """Keep the keys of a prefix in memory, always at one revision. Enter the view with `async with`.
+
+        prefix: the prefix. The view's `value` is a read-only mapping from the rest of each key, as text, to its bytes.
+        model: a dataclass or a pydantic model, of which `value` is then an instance. Both need pydantic 2.
+
+        Entering raises if the keys cannot be read, or `InvalidValue`. After that, the view outlasts every failure.
+        """
+        return View(self, to_bytes(prefix), model, self._views)
 
     @cached_property
     def auth(self) -> "AuthCalls":

@@ -17,7 +17,7 @@
       |    +- DeadlineExceeded, NoMajority
       |    +- NotConnected
       |         +- UnrelatedCluster
-      +- QuotaExceeded, ResponseDropped, DataLoss, WatchCanceled, SessionExpired, NotLeader
+      +- QuotaExceeded, ResponseDropped, DataLoss, WatchCanceled, InvalidValue, SessionExpired, NotLeader
 
 After a failed write, check `outcome_unknown`. If it is True, the request was sent and may have been applied, and the
 client could not find out within the deadline. It is never True for a read or for `NotConnected`.
@@ -280,6 +280,10 @@ class WatchCanceled(ClientError):
     """The server cancelled the watch. The message gives the reason."""
 
     code = Code.CANCELLED
+
+
+class InvalidValue(ClientError):
+    """The keys of a view do not fit its model. The message names the keys."""
 
 
 class SessionExpired(ClientError):

@@ -8,8 +8,8 @@ A slow consumer must neither use unbounded memory nor block the other watches. W
 cancelled on the server, and it is recreated once half of the buffer has been read. If one of its events has been
 compacted by then, the consumer gets Compacted.
 
-Every watch requests progress notifications, which advance `next_revision` while its keys are quiet. It does not send
-progress requests, because older versions of etcd respond to them ahead of events that are still to come (etcd#15220).
+Every watch requests progress notifications, which advance `next_revision` while its keys are quiet. Only views send
+progress requests, as older versions of etcd respond to them ahead of events that are still to come (etcd#15220).
 """
 
 import asyncio

@@ -75,12 +75,17 @@ class WatchHub:
 
     def __init__(self, pool: EndpointPool, dial_timeout: float) -> None:
         self._pool = pool
-        self._dial_timeout = dial_timeout
+        self.dial_timeout = dial_timeout
         self._watches: list[Watcher] = []
         self._stream: _Stream | None = None
         self._task: asyncio.Task[None] | None = None
         self.resumption = Resumption(pool)
         self.stays_open = False  # keep the stream after the last watch, for a program that makes many short ones
+
+    def request_progress(self) -> None:
+        # Only kvstore sends heartbeats. Older versions of etcd would respond ahead of events that are still to come.
+        if self._stream is not None and self.resumption.silence.has_heartbeats:
+            self._stream.outbox.put_nowait(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
 
     def add(self, watch: Watcher) -> None:
         self._watches.append(watch)
@@ -122,7 +127,7 @@ class WatchHub:
             self._fail_all(ClientError(f"watch stream: {error}"))
 
     async def _run(self) -> None:
-        permanent_error = await self.resumption.run(self._run_stream, self._dial_timeout)
+        permanent_error = await self.resumption.run(self._run_stream, self.dial_timeout)
         self._fail_all(permanent_error)
 
     async def _run_stream(self, endpoint: Endpoint) -> None:

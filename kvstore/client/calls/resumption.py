@@ -82,13 +82,13 @@ class Resumption:
         self._endpoint = pool.preferred  # where the current stream runs
 
         self._has_ever_worked = False  # this stream or an earlier one has delivered a message
-        self._silence = SilenceTimer(pool)
+        self.silence = SilenceTimer(pool)
         self._interruption = _Interruption(pool)
 
     @property
     def has_responded(self) -> bool:
         """Whether the current stream has had any message, such as the heartbeat that a member sends at once."""
-        return self._silence.has_responded
+        return self.silence.has_responded
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
@@ -122,15 +122,15 @@ class Resumption:
         """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""
         endpoint = self._endpoint
         reader = PolledReader(call)
-        self._silence.begin()
+        self.silence.begin()
         try:
-            with reader.polling(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, should_give_up=self._silence.poll):
+            with reader.polling(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, should_give_up=self.silence.poll):
                 while message := await reader.read():
                     is_heartbeat = not message.ListFields()
                     if is_heartbeat:
-                        self._silence.note_heartbeat()
+                        self.silence.note_heartbeat()
                     else:
-                        self._silence.note_message()
+                        self.silence.note_message()
                         yield message
         except TimeoutError:
             raise Unavailable(f"the member at {endpoint.url} has stopped responding on its stream") from None

@@ -19,7 +19,7 @@ from kvstore.client.sync.call_groups import SyncAuthCalls, SyncTaskCalls
 from kvstore.client.sync.client import SyncClient
 from kvstore.client.sync.history import SyncDifferences, SyncPast, SyncPastKeys, T
 from kvstore.client.sync.leases import L, SyncElection, SyncKeepAlive, SyncLock, SyncSession
-from kvstore.client.sync.streams import SyncConsumer, SyncSubscription, SyncWatch
+from kvstore.client.sync.streams import SyncConsumer, SyncSubscription, SyncView, SyncWatch
 
 __all__ = [
     "L",
@@ -35,6 +35,7 @@ __all__ = [
     "SyncSession",
     "SyncSubscription",
     "SyncTaskCalls",
+    "SyncView",
     "SyncWatch",
     "T",
 ]

@@ -8,11 +8,11 @@
 The wrapped `Client` is the *target*. A forked process gets a new one when it first uses `_fork_safe_target`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from time import monotonic
-from typing import Any, Self
+from typing import Any, Self, overload
 
 from kvstore.client.auth import AuthCalls
 from kvstore.client.background_loop import LoopThread, loop_thread
@@ -26,7 +26,7 @@ from kvstore.client.sync.call_groups import SyncAuthCalls, SyncTaskCalls
 from kvstore.client.sync.direct_gets import DirectGets
 from kvstore.client.sync.history import SyncDifferences, SyncPastKeys
 from kvstore.client.sync.leases import SyncElection, SyncKeepAlive, SyncLock, SyncSession
-from kvstore.client.sync.streams import SyncConsumer, SyncSubscription, SyncWatch
+from kvstore.client.sync.streams import SyncConsumer, SyncSubscription, SyncView, SyncWatch
 from kvstore.client.sync.wrappers import (
     Blocking,
     blocking,
@@ -37,6 +37,7 @@ from kvstore.client.sync.wrappers import (
 )
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.types import Bytes, GetResult
+from kvstore.client.view import T
 from kvstore.common.client_urls import default_endpoints
 from kvstore.rpc import ChannelTls
 
@@ -111,7 +112,7 @@ class SyncClient(Blocking[Client], FixedSettings):
         self.close()
 
     def close(self) -> None:
-        """Close all watches and connections, and stop renewing leases. `with` calls this on exit."""
+        """Close all watches, views and connections, and stop renewing leases. `with` calls this on exit."""
         self._loop_thread.clean_up(self._fork_safe_target.close())
 
     @cached_property
@@ -204,6 +205,14 @@ class SyncClient(Blocking[Client], FixedSettings):
     alarm_disarm = blocking(Client.alarm_disarm)
     defragment = blocking(Client.defragment)
     downgrade = blocking(Client.downgrade)
+
+    @overload
+    def view(self, prefix: Bytes) -> SyncView[Mapping[str, bytes]]: ...
+    @overload
+    def view(self, prefix: Bytes, model: type[T]) -> SyncView[T]: ...
+    def view(self, prefix: Bytes, model: Any = None) -> SyncView[Any]:
+        """Return a live view of a prefix, which a `with` block opens. The arguments are those of `Client.view`."""
+        return SyncView(self._fork_safe_target.view(prefix, model))
 
     def lock(
         self, name: Bytes, ttl: int = LOCK_TTL, *, session: SyncSession | None = None, timeout: Duration | None = None

@@ -1,4 +1,4 @@
-"""The blocking forms of watches, ordered subscriptions and consumers.
+"""The blocking forms of watches, views, ordered subscriptions and consumers.
 
     with client.consume("mail", topic="orders") as messages:
         for message in messages:
@@ -9,14 +9,16 @@ Each class wraps an asyncio object, its `_target`, which lives on the event loop
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from kvstore.client.consumer import Consumer
-from kvstore.client.errors import WatchCanceled
+from kvstore.client.errors import ClientError, WatchCanceled
 from kvstore.client.subscription import Subscription
 from kvstore.client.sync.wrappers import BlockingContext, blocking
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.types import Change, Event, Message, WatchResponse
+from kvstore.client.view import T, View
 from kvstore.client.watch import Watch
 from kvstore.common import timeouts
 
@@ -54,6 +56,28 @@ class SyncWatch(BlockingContext[Watch]):
     def close(self) -> None:
         """Stop watching. What has already arrived can still be read."""
         self._loop_thread.call(self._target.close)
+
+
+class SyncView(BlockingContext[View[T]]):
+    """The blocking form of `View`, with the same attributes and methods. Threads can share it."""
+
+    value: T
+    revision: int
+    error: ClientError | None
+    staleness: float
+    close = blocking(View.close)
+
+    def __getattr__(self, name: str) -> Any:
+        return self.__getattribute__(name) if name.startswith("_") else getattr(self._fork_safe_target, name)
+
+    def changed(self, previous: T, timeout: float | None = None) -> T:
+        return self._loop_thread.run(self._target.changed(previous, timeout))
+
+    def __iter__(self) -> Iterator[T]:
+        yield (value := self.value)
+        with suppress(WatchCanceled):
+            while True:
+                yield (value := self.changed(value))
 
 
 class _Consuming(BlockingContext[_C]):

@@ -46,26 +46,11 @@ wait(lambda: runs[-1][0] != first)
 wait(lambda: client.get("reports/last").count)
 """,
     "Live configuration": """
-import threading
-copies = []
-def follow():
-    while True:
-        try:
-            for news in current_news():
-                copies.append(dict(news))
-        except errors.ClientError:
-            time.sleep(1)
-client.put("news/color", "green")
-threading.Thread(target=follow, daemon=True).start()
-wait(lambda: copies == [{b"news/color": b"green"}])
-os.kill(LEADER, 9)
-wait(lambda: client.get("news/color").count)
-client.txn(then=[txn.put("news/color", "red"), txn.put("news/size", "M")])
-wait(lambda: copies[-1] == {b"news/color": b"red", b"news/size": b"M"})
-client.delete("news/color")
-wait(lambda: copies[-1] == {b"news/size": b"M"})
-client.compact(client.put("news/size", "L").header.revision)
-wait(lambda: copies[-1] == {b"news/size": b"L"})
+with client.view("news/") as view:
+    os.kill(LEADER, 9)
+    wait(lambda: client.get("news/weather").count)
+    client.txn(then=[txn.put("news/color", "red"), txn.delete("news/weather")])
+    wait(lambda: view.value == {"color": b"red"})
 """,
     "A rate limit": """
 import threading

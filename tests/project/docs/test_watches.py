@@ -7,7 +7,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -58,15 +57,3 @@ def test_kvctl_prints_the_published_events(address: str, tmp_path: Path) -> None
 def test_grpcurl_prints_the_published_events(address: str, tmp_path: Path) -> None:
     expected = ['"created": true', '"events"', "YSBsYXRlIGdvYWw=", '"DELETE"']  # the value is in base64
     watch_until(GRPCURL, address, tmp_path / "output", lambda text: all(part in text for part in expected))
-
-
-def test_copy_of_the_keys_is_read_again_after_a_compaction(address: str) -> None:
-    program: dict[str, Any] = {}
-    source = "\n".join(blocks(PAGE, "python")).replace("SyncClient()", f"SyncClient({address!r})")
-    exec(source, program)
-    with program["client"] as client:
-        copies = program["current_news"]()
-        next(copies)
-        client.put("news/missed", "x")
-        client.compact(client.put("other", "x").header.revision)
-        assert next(copies) == {b"news/missed": b"x"}

@@ -54,6 +54,10 @@ class SilenceTimer:
     def has_responded(self) -> bool:
         return self._stream.has_responded
 
+    @property
+    def has_heartbeats(self) -> bool:
+        return self._stream.has_heartbeats
+
     def begin(self) -> None:
         """Begin to time a new stream."""
         self._stream = _StreamState()
