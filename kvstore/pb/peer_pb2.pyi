@@ -591,6 +591,7 @@ class MemberView(_message.Message):
     LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
     IS_SUSPECT_FIELD_NUMBER: _builtins.int
     IS_DISK_NEARLY_FULL_FIELD_NUMBER: _builtins.int
+    SEES_NO_BACKUPS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.int
     index: _builtins.int
@@ -639,6 +640,8 @@ class MemberView(_message.Message):
     """This member has found its store corrupt, or has not finished the checks of its start."""
     is_disk_nearly_full: _builtins.bool
     """This member may soon be unable to write its log."""
+    sees_no_backups: _builtins.bool
+    """Only from a member that is waiting to bootstrap: its backup destination is empty."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberRow]: ...
     @_builtins.property
@@ -687,11 +690,12 @@ class MemberView(_message.Message):
         lacks_majority: _builtins.bool = ...,
         is_suspect: _builtins.bool = ...,
         is_disk_nearly_full: _builtins.bool = ...,
+        sees_no_backups: _builtins.bool = ...,
         limits: _quota_pb2.ClusterLimits | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "founder", b"founder", "learner_forwards", b"learner_forwards", "limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_disk_nearly_full", b"is_disk_nearly_full", "is_stopping", b"is_stopping", "is_suspect", b"is_suspect", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "limits", b"limits", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_disk_nearly_full", b"is_disk_nearly_full", "is_stopping", b"is_stopping", "is_suspect", b"is_suspect", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "limits", b"limits", "member", b"member", "members", b"members", "removed", b"removed", "sees_no_backups", b"sees_no_backups", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__learner_forwards: _TypeAlias = _typing.Literal["learner_forwards"]  # noqa: Y015
     _WhichOneofArgType__learner_forwards: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards"]  # noqa: Y015
@@ -1402,6 +1406,28 @@ class RangeHash(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RangeHash: _TypeAlias = RangeHash  # noqa: Y015
+
+@_typing.final
+class StateCopy(_message.Message):
+    """The request and the response of Leader.ConfirmCopy: a state that a member has installed from a snapshot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """The snapshot's index. 0: no copy."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StateCopy: _TypeAlias = StateCopy  # noqa: Y015
 
 @_typing.final
 class CheckRequest(_message.Message):

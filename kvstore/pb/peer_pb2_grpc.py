@@ -73,6 +73,11 @@ class LeaderStub:
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.HashRangesRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.HashRangesResponse.FromString,
                 _registered_method=True)
+        self.ConfirmCopy = channel.unary_unary(
+                '/kvstore.v1.Leader/ConfirmCopy',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.StateCopy.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.StateCopy.FromString,
+                _registered_method=True)
         self.OpenState = channel.unary_unary(
                 '/kvstore.v1.Leader/OpenState',
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.OpenStateRequest.SerializeToString,
@@ -202,6 +207,14 @@ class LeaderServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ConfirmCopy(self, request, context):
+        """Confirms that the requested copy, if any, has the correct data. Returns the member's unconfirmed copy, if any.
+        """
+        import grpc
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def OpenState(self, request, context):
         """Creates a checkpoint of the member's store, for a member that needs a snapshot.
         """
@@ -312,6 +325,11 @@ def add_LeaderServicer_to_server(servicer, server):
                     servicer.HashRanges,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.HashRangesRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.HashRangesResponse.SerializeToString,
+            ),
+            'ConfirmCopy': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmCopy,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.StateCopy.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.StateCopy.SerializeToString,
             ),
             'OpenState': grpc.unary_unary_rpc_method_handler(
                     servicer.OpenState,
@@ -635,6 +653,34 @@ class Leader:
             '/kvstore.v1.Leader/HashRanges',
             kvstore_dot_v1_dot_peer__pb2.HashRangesRequest.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.HashRangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmCopy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        import grpc
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Leader/ConfirmCopy',
+            kvstore_dot_v1_dot_peer__pb2.StateCopy.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.StateCopy.FromString,
             options,
             channel_credentials,
             insecure,

@@ -71,6 +71,8 @@ class LeaderStub:
     """Delivers the failure detector's messages. The response carries the receiver's immediate replies."""
     HashRanges: _grpc.UnaryUnaryMultiCallable[_peer_pb2.HashRangesRequest, _peer_pb2.HashRangesResponse]
     """Like HashKV, but returns one hash for each range of keys, to find the ranges that differ."""
+    ConfirmCopy: _grpc.UnaryUnaryMultiCallable[_peer_pb2.StateCopy, _peer_pb2.StateCopy]
+    """Confirms that the requested copy, if any, has the correct data. Returns the member's unconfirmed copy, if any."""
     OpenState: _grpc.UnaryUnaryMultiCallable[_peer_pb2.OpenStateRequest, _peer_pb2.OpenStateResponse]
     """Creates a checkpoint of the member's store, for a member that needs a snapshot."""
     ReadState: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ReadStateRequest, _peer_pb2.ReadStateResponse]
@@ -125,6 +127,8 @@ class LeaderAsyncStub(LeaderStub):
     """Delivers the failure detector's messages. The response carries the receiver's immediate replies."""
     HashRanges: _aio.UnaryUnaryMultiCallable[_peer_pb2.HashRangesRequest, _peer_pb2.HashRangesResponse]  # type: ignore[assignment]
     """Like HashKV, but returns one hash for each range of keys, to find the ranges that differ."""
+    ConfirmCopy: _aio.UnaryUnaryMultiCallable[_peer_pb2.StateCopy, _peer_pb2.StateCopy]  # type: ignore[assignment]
+    """Confirms that the requested copy, if any, has the correct data. Returns the member's unconfirmed copy, if any."""
     OpenState: _aio.UnaryUnaryMultiCallable[_peer_pb2.OpenStateRequest, _peer_pb2.OpenStateResponse]  # type: ignore[assignment]
     """Creates a checkpoint of the member's store, for a member that needs a snapshot."""
     ReadState: _aio.UnaryUnaryMultiCallable[_peer_pb2.ReadStateRequest, _peer_pb2.ReadStateResponse]  # type: ignore[assignment]
@@ -236,6 +240,14 @@ class LeaderServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.HashRangesResponse, _abc.Awaitable[_peer_pb2.HashRangesResponse]]:
         """Like HashKV, but returns one hash for each range of keys, to find the ranges that differ."""
+
+    @_abc_1.abstractmethod
+    def ConfirmCopy(
+        self,
+        request: _peer_pb2.StateCopy,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.StateCopy, _abc.Awaitable[_peer_pb2.StateCopy]]:
+        """Confirms that the requested copy, if any, has the correct data. Returns the member's unconfirmed copy, if any."""
 
     @_abc_1.abstractmethod
     def OpenState(

@@ -26,6 +26,7 @@ from tests.sim.scripted_cluster import join, restart, simulate, start, stop, unt
 
 RIGHT = b"balance=100"
 WRONG = b"balance=999"
+SHORT_LOG = {"snapshot_count": 5, "snapshot_catchup_entries": 10, "snapshot_catchup_bytes": 0}
 
 
 async def put(member: Member, key: bytes, value: bytes = b"") -> None:
@@ -66,6 +67,17 @@ async def diverge(world: World, *members: Member) -> None:
     await until(lambda: all(has(member, RIGHT) for member in world.members))
     for member in members:
         member.rewrite(RIGHT, WRONG)
+
+
+async def catch_up_by_snapshot(world: World, leader: Member, member: Member) -> None:
+    """Restart a member after the log has left it behind. It copies the other follower."""
+    installed = world.marks["snapshot_installed"]
+    await stop(world, member)
+    for _ in range(30):
+        await put(leader, b"filler", bytes(500))
+    await asyncio.sleep(1)
+    await restart(world, member)
+    assert world.marks["snapshot_installed"] == installed + 1
 
 
 def test_wrong_leader_is_isolated_across_a_kill_keeps_voting_and_is_repaired() -> None:
@@ -181,6 +193,58 @@ def test_dispute_is_settled_when_the_third_member_returns() -> None:
         await until(lambda: alarmed(leader) == {wrong.id})
 
     simulate(script)
+
+
+@pytest.mark.parametrize("checks_at_start", [False, True])
+def test_copy_of_a_wrong_member_is_no_second_witness(checks_at_start: bool) -> None:
+    async def script(world: World) -> None:
+        good, wrong, copy = await start(world.members)
+        await diverge(world, wrong)
+        await catch_up_by_snapshot(world, good, copy)
+        assert has(copy, WRONG)
+        await until(lambda: rounds(world))
+        assert alarmed(good) == {NOBODY}
+        for member in (copy, good):
+            await stop(world, member)
+            await restart(world, member)
+        with pytest.raises(KvError, match=NO_MAJORITY.message[:50]):
+            await repair(good, good)
+        assert (alarmed(good), await read(good)) == ({NOBODY}, RIGHT)
+
+        await repair(good, wrong, source=good.id)
+        await until(lambda: all(has(member, RIGHT) for member in world.members) and not alarmed(good), seconds=60)
+
+    settings = {"repair_from_peers": True, "initial_corrupt_check": checks_at_start, **SHORT_LOG}
+    simulate(script, segment_bytes=512, settings=settings)
+
+
+def test_copy_is_a_witness_once_a_round_has_confirmed_it() -> None:
+    async def script(world: World) -> None:
+        leader, wrong, copy = await start(world.members)
+        await catch_up_by_snapshot(world, leader, copy)
+        await until(lambda: rounds(world))
+        await diverge(world, wrong)
+        await stop(world, copy)
+        await restart(world, copy)
+        await until(lambda: alarmed(leader) == {wrong.id})
+
+    simulate(script, segment_bytes=512, settings=SHORT_LOG)
+
+
+def test_dispute_stays_open_if_snapshots_have_replaced_one_side() -> None:
+    async def script(world: World) -> None:
+        good, wrong, copy = await start(world.members)
+        await diverge(world, wrong)
+        await catch_up_by_snapshot(world, good, copy)
+        await until(lambda: alarmed(good) == {NOBODY})
+        await good.spawn(good.server.move_leader(wrong.id))
+        await catch_up_by_snapshot(world, wrong, good)
+        assert all(has(member, WRONG) for member in world.members)
+        before = rounds(world)
+        await until(lambda: rounds(world) > before, seconds=60)
+        assert alarmed(wrong) == {NOBODY}
+
+    simulate(script, segment_bytes=512, settings=SHORT_LOG)
 
 
 def test_call_that_waits_for_a_lock_at_a_wrong_member_leaves_the_queue() -> None:

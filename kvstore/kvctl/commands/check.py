@@ -139,7 +139,7 @@ async def check(
     if not all(report.was_compared for report in reports.values()):
         raise Failure("not every member could be compared")
     if _NO_MEMBER in alarmed:
-        raise Failure(f"the keys agree, but the last periodic check found no majority, perhaps on tasks: {_CHOOSE}")
+        raise Failure(f"the keys agree, but the last periodic check found no majority: {_CHOOSE}")
     if session.is_for_people:
         say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, TTLs and quotas")
 
@@ -164,6 +164,9 @@ async def _repair_one_from(client: "Client", name: str, reports: dict[int, _Memb
     elif len(compared) < len(reports):
         raise Failure("not every member could be compared")
     else:
+        for alarm in (await client.alarms()).alarms:
+            if (alarm.type, alarm.member_id) == ("CORRUPT", _NO_MEMBER):
+                await client.alarm_disarm(alarm)
         say(f"all members agree with {name}")
 
 

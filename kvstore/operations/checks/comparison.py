@@ -3,8 +3,7 @@
 The keys are compared in parts of a few ranges each. This member chooses the ranges of a part, and all members hash
 them. If the hashes of a range differ, all members then hash each key of that range.
 
-Data is correct if a majority of the voters and a majority of all members have it (data/repair.py). Without such data,
-the corrupt member is unknown.
+If no data counts as correct (store/data/witnesses.py), the corrupt member is unknown.
 """
 
 from collections.abc import Collection, Iterable
@@ -16,7 +15,7 @@ from zlib import crc32
 from kvstore.errors import COMPACTED, KvError
 from kvstore.operations.checks.range_hashes import RANGES_MAX, RangeHashes
 from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse, RangeHash
-from kvstore.store.data.repair import correct_group
+from kvstore.store.data.witnesses import Witnesses, correct_group
 from kvstore.store.membership.leader_calls import LeaderCalls
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import Replica
@@ -38,6 +37,7 @@ class Report:
     next_key: bytes = b""  # where the next comparison begins; empty after the last range
     hashes: dict[int, int] = field(default_factory=dict)  # by member: one hash over all the compared ranges
     damaged: set[int] = field(default_factory=set)  # the members whose rows contradict each other
+    copies: Collection[int] = ()  # the members that are no witnesses; known only if the hashes differ
     errors: dict[int, KvError] = field(default_factory=dict)  # by member: why it could not be compared
     # The first few differing keys of each member. Keys on which no majority agrees are listed under NOBODY.
     wrong: dict[int, list[bytes]] = field(default_factory=dict)
@@ -52,9 +52,10 @@ class Report:
 
 @final
 class Comparison:
-    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers) -> None:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, witnesses: Witnesses) -> None:
         self._replica = replica
         self._peers = peers
+        self._witnesses = witnesses
         self._hashes = RangeHashes(replica, calls, peers)
 
     @property
@@ -87,11 +88,12 @@ class Comparison:
         report.next_key = ends[-1]
         responses = await self._collect_responses(members, _request(report, start, ends), local, report)
         report.hashes = {member: _combined_hash(response) for member, response in responses.items()}
+        report.copies = await self._witnesses.copies_if_disputed(report.hashes)
 
         for position, (low, high) in enumerate(pairwise([start, *ends])):
             hashes = {member: response.ranges[position] for member, response in responses.items()}
             report.damaged.update(member for member, range_hash in hashes.items() if range_hash.damaged)
-            if any(report.has_room_for(member) for member in self._wrong_members(hashes)):
+            if any(report.has_room_for(member) for member in self._wrong_members(hashes, report.copies)):
                 await self._find_differing_keys(low, high, report)
         return report
 
@@ -105,7 +107,7 @@ class Comparison:
         for key in _comparable_keys(responses.values()):
             # A member that lacks the key counts with an empty hash.
             hashes = {member: by_key.get(key, RangeHash()) for member, by_key in key_hashes.items()}
-            for member in self._wrong_members(hashes):
+            for member in self._wrong_members(hashes, report.copies):
                 report.add_differing_key(member, key)
 
     async def _collect_responses(
@@ -123,22 +125,25 @@ class Comparison:
                 report.errors[member] = response
         return responses
 
-    def _wrong_members(self, hashes: dict[int, RangeHash]) -> set[int]:
+    def _wrong_members(self, hashes: dict[int, RangeHash], copies: Collection[int]) -> set[int]:
         """Return the members whose data differs from the majority's or is internally inconsistent."""
         damaged = {member for member, range_hash in hashes.items() if range_hash.damaged}
         others = {member: range_hash.hash for member, range_hash in hashes.items() if member not in damaged}
-        return damaged | dissenting_members(others, self._peers.table())
+        return damaged | dissenting_members(others, self._peers.table(), copies)
 
 
-def dissenting_members(hashes: dict[int, int], members: list[Member], damaged: Collection[int] = ()) -> set[int]:
+def dissenting_members(
+    hashes: dict[int, int], members: list[Member], copies: Collection[int], damaged: Collection[int] = ()
+) -> set[int]:
     """Return those in `hashes` that lack the correct data, or {NOBODY} if they differ and no data counts as correct.
 
-    `members` has all members of the cluster. The rows of the `damaged` ones contradict each other.
+    `members` has all members of the cluster. The `copies` are no witnesses, and the rows of the `damaged` members
+    contradict each other.
     """
     intact = {member: value for member, value in hashes.items() if member not in damaged}
     if intact == hashes and len(set(hashes.values())) <= 1:
         return set()
-    correct = correct_group(intact, members)
+    correct = correct_group(intact, members, copies)
     return hashes.keys() - correct if correct else {NOBODY}
 
 

@@ -23,6 +23,7 @@ from kvstore.pb.peer_pb2 import RepairRequest
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.store.data.repair import HASH_SECONDS, finish_repair, is_repaired, majority_with_same_hash, named_source
 from kvstore.store.data.repair import mark as mark_corrupt
+from kvstore.store.data.witnesses import Witnesses
 from kvstore.store.membership.leader_calls import REPAIR, LeaderCalls
 from kvstore.store.membership.member_views import query_members
 from kvstore.store.membership.peers import Peers
@@ -46,9 +47,12 @@ class CorruptionMonitor:
         self._peers = peers
         self._alarms = alarms
         self.task_hashes = TaskHashes(replica, calls, peers)
-        self.comparison = Comparison(replica, calls, peers)  # finds the individual keys that differ
-        self._store_hashes = StoreHashes(replica, calls, peers)
-        self.periodic = PeriodicCheck(replica, peers, alarms, self.comparison, self.task_hashes, self._on_corrupt)
+        witnesses = Witnesses(replica, calls)
+        self.comparison = Comparison(replica, calls, peers, witnesses)  # finds the individual keys that differ
+        self._store_hashes = StoreHashes(replica, calls, peers, witnesses)
+        self.periodic = PeriodicCheck(
+            replica, peers, alarms, self.comparison, self.task_hashes, witnesses, self._on_corrupt
+        )
         self.damaged = asyncio.Event()  # set when this member must stop, and restart with another member's state
         calls.methods[REPAIR] = self._serve_repair
 

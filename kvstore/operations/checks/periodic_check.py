@@ -20,7 +20,7 @@ from kvstore.errors import CORRUPT, NOT_LEADER, KvError
 from kvstore.operations.checks.comparison import NOBODY, Comparison, dissenting_members
 from kvstore.operations.checks.range_hashes import FIRST_KEY
 from kvstore.operations.checks.task_hashes import TaskHashes
-from kvstore.store.data.repair import correct_group, is_correct_group
+from kvstore.store.data.witnesses import Witnesses, correct_group, is_majority
 from kvstore.store.membership.peers import Peers
 from kvstore.store.periodic import seconds_to_beat
 from kvstore.store.replica import Replica
@@ -56,6 +56,7 @@ class PeriodicCheck:
         alarms: Alarms,
         comparison: Comparison,
         task_hashes: TaskHashes,
+        witnesses: Witnesses,
         on_corrupt: OnCorrupt,
     ) -> None:
         self._replica = replica
@@ -63,6 +64,7 @@ class PeriodicCheck:
         self._alarms = alarms
         self._comparison = comparison
         self._task_hashes = task_hashes
+        self._witnesses = witnesses
         self._on_corrupt = on_corrupt
         self._boots: dict[int, int] = {}  # by member: its last start for which a round was scheduled
         self._members: set[int] = set()  # as of the last poll
@@ -132,9 +134,10 @@ class PeriodicCheck:
         self._compact_revision = self._replica.store.compact_revision
         round_ = _Round(members=self._connected(), confirmed=self._connected())
         try:
+            copies = await self._witnesses.copies(round_.members)
             await self._compare_tasks(round_)
             await self._compare_keys(round_)
-            await self._disarm_confirmed(round_)
+            await self._conclude(round_, copies)
         except KvError as error:
             log.info("could not compare the members", reason=error.message)
             return False
@@ -156,7 +159,7 @@ class PeriodicCheck:
             round_.confirmed.clear()  # an alarm that stops all writes also refuses the mark
             return
         seconds = self._replica.now() - began_at
-        await self._judge(round_, hashes, damaged=())
+        await self._judge(round_, hashes, await self._witnesses.copies_if_disputed(hashes), damaged=())
         await asyncio.sleep(REST * seconds)
 
     async def _compare_keys(self, round_: _Round) -> None:
@@ -179,33 +182,42 @@ class PeriodicCheck:
             if member not in round_.corrupt:  # logged first, because a repair destroys the evidence
                 name = "unknown" if member == NOBODY else self._peers.name_of(member)
                 log.error("keys differ", member=name, first_keys=[_printable(key[:KEY_BYTES]) for key in keys])
-        await self._judge(round_, report.hashes, report.damaged)
+        await self._judge(round_, report.hashes, report.copies, report.damaged)
         await asyncio.sleep(REST * seconds)
         return report.next_key
 
-    async def _judge(self, round_: _Round, hashes: dict[int, int], damaged: Collection[int]) -> None:
-        """Act on the hashes of one step. The rows of the `damaged` members contradict each other."""
+    async def _judge(
+        self, round_: _Round, hashes: dict[int, int], copies: Collection[int], damaged: Collection[int]
+    ) -> None:
+        """Act on the hashes of one step. The arguments are those of `dissenting_members`."""
         table = self._peers.table()
         round_.members &= hashes.keys()  # a member that does not respond must not delay every further step
-        correct = correct_group({member: hashes[member] for member in hashes.keys() - damaged}, table)
+        correct = correct_group({member: hashes[member] for member in hashes.keys() - damaged}, table, copies)
         round_.confirmed &= correct
 
         # A member that is wrong elsewhere outvotes nobody. So those that go on serving are always a majority.
         known = self._alarms.isolated | round_.corrupt
-        wrong = dissenting_members({member: hashes[member] for member in hashes.keys() - known}, table, damaged)
+        wrong = dissenting_members({member: hashes[member] for member in hashes.keys() - known}, table, copies, damaged)
         if correct:  # a repair that has failed in an earlier round is tried again
             wrong |= (hashes.keys() & known) - correct
         for member in sorted(wrong - round_.corrupt):
             round_.corrupt.add(member)
             await self._on_corrupt(member)
 
-    async def _disarm_confirmed(self, round_: _Round) -> None:
-        """Disarm the alarms of earlier rounds that this one has disproved. A snapshot may have replaced wrong data."""
-        if is_correct_group(round_.confirmed, self._peers.table()):
-            members = {member.id for member in self._peers.table()}
-            unconfirmed = (members - round_.confirmed) | round_.corrupt
-            for member in sorted(self._alarms.isolated - unconfirmed):
-                await self._alarms.disarm_corrupt(member)
+    async def _conclude(self, round_: _Round, first_copies: dict[int, int]) -> None:
+        """Confirm the copies that have had the correct data since the round began, and disarm disproved alarms."""
+        table = self._peers.table()
+        members = {member.id for member in table}
+        witnesses = round_.confirmed - (await self._witnesses.copies(round_.confirmed)).keys()
+        # During a dispute, all members may agree only because snapshots have replaced the good copies.
+        is_undisputed = members <= round_.confirmed and NOBODY not in self._alarms.isolated
+        if not (is_undisputed or is_majority(witnesses, table)):
+            return
+        for member in sorted(first_copies.keys() & round_.confirmed):
+            await self._witnesses.confirm(member, first_copies[member])
+        unconfirmed = (members - round_.confirmed) | round_.corrupt
+        for member in sorted(self._alarms.isolated - unconfirmed):
+            await self._alarms.disarm_corrupt(member)
 
 
 def _printable(key: bytes) -> str:

@@ -16,6 +16,7 @@ from kvstore.errors import CORRUPT, KvError
 from kvstore.operations.checks.comparison import NOBODY, dissenting_members
 from kvstore.pb.peer_pb2 import MemberHash
 from kvstore.pb.rpc_pb2 import HashKVRequest
+from kvstore.store.data.witnesses import Witnesses
 from kvstore.store.membership.leader_calls import HASH_KV, LeaderCalls, parse_request, query
 from kvstore.store.membership.member_views import query_members
 from kvstore.store.membership.peers import Peers
@@ -43,10 +44,11 @@ class StoreDisputed(StoreCorrupt):
 
 @final
 class StoreHashes:
-    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers) -> None:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, witnesses: Witnesses) -> None:
         self._replica = replica
         self._calls = calls
         self._peers = peers
+        self._witnesses = witnesses
         self._hashing = asyncio.Lock()  # only one hash is computed at a time
         calls.methods[HASH_KV] = self.serve_hash_kv
 
@@ -63,7 +65,9 @@ class StoreHashes:
         hashes = _comparable_hashes(own, responses)
         log.info("compared the store with other members", revision=own.hash_revision, members=len(hashes))
         own_id = self._replica.member_id
-        corrupt = dissenting_members(hashes | {own_id: own.hash}, await self._newest_members(list(hashes)))
+        all_hashes = hashes | {own_id: own.hash}
+        copies = await self._witnesses.copies_if_disputed(all_hashes)
+        corrupt = dissenting_members(all_hashes, await self._newest_members(list(hashes)), copies)
         dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
         difference = f"at revision {own.hash_revision} it differs from that of {', '.join(sorted(dissenters))}"
         if own_id in corrupt:

@@ -4,6 +4,7 @@
     DATA/member.json   the member's identity: format, cluster, member, name, instance, boot
     DATA/log/          the Raft log, term and vote (raft/storage)
     DATA/CURRENT       which state-INDEX/ is the store (kvstore/store/state/mvcc; folders.py)
+    DATA/confirmed     the index of the last installed snapshot whose data was found correct (witnesses.py)
     DATA/lost-entries  the member has lost acknowledged entries and must not start again (rollback.py)
     DATA/restored/     a complete directory that was restored into this one, and is moved up (restore.py)
     DATA/oidc-keys.json, DATA/oidc-second-keys.json
@@ -27,6 +28,7 @@ MEMBER_FILE: Final = "member.json"
 LOCK_FILE: Final = "LOCK"
 LOG_DIRECTORY: Final = "log"
 LOST_ENTRIES_FILE: Final = "lost-entries"
+CONFIRMED_FILE: Final = "confirmed"
 FORCED_FILE: Final = "forced"
 FULL_STORE_FILE: Final = "full-store"
 LAG_FILE: Final = "shipping-lag"

@@ -8,17 +8,15 @@ Only the state is replaced. The log, term and vote are kept, because a member th
 leader that lacks acknowledged writes. The copy has every entry that was committed when it was requested. So if the kept
 log ends before the copy or conflicts with it, the start can safely reset that log (log_and_store.py).
 
-The correct state is the one that a majority of the voters and a majority of all members have. Learners alone are not
-enough, since several may have copied one wrong member. Nor are the voters, since any restart can move a vote. While the
-correct state is unknown, nothing is replaced, unless an operator names the source. A store that cannot be read is no
-copy that could be lost, so the state of a majority of the voters may replace it.
+While the correct state is unknown (witnesses.py), nothing is replaced, unless an operator names the source. A store
+that cannot be read is no copy that could be lost, so the state of any majority of the voters may replace it.
 
 A named source may have no quorum while this member is down. Its copy need only reach the beginning of the kept log.
 """
 
 import asyncio
 import json
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,6 +31,7 @@ from kvstore.settings.config import ServerConfig
 from kvstore.store.data.fetching import begin_in_folder, fetch
 from kvstore.store.data.folders import StateFolders
 from kvstore.store.data.snapshot_writer import FolderWriter
+from kvstore.store.data.witnesses import confirm_copy, correct_group, query_copies, unconfirmed_copy
 from kvstore.store.joining.static_join import query_member_list, reachable_urls
 from kvstore.store.membership.leader_calls import HASH_KV, Ask, ChannelFactory, MemberChannels, query
 from kvstore.store.state.cluster.members import ClusterTable, Member
@@ -101,24 +100,9 @@ def finish_repair(path: Path) -> None:
 # Finding the healthy members
 
 
-def is_correct_group(agreeing: Collection[int], members: list[Member]) -> bool:
-    """Whether the data on which these members agree counts as correct. `members` has all members of the cluster."""
-    return all(
-        sum(member in agreeing for member in electorate) > len(electorate) // 2
-        for electorate in (_voter_ids(members), [member.id for member in members])
-    )
-
-
-def correct_group(hashes: Mapping[int, object], members: list[Member]) -> set[int]:
-    """Return the members whose hash counts as correct. There may be none."""
-    for value in hashes.values():
-        agreeing = {member for member in hashes if hashes[member] == value}
-        if is_correct_group(agreeing, members):
-            return agreeing
-    return set()
-
-
-async def majority_with_same_hash(ask: Ask, members: list[Member], own_id: int) -> list[int]:
+async def majority_with_same_hash(
+    ask: Ask, members: list[Member], own_id: int, *, trusts_copies: bool = False
+) -> list[int]:
     """Return other members that have the correct data, the voters first. Raises NO_MAJORITY.
 
     `ask` calls an RPC of another member.
@@ -129,13 +113,10 @@ async def majority_with_same_hash(ask: Ask, members: list[Member], own_id: int) 
     for are_learners in (False, True):
         await _add_hashes(ask, [member.id for member in others if member.is_learner == are_learners], hashes)
         scoped = {member: (response.hash, response.compact_revision) for member, response in hashes.items()}
-        if correct := correct_group(scoped, members):
+        copies = {} if trusts_copies else await query_copies(ask, hashes)
+        if correct := correct_group(scoped, members, copies):
             return [member.id for member in others if member.id in correct]
     raise NO_MAJORITY.fresh()
-
-
-def _voter_ids(members: list[Member]) -> list[int]:
-    return [member.id for member in members if not member.is_learner]
 
 
 async def _add_hashes(ask: Ask, members: list[int], hashes: dict[int, HashKVResponse]) -> None:
@@ -189,6 +170,8 @@ class Repair:
         log.warning("repairing this member from its peers before serving", reason=marker["reason"])
         while not await self._try_repair(marker["peer_urls"], marker.get("source", 0)):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
+        if marker.get("source"):  # the operator vouches for it
+            confirm_copy(path, unconfirmed_copy(path))
         (path / SUSPECT).unlink(missing_ok=True)
         (path / DAMAGED).replace(path / REPAIRED)
         await in_thread(lambda: sync_directory(path))
@@ -222,7 +205,8 @@ class Repair:
         except KvError:
             if await self._is_store_readable():
                 raise
-        return await majority_with_same_hash(ask, [member for member in members if not member.is_learner], own_id)
+        voters = [member for member in members if not member.is_learner]
+        return await majority_with_same_hash(ask, voters, own_id, trusts_copies=True)
 
     async def _is_store_readable(self) -> bool:
         """Read all rows. The marker file cannot tell, since the member may have served since it was written."""

@@ -57,6 +57,7 @@ MEMBERS: Final = "Members"
 HASH_KV: Final = "HashKV"
 HASH_TASKS: Final = "HashTasks"
 HASH_RANGES: Final = "HashRanges"
+CONFIRM_COPY: Final = "ConfirmCopy"
 OPEN_STATE: Final = "OpenState"
 READ_STATE: Final = "ReadState"
 REPAIR: Final = "Repair"
@@ -72,6 +73,7 @@ ANSWERED_BY_ALL: Final = (
     HASH_KV,
     HASH_TASKS,
     HASH_RANGES,
+    CONFIRM_COPY,
     JOIN,
     LOOK,
     GOSSIP,

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -28,7 +29,8 @@ class Members:
         replicas: Any = {
             member: SimpleNamespace(member_id=member, store=one.store, now=float) for member, one in states.items()
         }
-        self.first, *_ = [Comparison(replicas[member], self._calls[member], peers) for member in states]
+        witnesses: Any = SimpleNamespace(copies_if_disputed=AsyncMock(return_value=()))
+        self.first, *_ = [Comparison(replicas[member], self._calls[member], peers, witnesses) for member in states]
 
     async def _ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
         if member == DAMAGED and self.failures:
@@ -78,4 +80,4 @@ def test_correct_data_needs_a_majority_of_the_voters_and_of_all_members(data: st
     members: Any = [SimpleNamespace(id=member, is_learner=letter.islower()) for member, letter in letters.items()]
     hashes = {member: ord(letter.lower()) for member, letter in letters.items() if letter != "-"}
     damaged = [member for member, letter in letters.items() if letter == "!"]
-    assert dissenting_members(hashes, members, damaged) == blamed
+    assert dissenting_members(hashes, members, (), damaged) == blamed

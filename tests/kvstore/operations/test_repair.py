@@ -9,6 +9,7 @@ import pytest
 from kvstore.errors import TIMEOUT, KvError
 from kvstore.pb.rpc_pb2 import HashKVResponse
 from kvstore.store.data.repair import NO_MAJORITY, Repair
+from kvstore.store.membership.leader_calls import CONFIRM_COPY
 from kvstore.store.state.cluster.members import Member
 from tests.kvstore.store.data.snapshot_support import Side
 
@@ -30,6 +31,8 @@ async def sources(side: Side, voters: list[int], hashes: dict[int, int | None]) 
     async def ask(member: int, method: str, request: bytes, timeout: float) -> bytes:
         if hashes[member] is None:
             raise TIMEOUT.fresh()
+        if method == CONFIRM_COPY:
+            return b""
         return HashKVResponse(hash=hashes[member], hash_revision=5).SerializeToString()
 
     repair = Repair(
