@@ -44,6 +44,7 @@ from kvstore.store.space import quota as space_quota
 from kvstore.store.state import checks, cluster_time, quota_commands, receipts
 from kvstore.store.state.mvcc import entry_cost, store, ttls
 from kvstore.store.state.mvcc.history import kept
+from kvstore.store.state.mvcc.reads import sizes
 from kvstore.store.state.mvcc.watch.limits import WatchLimits
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"
@@ -72,6 +73,7 @@ ENTRY: Final = (entry_cost.ENTRY_KEYS, size(entry_cost.ENTRY_BYTES))
 _LIMITS: Final[dict[str, list[float | str]]] = {
     "{} MiB, also with its aliases expanded, and {} levels": [file.FILE_BYTES_MAX >> 20, file.DEPTH_MAX],
     "{} MiB, and {} lines of a transaction": [REQUEST_BYTES_CEILING >> 20, txn_language.LINES_MAX],
+    "about {} keys or {}, in folders up to {} levels": [sizes.PAGE_KEYS, size(sizes.PAGE_BYTES), sizes.DEPTH_MAX],
     # Cluster
     "`--quota-backend-bytes` ({})": [size(space_quota.DEFAULT_BYTES)],
     "`--voters-max` ({})": [DEFAULTS.voters_max],

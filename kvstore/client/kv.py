@@ -17,6 +17,7 @@ from kvstore.client.types import (
     Bytes,
     CompactResult,
     DeleteResult,
+    FolderSize,
     GetResult,
     Header,
     KeyValue,
@@ -189,6 +190,35 @@ class KeyCalls:
             return response.key or None
         except Unimplemented:
             return None
+
+    async def sizes(
+        self, prefix: Bytes = "", *, depth: int = 1, separator: Bytes = "/", timeout: float | None = None
+    ) -> AsyncIterator[FolderSize]:
+        """Yield the sizes of the folders and keys below a prefix, in key order. No value is transferred.
+
+        prefix: the prefix, which may be empty.
+        depth: how many levels below the prefix the folders are. A key above that level is yielded by itself.
+        separator: what separates the levels of a key.
+        timeout: the seconds to wait for each page.
+
+        A large prefix is read in pages, each at the newest revision. etcd and older members raise `Unimplemented`.
+        """
+        key, range_end = key_range(prefix, range_end=None, prefix=True, from_key=False)
+        depth += to_bytes(prefix).count(to_bytes(separator))
+        last: FolderSize | None = None  # the next page may continue it
+        while key:
+            request = keys_pb2.SizesRequest(key=key, range_end=range_end, separator=to_bytes(separator), depth=depth)
+            page = await self._calls.read(lambda e: e.keys.Sizes, request, timeout)
+            for part in page.sizes:
+                if last and last.name == part.name:
+                    last = FolderSize(last.name, last.keys + part.keys, last.size + part.size)
+                    continue
+                if last:
+                    yield last
+                last = FolderSize(part.name, part.keys, part.size)
+            key = page.next_key
+        if last:
+            yield last
 
     async def expire(
         self, key: Bytes, ttl: Duration | None, *, idempotency_key: str | None = None, timeout: float | None = None

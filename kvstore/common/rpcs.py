@@ -86,6 +86,7 @@ _SERVICES: Final = {
         "Expire": Rpc("keys", "write", _I.KEYED, ["/v3/keys/expire"], _T.NONE),
         "TimeToLive": Rpc("keys", "read", _I.READ, ["/v3/keys/ttl"], _T.NONE),
         "FindTtl": Rpc("keys", "read", _I.READ, ["/v3/keys/ttl/find"], _T.NONE),
+        "Sizes": Rpc("keys", "read", _I.READ, ["/v3/keys/sizes"], _T.NONE),
         "Topics": Rpc("keys", "read", _I.READ, ["/v3/keys/topics"], _T.NONE),
         "Leases": Rpc("keys", "read", _I.READ, ["/v3/keys/leases"], _T.NONE),
         "Txn": Rpc("keys", "write", _I.KEYED, ["/v3/keys/txn"], _T.HOT_TASK_IDS),

@@ -8,7 +8,7 @@ from kvstore.cli.help import SUMMARY_LENGTH_MAX, Command
 SECTIONS: Final = {
     "Keys, watches and history": (
         *("put", "get", "del", "txn", "watch", "history"),
-        *("ls", "edit", "increment", "ttl", "expire"),
+        *("ls", "du", "edit", "increment", "ttl", "expire"),
     ),
     "Leases, locks and elections": ("lease", "lock", "elect"),
     "Messages and tasks": ("topic", "subscription", "stream", "task"),

@@ -28,7 +28,7 @@ from kvstore.kvctl.invocation import report, root_options, subcommand
 MODULES: Final = {
     "keys": ("put", "get", "del", "txn", "watch"),
     "edit": ("edit",),
-    "levels": ("ls",),
+    "levels": ("ls", "du"),
     "ttl": ("ttl", "expire", "increment"),
     "maintenance": (
         "compact",

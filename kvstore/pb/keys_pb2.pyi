@@ -413,6 +413,102 @@ class FindTtlResponse(_message.Message):
 Global___FindTtlResponse: _TypeAlias = FindTtlResponse  # noqa: Y015
 
 @_typing.final
+class SizesRequest(_message.Message):
+    """The request of Keys.Sizes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    SEPARATOR_FIELD_NUMBER: _builtins.int
+    DEPTH_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The start of the range, or the `next_key` of the previous page. Required."""
+    range_end: _builtins.bytes
+    """The end of the range, exclusive. Empty: only `key`."""
+    separator: _builtins.bytes
+    """What separates the levels of a key, such as "/". Required."""
+    depth: _builtins.int
+    """A key's folder is its beginning, up to and including this many separators."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
+        separator: _builtins.bytes = ...,
+        depth: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["depth", b"depth", "key", b"key", "range_end", b"range_end", "separator", b"separator"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SizesRequest: _TypeAlias = SizesRequest  # noqa: Y015
+
+@_typing.final
+class SizesResponse(_message.Message):
+    """The response of Keys.Sizes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    NEXT_KEY_FIELD_NUMBER: _builtins.int
+    next_key: _builtins.bytes
+    """Where the next page begins. Empty: this page is the last."""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FolderSize]:
+        """In the order of their keys."""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        sizes: _abc.Iterable[Global___FolderSize] | None = ...,
+        next_key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "next_key", b"next_key", "sizes", b"sizes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SizesResponse: _TypeAlias = SizesResponse  # noqa: Y015
+
+@_typing.final
+class FolderSize(_message.Message):
+    """The keys of one folder, or a single key that has too few separators to be in a folder."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    """The folder or the key."""
+    keys: _builtins.int
+    """The number of keys."""
+    size: _builtins.int
+    """The bytes of the keys and their current values, as the quota of a prefix counts them."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.bytes = ...,
+        keys: _builtins.int = ...,
+        size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "name", b"name", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FolderSize: _TypeAlias = FolderSize  # noqa: Y015
+
+@_typing.final
 class TopicsRequest(_message.Message):
     """The request of Keys.Topics."""
 

@@ -46,6 +46,11 @@ class KeysStub:
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.FromString,
                 _registered_method=True)
+        self.Sizes = channel.unary_unary(
+                '/kvstore.v1.Keys/Sizes',
+                request_serializer=kvstore_dot_v1_dot_keys__pb2.SizesRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_keys__pb2.SizesResponse.FromString,
+                _registered_method=True)
         self.Topics = channel.unary_unary(
                 '/kvstore.v1.Keys/Topics',
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.TopicsRequest.SerializeToString,
@@ -126,6 +131,17 @@ class KeysServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Sizes(self, request, context):
+        """Returns a page of the sizes of the folders in a range, without any values. A page covers about 10,000 keys or
+        32 MiB at most, so a folder can continue on the next page. Each page is read at the newest revision.
+        Permission: read on the range.
+        Errors: INVALID_ARGUMENT if the separator is empty or the depth is over 256.
+        """
+        import grpc
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Topics(self, request, context):
         """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
         Permission: none. Only the keys that the caller may read count.
@@ -187,6 +203,11 @@ def add_KeysServicer_to_server(servicer, server):
                     servicer.FindTtl,
                     request_deserializer=kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.SerializeToString,
+            ),
+            'Sizes': grpc.unary_unary_rpc_method_handler(
+                    servicer.Sizes,
+                    request_deserializer=kvstore_dot_v1_dot_keys__pb2.SizesRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_keys__pb2.SizesResponse.SerializeToString,
             ),
             'Topics': grpc.unary_unary_rpc_method_handler(
                     servicer.Topics,
@@ -373,6 +394,34 @@ class Keys:
             '/kvstore.v1.Keys/FindTtl',
             kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.SerializeToString,
             kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Sizes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        import grpc
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Keys/Sizes',
+            kvstore_dot_v1_dot_keys__pb2.SizesRequest.SerializeToString,
+            kvstore_dot_v1_dot_keys__pb2.SizesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -67,6 +67,12 @@ class KeysStub:
     """Returns the first key with a TTL in a range. Programs that copy keys can use it to detect that TTLs would be lost.
     Permission: read on the range.
     """
+    Sizes: _grpc.UnaryUnaryMultiCallable[_keys_pb2.SizesRequest, _keys_pb2.SizesResponse]
+    """Returns a page of the sizes of the folders in a range, without any values. A page covers about 10,000 keys or
+    32 MiB at most, so a folder can continue on the next page. Each page is read at the newest revision.
+    Permission: read on the range.
+    Errors: INVALID_ARGUMENT if the separator is empty or the depth is over 256.
+    """
     Topics: _grpc.UnaryUnaryMultiCallable[_keys_pb2.TopicsRequest, _keys_pb2.TopicsResponse]
     """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
     Permission: none. Only the keys that the caller may read count.
@@ -114,6 +120,12 @@ class KeysAsyncStub(KeysStub):
     FindTtl: _aio.UnaryUnaryMultiCallable[_keys_pb2.FindTtlRequest, _keys_pb2.FindTtlResponse]  # type: ignore[assignment]
     """Returns the first key with a TTL in a range. Programs that copy keys can use it to detect that TTLs would be lost.
     Permission: read on the range.
+    """
+    Sizes: _aio.UnaryUnaryMultiCallable[_keys_pb2.SizesRequest, _keys_pb2.SizesResponse]  # type: ignore[assignment]
+    """Returns a page of the sizes of the folders in a range, without any values. A page covers about 10,000 keys or
+    32 MiB at most, so a folder can continue on the next page. Each page is read at the newest revision.
+    Permission: read on the range.
+    Errors: INVALID_ARGUMENT if the separator is empty or the depth is over 256.
     """
     Topics: _aio.UnaryUnaryMultiCallable[_keys_pb2.TopicsRequest, _keys_pb2.TopicsResponse]  # type: ignore[assignment]
     """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
@@ -195,6 +207,18 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_keys_pb2.FindTtlResponse, _abc.Awaitable[_keys_pb2.FindTtlResponse]]:
         """Returns the first key with a TTL in a range. Programs that copy keys can use it to detect that TTLs would be lost.
         Permission: read on the range.
+        """
+
+    @_abc_1.abstractmethod
+    def Sizes(
+        self,
+        request: _keys_pb2.SizesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_keys_pb2.SizesResponse, _abc.Awaitable[_keys_pb2.SizesResponse]]:
+        """Returns a page of the sizes of the folders in a range, without any values. A page covers about 10,000 keys or
+        32 MiB at most, so a folder can continue on the next page. Each page is read at the newest revision.
+        Permission: read on the range.
+        Errors: INVALID_ARGUMENT if the separator is empty or the depth is over 256.
         """
 
     @_abc_1.abstractmethod

@@ -139,6 +139,7 @@ class SyncClient(Blocking[Client], FixedSettings):
     increment = blocking(Client.increment)
     ttl = blocking(Client.ttl)
     find_ttl = blocking(Client.find_ttl)
+    sizes = iterating(Client.sizes)
     expire = blocking(Client.expire)
     txn = blocking(Client.txn)
     compact = blocking(Client.compact)

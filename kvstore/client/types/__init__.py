@@ -11,7 +11,15 @@ if TYPE_CHECKING:
     from kvstore.client.types.arguments import Bytes, key_range, prefix_end, to_bytes
     from kvstore.client.types.changes import Change, Message, TtlChange
     from kvstore.client.types.events import Event, StreamEvent, WatchResponse
-    from kvstore.client.types.keys import CompactResult, DeleteResult, GetResult, Header, KeyValue, PutResult
+    from kvstore.client.types.keys import (
+        CompactResult,
+        DeleteResult,
+        FolderSize,
+        GetResult,
+        Header,
+        KeyValue,
+        PutResult,
+    )
     from kvstore.client.types.leases import LeaseGrant, LeaseKept, LeaseList, LeaseRevoked, LeaseTtl
     from kvstore.client.types.maintenance import Alarm, AlarmList, Downgrade, HashKv, SnapshotPart, Status
     from kvstore.client.types.members import (
@@ -48,6 +56,7 @@ __all__ = [
     "Downgrade",
     "Event",
     "ExpireResult",
+    "FolderSize",
     "GetResult",
     "HashKv",
     "Header",

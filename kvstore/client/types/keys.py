@@ -107,3 +107,12 @@ class CompactResult:
     """The result of `Client.compact`."""
 
     header: Header
+
+
+@dataclass(frozen=True, slots=True)
+class FolderSize:
+    """The size of the keys that begin with a folder's name, or of a single key."""
+
+    name: bytes
+    keys: int
+    size: int  # the bytes of the keys and their current values

@@ -1,16 +1,19 @@
-"""`kvctl ls`, which shows the keys as folders."""
+"""`kvctl ls` and `du`, which show the keys as folders without transferring their values."""
 
+import heapq
 import os
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
-from kvstore.client.types import prefix_end
+from kvstore.client.errors import Unimplemented
+from kvstore.client.types import FolderSize, prefix_end
 from kvstore.kvctl.copying import PAGE_KEYS_FIRST, PAGE_KEYS_MAX
-from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import base64_text, text_of
-from kvstore.kvctl.session import SimpleOrJson
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import base64_text, size, text_of
+from kvstore.kvctl.session import NoFields, SimpleOrJson
+from kvstore.kvctl.tables import show_table
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -33,9 +36,7 @@ async def ls(session: SimpleOrJson, prefix: Folder = "", separator: Separator = 
 
     kvctl ls config/
     """
-    if not separator:
-        raise usage("ls: --separator must not be empty")
-    async for name, is_folder in _level(session.client, os.fsencode(prefix), os.fsencode(separator)):
+    async for name, is_folder in _level(session.client, os.fsencode(prefix), _separator_bytes(separator)):
         session.show({"prefix" if is_folder else "key": base64_text(name)}, text_of(name))
 
 
@@ -60,3 +61,53 @@ async def _level(client: "Client", prefix: bytes, separator: bytes) -> AsyncIter
         start = prefix_end(last_name) if is_folder else last_name + b"\0"
         if start == b"\0":  # the folder's name consists of the highest byte, so no key follows it
             return
+
+
+async def du(
+    session: NoFields,
+    prefix: Folder = "",
+    depth: Annotated[int, typer.Option(min=1, max=256, help="Show the folders this many levels below PREFIX.")] = 1,
+    limit: Annotated[int, typer.Option(min=1, help="Print this many of the largest.")] = 20,
+    separator: Separator = "/",
+) -> None:
+    """Print the largest folders and keys below a prefix, each with its bytes and its number of keys.
+
+    The bytes are those of the keys and their current values, as a quota counts them. History and tasks take space too.
+
+    Examples:
+
+    kvctl du
+
+    kvctl du config/ --depth 2
+    """
+    sizes = session.client.sizes(os.fsencode(prefix), depth=depth, separator=_separator_bytes(separator))
+    largest: list[FolderSize] = []
+    total_keys = total_size = 0
+    try:
+        async for folder in sizes:
+            total_keys += folder.keys
+            total_size += folder.size
+            largest.append(folder)
+            if len(largest) > 2 * limit:  # a level may have millions of keys
+                largest = _largest(largest, limit)
+    except Unimplemented:
+        raise Failure("this member cannot add up sizes; du needs kvstore 0.8 or newer, and etcd lacks it") from None
+
+    largest = _largest(largest, limit)
+    if session.is_for_people:
+        rows = [(size(folder.size), folder.keys, text_of(folder.name)) for folder in largest]
+        show_table(session, ("SIZE", "KEYS", "NAME"), [*rows, (size(total_size), total_keys, "(total)")])
+        return
+    for folder in largest:
+        document = {"name": base64_text(folder.name), "keys": folder.keys, "size": folder.size}
+        session.show(document, f"{folder.size}\t{folder.keys}\t{text_of(folder.name)}")
+
+
+def _largest(folders: list[FolderSize], count: int) -> list[FolderSize]:
+    return heapq.nlargest(count, folders, key=lambda folder: folder.size)
+
+
+def _separator_bytes(separator: str) -> bytes:
+    if not separator:
+        raise usage("--separator must not be empty")
+    return os.fsencode(separator)

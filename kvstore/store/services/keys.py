@@ -1,4 +1,4 @@
-"""kvstore.v1.Keys: TTLs on keys, increments, and the list of topics.
+"""kvstore.v1.Keys: TTLs on keys, increments, the sizes of folders, and the list of topics.
 
 Each write goes to the log as one field of a KeysOp. It passes the same checks as a write of etcd's KV service.
 """
@@ -13,13 +13,14 @@ from kvstore.auth.table import Identity
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.topics import topic_prefix
-from kvstore.errors import KEY_NOT_PROVIDED, KvError
+from kvstore.errors import KEY_NOT_PROVIDED, Code, KvError
 from kvstore.member.server import KvServer
 from kvstore.pb.keys_pb2 import (
     FindTtlRequest,
     FindTtlResponse,
     KeysPutRequest,
     KeysTxnRequest,
+    SizesRequest,
     TimeToLiveRequest,
     TopicsRequest,
     TopicsResponse,
@@ -36,6 +37,7 @@ from kvstore.store.state.command import Op
 from kvstore.store.state.expiry import first_with_ttl, time_to_live
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.reads.meter import Meter
+from kvstore.store.state.mvcc.reads.sizes import DEPTH_MAX, sizes_page
 from kvstore.store.state.mvcc.store import ReadView
 from kvstore.store.state.txn.txn import read_txn
 
@@ -50,9 +52,15 @@ _EXPIRE: Final = b"\x32"
 LongRead = Callable[[ReadView, Identity, Meter], Awaitable[bytes]]  # returns the response's body; raises KvError
 
 
-def _check_key(request: FindTtlRequest | TimeToLiveRequest) -> None:
+def _check_key(request: FindTtlRequest | SizesRequest | TimeToLiveRequest) -> None:
     if not request.key:
         raise KEY_NOT_PROVIDED.fresh()
+
+
+def _check_sizes(request: SizesRequest) -> None:
+    _check_key(request)
+    if not request.separator or request.depth > DEPTH_MAX:
+        raise KvError(Code.INVALID_ARGUMENT, f"etcdserver: sizes need a separator, and a depth of at most {DEPTH_MAX}")
 
 
 def _check_put(request: KeysPutRequest) -> None:
@@ -74,6 +82,7 @@ class KeysService:
         rpc.add_calls("/kvstore.v1.Keys/Expire", partial(self._write, _EXPIRE))
         rpc.add_calls("/kvstore.v1.Keys/TimeToLive", self._time_to_live)
         rpc.add_calls("/kvstore.v1.Keys/FindTtl", self._find_ttl)
+        rpc.add_calls("/kvstore.v1.Keys/Sizes", self._sizes)
         rpc.add_calls("/kvstore.v1.Keys/Topics", self._topics)
         rpc.add_calls("/kvstore.v1.Keys/Txn", partial(self._write, _TXN))
 
@@ -114,6 +123,10 @@ class KeysService:
         for call, request in parsed(calls, FindTtlRequest.FromString, _check_key):
             self._background.start(self._read(call, partial(_read_first_with_ttl, request)))
 
+    def _sizes(self, calls: list[Call]) -> None:
+        for call, request in parsed(calls, SizesRequest.FromString, _check_sizes):
+            self._background.start(self._read(call, partial(_read_sizes, request)))
+
     def _topics(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, TopicsRequest.FromString):
             self._background.start(self._read(call, partial(_list_topics, request)))
@@ -141,6 +154,11 @@ async def _read_first_with_ttl(request: FindTtlRequest, view: ReadView, who: Ide
     check(view.auth.refuse_read(who, request.key, request.range_end))
     key = await first_with_ttl(view, *range_bounds(request.key, request.range_end))
     return FindTtlResponse(key=key).SerializeToString()
+
+
+async def _read_sizes(request: SizesRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:
+    check(view.auth.refuse_read(who, request.key, request.range_end))
+    return (await sizes_page(view, request, meter)).SerializeToString()
 
 
 async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:

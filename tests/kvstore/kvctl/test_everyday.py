@@ -1,4 +1,4 @@
-"""Tests `kvctl ls` and `edit`, conditional puts, `get --raw`, and `watch` with a command."""
+"""Tests `kvctl ls`, `du` and `edit`, conditional puts, `get --raw`, and `watch` with a command."""
 
 import base64
 import shlex
@@ -7,13 +7,18 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import typer
 from structlog.testing import capture_logs
 
 from kvstore.client import Client, txn
-from kvstore.client.types import GetResult
+from kvstore.client.errors import InvalidRequest
+from kvstore.client.types import FolderSize, GetResult
+from kvstore.errors import unimplemented
+from kvstore.store.services import keys as keys_service
+from kvstore.store.state.mvcc.reads import sizes
 from kvstore.tasks import App
 from tests.kvstore.kvctl.in_process import Kvctl, app, kvctl
 
@@ -78,6 +83,48 @@ async def test_ls_skips_the_keys_of_each_folder(app: App, kvctl: Kvctl, monkeypa
 async def test_ls_stops_after_the_last_possible_folder(app: App, kvctl: Kvctl) -> None:
     await app.client.txn(then=[txn.put(b"\xff%d" % number) for number in range(20)])
     assert (await kvctl("ls", "--separator=\udcff")).out == "\\xff\n"
+
+
+async def test_du_prints_the_largest_folders_and_keys(app: App, kvctl: Kvctl) -> None:
+    values = {"a/x/1": 10, "a/x/2": 20, "a/y": 5000, "b": 100, "c/1": 0}
+    await app.client.txn(then=[txn.put(key, bytes(length)) for key, length in values.items()])
+    assert (await kvctl("du")).out == "5043\t3\ta/\n101\t1\tb\n3\t1\tc/\n"
+    assert (await kvctl("du", "a/")).out == "5003\t1\ta/y\n40\t2\ta/x/\n"
+    assert (await kvctl("du", "--depth=2", "--limit=1", "-w", "json")).documents == [
+        {"name": base64.b64encode(b"a/y").decode(), "keys": 1, "size": 5003}
+    ]
+    total = (await kvctl("du", "--limit=1", "-w", "table")).out.splitlines()[-2]
+    assert [cell.strip() for cell in total.split("|")[2:4]] == ["5", "(total)"]
+    assert await kvctl("du", "missing/") == (0, "", "")
+
+
+@pytest.mark.parametrize("limit", ["PAGE_KEYS", "PAGE_BYTES", "PAGE_NAME_BYTES"])
+async def test_sizes_are_added_up_across_bounded_pages(app: App, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    await app.client.txn(then=[txn.put(f"{folder}/{number}", "v") for folder in "ab" for number in range(5)])
+    keys_by_page = []
+
+    async def recording_page(*arguments: Any) -> Any:
+        page = await sizes.sizes_page(*arguments)
+        keys_by_page.append(sum(folder.keys for folder in page.sizes))
+        return page
+
+    monkeypatch.setattr(keys_service, "sizes_page", recording_page)
+    monkeypatch.setattr(sizes, "_STEP_KEYS", 3)
+    monkeypatch.setattr(sizes, limit, 1)
+    assert [folder async for folder in app.client.sizes()] == [FolderSize(b"a/", 5, 20), FolderSize(b"b/", 5, 20)]
+    assert keys_by_page == [3, 3, 3, 1]
+
+
+@pytest.mark.parametrize("options", [{"separator": ""}, {"depth": 257}])
+async def test_sizes_refuse_invalid_levels(app: App, options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidRequest, match="need a separator, and a depth"):
+        await anext(app.client.sizes(**options))
+
+
+async def test_du_names_the_cause_if_the_member_lacks_the_call(kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keys_service, "sizes_page", AsyncMock(side_effect=unimplemented("/kvstore.v1.Keys/Sizes")))
+    outcome = await kvctl("du")
+    assert (outcome.code, "this member cannot add up sizes" in outcome.err) == (1, True)
 
 
 async def test_put_writes_only_if_its_conditions_hold(app: App, kvctl: Kvctl) -> None:

@@ -160,6 +160,15 @@ async def test_expiry_batches_shrink_under_writes_but_keep_up_with_new_ttls(tmp_
         assert expiry._next_limit() == BUSY_KEYS
 
 
+async def test_sizes_leave_out_expired_keys_that_are_not_deleted_yet(tmp_path: Path) -> None:
+    async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
+        await client.txn(then=[txn.put("a/expired", ttl=10), txn.put("a/kept", "v")])
+        member.server.clock += 20
+        await client.put("b")
+        assert member.server.store.get_latest(b"a/expired") is not None
+        assert [(folder.name, folder.size) async for folder in client.sizes()] == [(b"a/", 7), (b"b", 1)]
+
+
 async def test_leader_removes_cancelled_ttls_and_a_backlog_of_expired_keys(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
         server = member.server

@@ -121,6 +121,11 @@ def find_ttl(world: World, user: User) -> Request:
     return Request("Keys/FindTtl", message, user.may_read(message.key, message.range_end))
 
 
+def sizes(world: World, user: User) -> Request:
+    message = keys_pb2.SizesRequest(**_span(world, user), separator=b"/", depth=1)
+    return Request("Keys/Sizes", message, user.may_read(message.key, message.range_end))
+
+
 def topics(world: World, user: User) -> Request:
     return Request("Keys/Topics", keys_pb2.TopicsRequest(), user.exists)
 
@@ -212,6 +217,7 @@ WEIGHTS: Final = {
     txn: 3,
     use_ttl: 3,
     find_ttl: 0.5,
+    sizes: 0.5,
     list_readable: 3,
     topics: 0.2,
     grant_lease: 4,
