@@ -66,7 +66,7 @@ MODULES: Final = {
     "proposal reads",
     "kvstore/store/services": "calls keep_alive kv lease lease_queries put_many write_limits writes",
     "kvstore/store/services/reads": "long_reads read_requests small_reads",
-    "kvstore/store/state": "applier checks command counters expiry operations origins receipts",
+    "kvstore/store/state": "applier checks command counters expiry operations origins queues receipts subscribed_keys",
     "kvstore/store/state/apply": "batch_applier request_applier shortcuts",
     "kvstore/store/state/mvcc": "deletes encoding engine_reader events latest live meta_rows reader receipts scans "
     "schema store store_options ttls view",

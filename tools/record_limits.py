@@ -23,7 +23,7 @@ from kvstore.queues.services.tasks import new_tasks, write_requests
 from kvstore.queues.services.tasks import service as task_service
 from kvstore.queues.services.topics import definitions, dispatch
 from kvstore.queues.services.topics import messages as topic_messages
-from kvstore.queues.state.tasks import reads, tasks
+from kvstore.queues.state.tasks import cluster_time, reads, tasks
 from kvstore.queues.state.tasks.admission import limits
 from kvstore.queues.state.tasks.commands import appends, duplicates, staging
 from kvstore.queues.state.tasks.ledger import assignment
@@ -41,7 +41,7 @@ from kvstore.store.services.history import service as history
 from kvstore.store.services.reads import long_reads
 from kvstore.store.space import alarms
 from kvstore.store.space import quota as space_quota
-from kvstore.store.state import checks, cluster_time, quota_commands, receipts
+from kvstore.store.state import checks, quota_commands, receipts
 from kvstore.store.state.mvcc import entry_cost, store, ttls
 from kvstore.store.state.mvcc.history import kept
 from kvstore.store.state.mvcc.reads import sizes

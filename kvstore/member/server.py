@@ -260,8 +260,10 @@ class KvServer:
         )
 
     def _make_node(self, member: OpenMember, runtime: Runtime, tracer: Tracer | None) -> None:
+        self.tasks: Tasks = Tasks(self.store)
         applier = Applier(
             self.store,
+            self.tasks,
             self.member_id,
             self.identity.boot,
             sinks=self._sinks,
@@ -269,7 +271,6 @@ class KvServer:
             lease_sink=self.leases.changed,
             token_sink=self.auth.changed,
         )
-        self.tasks: Tasks = applier.tasks
         self.receipts: Receipts = applier.receipts
         self.node: Node = Node(
             node_config(self.member_id, self.config),

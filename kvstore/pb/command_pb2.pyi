@@ -663,7 +663,7 @@ Global___FeatureLevel: _TypeAlias = FeatureLevel  # noqa: Y015
 
 @_typing.final
 class TimeCommand(_message.Message):
-    """Requests about the cluster's time (kvstore/store/state/cluster_time.py)."""
+    """Requests about the cluster's time (kvstore/queues/state/tasks/cluster_time.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

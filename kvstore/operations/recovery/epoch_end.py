@@ -40,8 +40,8 @@ async def end_epoch(group: WriteGroup, seen: SeenRevisions, index: int, term: in
 
     if is_alone and store.feature_level < levels.EPOCHS:
         tasks.begin_entry(group)
-        await jump(group, tasks.lifecycle, jump_target(ended, time.time_ns()), index, term)
-        group.tasks = tasks.flush()
+        await jump(group, tasks, jump_target(ended, time.time_ns()), index, term)
+        tasks.flush(group)
         group.set_epoch(Epoch(origin=ended.origin))
     else:
         group.set_epoch(ended)

@@ -7,6 +7,7 @@ from struct import Struct
 from typing import Final, final
 
 from kvstore.operations.recovery.restore import RestoreError
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import Applier, Result
 from kvstore.store.state.mvcc.events import RevisionEvents
 from kvstore.store.state.mvcc.store import MvccStore, StoreError
@@ -45,7 +46,9 @@ async def replay(store: MvccStore, batches: Iterable[list[Entry]], until: Callab
     Each batch is applied before the next one is requested. The replay stops after a batch if `until` returns True.
     """
     before = store.applied_index
-    applier = Applier(store, member_id=NO_NODE, boot=0, sinks=_NoSinks(), read_configuration=read_configuration)
+    applier = Applier(
+        store, Tasks(store), member_id=NO_NODE, boot=0, sinks=_NoSinks(), read_configuration=read_configuration
+    )
     for batch in batches:
         if not batch:
             continue

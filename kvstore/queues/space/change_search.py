@@ -15,7 +15,7 @@ from kvstore.pb.history_pb2 import Change, Place
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.state.topics.gaps import row_after
-from kvstore.queues.state.topics.selection import is_reclaimed, is_wanted, pattern_of
+from kvstore.queues.state.topics.selection import is_reclaimed
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.store.state.mvcc.history.log import events_of
@@ -23,6 +23,7 @@ from kvstore.store.state.mvcc.history.records import Records
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.store.state.mvcc.walk import ROWS, walk
+from kvstore.store.state.subscribed_keys import is_wanted, pattern_of
 
 _CHUNK_EVENTS: Final = 4096  # how many events are read and then matched against all subscriptions at once
 

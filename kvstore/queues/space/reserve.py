@@ -40,13 +40,13 @@ from kvstore.queues.space.refusals import NO_LARGE_TENANT, Cause
 from kvstore.queues.space.tenants import is_large, large_bytes, own_limits
 from kvstore.queues.state.tasks.admission.permissions import is_job_queue, refuse_command
 from kvstore.queues.state.tasks.rows import TaskRows
-from kvstore.queues.state.topics.selection import may_read
 from kvstore.store.replica import Replica
 from kvstore.store.requests.own_requests import WAITING_BYTES_MAX
 from kvstore.store.requests.proposal import Proposal
 from kvstore.store.space.quota import Quota
 from kvstore.store.state.applier import Result
 from kvstore.store.state.command import Op
+from kvstore.store.state.subscribed_keys import may_read
 
 log = structlog.get_logger(__name__)
 

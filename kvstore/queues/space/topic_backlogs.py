@@ -22,7 +22,6 @@ from kvstore.queues.space.unread import queued
 from kvstore.queues.state.tasks.tables.consumer_groups import message_offset
 from kvstore.queues.state.topics.gaps import resume_revision, row_after
 from kvstore.queues.state.topics.offsets import offset_of
-from kvstore.queues.state.topics.selection import may_read
 from kvstore.store.replica import Replica
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key, event_kv, is_delete
@@ -31,6 +30,7 @@ from kvstore.store.state.mvcc.quotas import stored_bytes
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.store.state.mvcc.walk import walk
+from kvstore.store.state.subscribed_keys import may_read
 
 _AFTER_ALL_EVENTS: Final = schema.after(schema.EVENT)
 

@@ -16,7 +16,6 @@ from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.topics import topic_prefix
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.space.tally import Series
-from kvstore.queues.state.topics.selection import may_read
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key
 from kvstore.store.state.mvcc.history.horizon import Horizon
@@ -25,6 +24,7 @@ from kvstore.store.state.mvcc.live import MARK_BYTES
 from kvstore.store.state.mvcc.reads.search import EventSearch
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.subscribed_keys import may_read
 
 _ALL_KEYS: Final = b""  # in place of a topic's prefix, for a subscription to ordinary keys
 

@@ -34,7 +34,6 @@ from kvstore.queues.state.tasks.commands import (
     workers,
 )
 from kvstore.queues.state.tasks.lifecycle import Lifecycle
-from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics import dispatch, gaps
 from kvstore.queues.state.topics.subscriptions import (
     add_dead_letter,
@@ -49,10 +48,9 @@ from kvstore.store.state.txn.txn import AppliedResult
 
 
 async def apply_task_request(
-    tasks: Tasks, group: WriteGroup, request: Request, responds: bool
+    lifecycle: Lifecycle, group: WriteGroup, request: Request, responds: bool
 ) -> AppliedResult | KvError:
     """Apply a request. `responds` says whether the body of the response must be built."""
-    lifecycle = tasks.lifecycle
     who = Identity(request.user, request.auth_revision)
     if request.HasField("ack"):
         return attempts.acknowledge(lifecycle, group, request.ack.attempts, who)
@@ -63,7 +61,7 @@ async def apply_task_request(
     now = group.entry_time
     kind = command.WhichOneof("command")
     if kind in MEMBER_COMMANDS:
-        _apply_member_command(tasks, group, command)
+        _apply_member_command(lifecycle, group, command)
         lifecycle.assign_waiting(now)
         return AppliedResult(group.latest_revision, b"")
 
@@ -127,14 +125,13 @@ async def _apply_rare_command(
     return body
 
 
-def _apply_member_command(tasks: Tasks, group: WriteGroup, command: TaskCommand) -> None:
-    lifecycle = tasks.lifecycle
+def _apply_member_command(lifecycle: Lifecycle, group: WriteGroup, command: TaskCommand) -> None:
     now = group.entry_time
     kind = command.WhichOneof("command")
     if kind == "due":
         timers.fire(lifecycle, group, command.due)
     elif kind == "mark":
-        tasks.mark = command.mark.id
+        lifecycle.mark = command.mark.id
     elif kind == "feed":
         dispatch.dispatch(lifecycle, command.feed, now)
     elif kind == "checked":

@@ -1,6 +1,7 @@
 """The shortcuts of apply for the most common task commands: one submission, one completion, or one workflow step.
 
-A shortcut leaves any other command to the general path, by returning None or raising KvError (see shortcuts.py).
+A shortcut leaves any other command to the general path, by returning None or raising KvError.
+kvstore/store/state/apply/shortcuts.py has the rules, and what each one saves.
 `who` is the client's identity, or None while authentication is off.
 """
 

@@ -20,7 +20,6 @@ from kvstore.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from kvstore.queues.state.tasks.admission.permissions import refuse_controlling_worker
 from kvstore.rpc.server.base import Call
 from kvstore.store.background import Background
 from kvstore.store.replica import try_linearizable
@@ -119,17 +118,16 @@ class LeaseQueries:
         return await self._leases_in_use(view, visible, budget)
 
     def _is_foreign_worker(self, view: ReadView, who: Identity, id_: int) -> bool:
-        return refuse_controlling_worker(view.auth, who, id_, self._server.tasks.ledger) is not None
+        return self._server.tasks.refuse_lease(view.auth, who, id_) is not None
 
     async def _leases_in_use(self, view: ReadView, ids: list[int], budget: Budget) -> list[int]:
         """Return the leases that have a key or a worker.
 
         Any other lease may belong to any user, and whoever knows its id can revoke it.
         """
-        workers = self._server.tasks.ledger.workers
         in_use = []
         for id_ in ids:
-            if id_ in workers or view.scan(*schema.leased_rows(id_)).first() is not None:
+            if self._server.tasks.is_worker(id_) or view.scan(*schema.leased_rows(id_)).first() is not None:
                 in_use.append(id_)
             await budget.pause_if_spent()
         return in_use

@@ -19,7 +19,6 @@ from typing import Final, Protocol, final
 
 from kvstore.auth.changes import TokenChange
 from kvstore.common.failpoints import fail_async
-from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.apply.batch_applier import BatchApplier
 from kvstore.store.state.apply.request_applier import RequestApplier
 from kvstore.store.state.cluster.member_changes import apply_configuration
@@ -29,6 +28,7 @@ from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.leases import LeaseChange
 from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.store.state.operations import Result
+from kvstore.store.state.queues import Queues
 from kvstore.store.state.receipts import Receipts
 from kvstore.store.state.txn.txn import AppliedResult
 
@@ -89,6 +89,7 @@ class Applier:
     def __init__(
         self,
         store: MvccStore,
+        queues: Queues,
         member_id: int,
         boot: int,
         sinks: ApplySinks,
@@ -106,10 +107,10 @@ class Applier:
         self._read_configuration = read_configuration
         self._lease_sink = lease_sink
         self._token_sink = token_sink
-        self.tasks = Tasks(store)
+        self.queues = queues
         self.receipts = Receipts(store)
         self.current_index = 0  # the entry that is being applied, or was applied last
-        self._batches = BatchApplier(RequestApplier(store, self.tasks, self.receipts), member_id, boot)
+        self._batches = BatchApplier(RequestApplier(store, queues, self.receipts), member_id, boot)
 
     @property
     def applied_index(self) -> int:
@@ -130,10 +131,8 @@ class Applier:
                 await fail_async("memberBeforeApply")
                 apply_configuration(group, entry.data, context, joint)
 
-            size = group.size_bytes + self.tasks.changed_bytes + self.receipts.rows.changed_bytes
-            is_full = size >= GROUP_BYTES
-            # The corruption check proposes a *mark*, at which all members hash their tasks as of exactly that entry.
-            if is_full or self.tasks.mark:
+            bytes_left = GROUP_BYTES - group.size_bytes - self.receipts.rows.changed_bytes
+            if bytes_left <= 0 or self.queues.must_commit(bytes_left):
                 await self._commit(group, entry, results)
                 group = WriteGroup(self._store, emit_events=self._sinks.watched)
                 results = []
@@ -146,20 +145,18 @@ class Applier:
         has_new_revisions = group.current_revision > self._store.current_revision
 
         # Tasks and receipts collect their own changes. Attach them to the group, so that all is one atomic write.
-        group.tasks = self.tasks.flush()
+        has_assignments = self.queues.flush(group)
         group.write_receipts = self.receipts.rows.write  # a callback, which the commit runs
-        group.has_subscriptions = bool(self.tasks.ledger.subscriptions)  # if so, the store needs a newer format
         await fail_async("applyBeforeCommit")
         await group.settle()  # waits until RocksDB can take the write without blocking
 
         # Delivering an assigned task reads its message and its consumer's permissions, which this commit may change.
-        has_assignments = len(self.tasks.ledger.assigned) > 0
         deliveries_must_wait = has_assignments and (has_new_revisions or group.auth.table.enabled)
         if group.has_data_only and not deliveries_must_wait:  # data is keys and tasks, but not leases, users or members
             # Send assignments and responses before the commit, which takes as long as all the preceding work. That is
             # safe: the entry is durable on a quorum, and no read can run on this member before the commit below.
             if has_assignments:
-                self.tasks.announce_assignments()
+                self.queues.announce_assignments()
             if results:
                 self._sinks.results(results)
                 results = []  # none are left to send after the commit
@@ -176,7 +173,7 @@ class Applier:
         if has_auth_changes and self._token_sink is not None:
             # Report auth changes first, so that nothing is delivered to a user who has lost access.
             self._token_sink(group.auth.tokens)
-        self.tasks.committed()
+        self.queues.committed()
         if group.leases.changes and self._lease_sink is not None:
             self._lease_sink(group.leases.changes)
         if group.has_cluster_rows:

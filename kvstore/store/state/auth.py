@@ -19,11 +19,10 @@ from kvstore.common import levels
 from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import Request
-from kvstore.queues.state.tasks.admission.permissions import refuse_controlling_worker
-from kvstore.queues.state.tasks.ledger.assignment import Ledger
 from kvstore.store.state.auth_commands import MANAGEMENT_HANDLERS
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.leases import lease_of
+from kvstore.store.state.queues import Queues
 
 Rule = Callable[[AuthTable, Identity, Request], KvError | None]
 
@@ -65,7 +64,7 @@ def _require_user_unless_expiry(table: AuthTable, who: Identity, request: Reques
 
 
 def _checked_elsewhere(_: AuthTable, __: Identity, ___: Request) -> None:
-    """Require nothing here: `refuse_txn` checks the txn, and tasks/admission/permissions.py checks the queues."""
+    """Require nothing here: `refuse_txn` checks the txn, and the queues check their own permissions."""
 
 
 _RULES: Final[dict[str, Rule]] = {
@@ -82,7 +81,7 @@ _RULES: Final[dict[str, Rule]] = {
     "cluster_version": _allow_member_request,
     "feature_level": _allow_member_request,
     **dict.fromkeys(MANAGEMENT_HANDLERS, _require_root),
-    "ack": _require_user,  # state/tasks/commands/attempts.py checks the queues
+    "ack": _require_user,  # the queues check their own permissions
     "refusal": _require_user,
     "history": _require_root_unless_pruning,
     "time": _require_root_to_correct_time,
@@ -102,7 +101,7 @@ def refuse_at_once(table: AuthTable, who: Identity, request: Request, txn: AnyTx
     return refused
 
 
-async def permission_error(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger: Ledger) -> KvError | None:
+async def permission_error(group: WriteGroup, request: Request, txn: AnyTxn | None, queues: Queues) -> KvError | None:
     """Return why the request is forbidden, or None. Call this only while authentication is on."""
     table = group.auth.table
     who = Identity(request.user, request.auth_revision)
@@ -122,7 +121,7 @@ async def permission_error(group: WriteGroup, request: Request, txn: AnyTxn | No
     protects_workers = group.feature_level >= levels.ISOLATION  # older levels check only the keys
     for lease in _leases_used(request, txn, protects_workers):
         if protects_workers:
-            worker_error = refuse_controlling_worker(table, who, lease, ledger)
+            worker_error = queues.refuse_lease(table, who, lease)
             if worker_error is not None:
                 return worker_error
         if not table.may_write_everything(who.user):

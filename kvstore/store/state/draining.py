@@ -9,9 +9,9 @@ For a subscription named `mail`, they are:
 
 There are three exemptions:
 
-    is_progress              a put of such a key may exceed the quota of its prefix
-    acknowledges_message     a txn that consumes a message may publish under a prefix whose backlog is full
-    is_exempt_from_nospace   a request that stores only progress or a dead letter is applied although the store is full
+    is_progress            a put of such a key may exceed the quota of its prefix
+    acknowledges_message   a txn that consumes a message may publish under a prefix whose backlog is full
+    only_progress          a txn that stores only progress is applied although the store is full
 
 Subscriptions are looked up by the name of their task queue, which is SUBSCRIPTION_QUEUE followed by their own name.
 """
@@ -22,13 +22,12 @@ from kvstore.common import levels
 from kvstore.common.offsets import decode_offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, all_ops
-from kvstore.pb.command_pb2 import Request
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import Subscription
-from kvstore.queues.state.topics.selection import may_read
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.quotas import QuotaTable
 from kvstore.store.state.space_cost import op_cost
+from kvstore.store.state.subscribed_keys import may_read
 
 OFFSET_BYTES_MAX: Final = 32
 LOCK_BYTES_MAX: Final = 300  # room for a host name and a process id
@@ -114,14 +113,3 @@ def only_progress(table: QuotaTable, feature_level: int, txn: AnyTxn | None) -> 
         return False
     writes = (op for op in all_ops(txn) if op_cost(op) > 0)
     return all(is_progress(table, feature_level, op.request_put) for op in writes)
-
-
-def is_exempt_from_nospace(group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
-    """Whether a request helps a subscriber drain its backlog, and is therefore applied despite the NOSPACE alarm.
-
-    The member that receives such a request still refuses it once the store has reached twice the quota.
-    """
-    if request.HasField("task"):
-        # A subscriber must be able to dead-letter a failing message, in order to get past it.
-        return request.task.HasField("add_dead_letter") and group.feature_level >= levels.TRANSACTIONS
-    return only_progress(group.store.quotas, group.feature_level, txn)

@@ -7,9 +7,6 @@ from kvstore import errors
 from kvstore.common.transactions import AnyTxn, has_signals, txn_of
 from kvstore.errors import Code, KvError
 from kvstore.pb.command_pb2 import Request
-from kvstore.queues.state.routing import apply_task_request
-from kvstore.queues.state.tasks.commands.txns import run_signals
-from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state import history_retention
 from kvstore.store.state.auth_commands import AUTH_OPS, apply_auth
 from kvstore.store.state.cluster import alarms, features, member_changes, versions
@@ -17,6 +14,7 @@ from kvstore.store.state.command import UnknownRequest
 from kvstore.store.state.expiry import delete_expired
 from kvstore.store.state.leases import apply_checkpoint, apply_grant
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
+from kvstore.store.state.queues import Queues
 from kvstore.store.state.quota_commands import apply_quota
 from kvstore.store.state.txn.txn import AppliedResult, single, txn
 
@@ -30,7 +28,7 @@ def txn_in(request: Request) -> AnyTxn | None:
 
 
 async def apply_operation(  # noqa: PLR0911
-    group: WriteGroup, tasks: Tasks, request: Request, txn_request: AnyTxn | None, term: int, responds: bool
+    group: WriteGroup, queues: Queues, request: Request, txn_request: AnyTxn | None, term: int, responds: bool
 ) -> Result:
     """Apply any request by the general path. `txn_request` is what `txn_in` returns for the request.
 
@@ -39,14 +37,14 @@ async def apply_operation(  # noqa: PLR0911
     op = request.WhichOneof("op")
     try:
         if op in ("task", "ack", "time"):
-            return await apply_task_request(tasks, group, request, responds)
+            return await queues.apply(group, request, None, responds)
         if txn_request is not None:
             is_txn = op == "txn" or request.keys.HasField("request_txn")
             if not is_txn:
                 # `txn_in` has wrapped a single operation, such as a put, in a txn.
                 return await single(group, txn_request.success[0], responds)
             if has_signals(txn_request):
-                return await run_signals(tasks.lifecycle, group, txn_request, responds)
+                return await queues.apply(group, request, txn_request, responds)
             outcome = await txn(group, txn_request, responds)
             return outcome.result
         if op == "quota":

@@ -28,6 +28,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.data.directory import OpenMember
 from kvstore.store.state.applier import Applier
 from raft.types import Entry, HardState
@@ -50,7 +51,7 @@ def entries(first: int, last: int, term: int) -> list[Entry]:
 
 
 async def apply(member: OpenMember, given: list[Entry]) -> None:
-    await Applier(member.store, MEMBER, 1, Sinks()).apply(list(given))
+    await Applier(member.store, Tasks(member.store), MEMBER, 1, Sinks()).apply(list(given))
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,7 +110,7 @@ async def run(path, seed, carry, level=levels.NEWEST, events_min=ENTRIES / 3, ha
     tasks = [Task(id=str(number), queue="w", is_workflow="append" in carry.__name__) for number in range(3 * ENTRIES)]
     worker = {"worker": LEASE, "queues": ["w"], "capacity": len(tasks)}
     await state.apply(quota, TaskCommand(submit={"tasks": tasks}), TaskCommand(work=worker))
-    attempts = list(state.applier.tasks.ledger.running.values())
+    attempts = list(state.applier.queues.ledger.running.values())
     if has_users:
         await enable_auth(state)
     for number in range(1, ENTRIES):
@@ -213,7 +213,7 @@ async def test_keys_txn_of_a_task_is_ignored_below_feature_level_4(tmp_path):
     assert isinstance(txn_of(request), KeysTxnRequest)
     await state.apply(request)
     assert state.store.get_latest(b"a") is None
-    assert state.applier.tasks.lifecycle.has_task("t")
+    assert state.applier.queues.lifecycle.has_task("t")
     state.close()
 
 

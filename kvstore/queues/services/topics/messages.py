@@ -11,10 +11,11 @@ from typing import Final, TypeAlias
 
 from kvstore.common.topics import order_of
 from kvstore.pb.tasks_pb2 import Fed, Subscription
-from kvstore.queues.state.topics.selection import is_of_kind, is_wanted, pattern_of
+from kvstore.queues.state.topics.selection import is_of_kind
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key
 from kvstore.store.state.mvcc.reads.search import StoredEvent
+from kvstore.store.state.subscribed_keys import is_wanted, pattern_of
 
 KEY_BYTES_MAX: Final = 1024  # the keys of messages are truncated to this length, to bound the size of a log entry
 UNORDERED: Final = b""  # the digest of a message that has no ordering key

@@ -15,12 +15,13 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.services.topics.messages import ordering_digest
 from kvstore.queues.state.topics.gaps import resume_revision, row_after
-from kvstore.queues.state.topics.selection import is_of_kind, is_reclaimed, is_wanted, pattern_of
+from kvstore.queues.state.topics.selection import is_of_kind, is_reclaimed
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key
 from kvstore.store.state.mvcc.history.records import Records
 from kvstore.store.state.mvcc.reads.search import StoredEvent
 from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.subscribed_keys import is_wanted, pattern_of
 
 
 @final

@@ -19,9 +19,9 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.state.tasks.tables.consumer_groups import OPTIONS, has_start, keys_of, updated
 from kvstore.queues.state.topics.offsets import stored_offset
-from kvstore.queues.state.topics.selection import is_wanted, pattern_of
 from kvstore.store.state.mvcc.history.start import UNCHECKED, start_warning
 from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.subscribed_keys import is_wanted, pattern_of
 
 CHECK_SECONDS: Final = 2.0  # the check of a start must not make the call miss its deadline
 

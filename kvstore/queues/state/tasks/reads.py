@@ -8,13 +8,13 @@ from typing import Final
 
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import Task, TaskEnd, TaskState, TaskStatus
+from kvstore.queues.state.tasks.cluster_time import time_offset
 from kvstore.queues.state.tasks.large_definitions import options_start, read_without_payload
 from kvstore.queues.state.tasks.ledger.state import DELIVERIES, RUNNING_TASKS
 from kvstore.queues.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.queues.state.tasks.statuses import build_status
 from kvstore.queues.state.tasks.tables.groups import GROUPS
 from kvstore.queues.state.tasks.tables.journals import NOT_A_RUN
-from kvstore.store.state.cluster_time import time_offset
 from kvstore.store.state.mvcc.store import EngineReader
 
 TASKS: Final = b"i"  # row prefixes; the task id follows

@@ -47,6 +47,8 @@ class TaskStore:
         # What workers and waiting clients are told once the current write group is committed.
         self.attempts_to_stop: list[tuple[int, int]] = []  # (worker, fencing token)
         self.finished_ids: list[str] = []
+        # The id of a pending `mark` command, or 0. At a mark, all members hash their tasks for the corruption check.
+        self.mark = 0
 
     def ask_worker_to_stop(self, attempt: Delivery) -> None:
         worker_id = attempt.holder

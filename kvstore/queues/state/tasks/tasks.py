@@ -1,11 +1,7 @@
 """Tasks: holds the state of all task queues, takes its changes through a commit, and reports them to listeners.
 
-The applier commits several log entries at once, as a *write group*. For each group it calls:
-
-    begin_entry            before each entry, whose commands ../task_routing.py then applies
-    flush                  to get the changed rows
-    announce_assignments   if workers may get their new tasks before the commit
-    committed              once the rows are in the store
+It implements the store's `Queues`, whose methods are described there. A request that concerns no task leaves this
+class at once, without running any other code of the queues.
 
 The *ledger* is the state in memory: queues, workers and running attempts. Until the commit, it is ahead of the store.
 
@@ -20,26 +16,41 @@ The work of one log entry on tasks is bounded:
   cancelled with that reason, and can be retried.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, final
 
+from kvstore.auth.table import AuthTable, Identity
 from kvstore.common import levels
+from kvstore.common.transactions import AnyTxn
+from kvstore.errors import KvError
+from kvstore.pb.command_pb2 import Request
 from kvstore.pb.tasks_pb2 import (
     Delivery,
+    TaskCommand,
     TaskJournalResponse,
 )
+from kvstore.queues.state import shortcuts
+from kvstore.queues.state.fencing import fence
+from kvstore.queues.state.routing import apply_task_request
+from kvstore.queues.state.tasks.admission.permissions import refuse_command, refuse_controlling_worker
+from kvstore.queues.state.tasks.cluster_time import time_offset
+from kvstore.queues.state.tasks.commands import attempts, workers
+from kvstore.queues.state.tasks.commands.txns import run_signals
 from kvstore.queues.state.tasks.lifecycle import Lifecycle
 from kvstore.queues.state.tasks.reads import TASKS
 from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND, TIMERS
-from kvstore.store.state.cluster_time import time_offset
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.store import MvccStore
+from kvstore.store.state.queues import Queues
+from kvstore.store.state.txn.txn import AppliedResult
 
 # The next two limits apply from levels.ISOLATION on. Tasks over a limit wait for the leader's next proposal
 # (queues/timers/timers.py).
 STARTS_MAX: Final = 10_000  # maximum number of attempts started by one log entry
 RUNNING_MAX: Final = 100_000  # maximum number of running attempts; every member keeps them in memory
+# The task commands that select an existing task or schedule by its id or name.
+_COMMANDS_BY_NAME: Final = ("cancel", "retry", "set_schedule", "delete_schedule")
 
 
 class TaskEvents(NamedTuple):
@@ -52,7 +63,7 @@ class TaskEvents(NamedTuple):
 
 
 @final
-class Tasks:
+class Tasks(Queues):
     """The state of all task queues. Only apply changes it; other code may listen to events and read the ledger."""
 
     def __init__(self, store: MvccStore) -> None:
@@ -67,9 +78,7 @@ class Tasks:
         self._is_announced = False  # whether `on_assigned` has received the current write group's assignments
         self._after_commit: list[Callable[[], None]] = []
 
-        # The id of a pending `mark` command, or 0. At a mark, all members hash their tasks for the corruption check.
-        self.mark = 0
-        self.on_mark: list[Callable[[int], None]] = []  # called with that id right after the commit; must not raise
+        self.on_mark: list[Callable[[int], None]] = []  # gets `lifecycle.mark` right after its commit; must not raise
 
         # No stored timer sorts before this row key. The leader advances it, so that its scans skip deleted timers.
         self.timers_from = TIMERS
@@ -87,12 +96,7 @@ class Tasks:
     def _publish_task_bytes(self) -> None:
         self._store.task_bytes = self.ledger.totals.bytes
 
-    def begin_entry(self, group: WriteGroup) -> None:
-        """Record the time of the next log entry, and enable the rules of that entry's feature level."""
-        self._entry_time = group.entry_time
-        self.lifecycle.level = self.ledger.level = group.feature_level
-        if self.lifecycle.level >= levels.ISOLATION:
-            self.ledger.set_limits(STARTS_MAX, RUNNING_MAX)
+    # For the services
 
     def definition(self, id_: str) -> bytes:
         """Return the encoded Task of an unfinished task, even one that the current write group has created."""
@@ -107,16 +111,62 @@ class Tasks:
         offset = time_offset(self._rows)
         return TaskJournalResponse(serial=head.serial, now_ms=now // MILLISECOND, offset_ms=offset // MILLISECOND)
 
-    @property
-    def changed_bytes(self) -> int:
-        return self._rows.size_bytes
+    def when_committed(self, callback: Callable[[], None]) -> None:
+        """Call `callback`, which must not raise, now or after the pending commit, if there is one."""
+        if self._rows.changes:
+            self._after_commit.append(callback)
+        else:
+            callback()
 
-    def flush(self) -> dict[bytes, bytes | None]:
-        """Return the rows that the write group has changed, without the prefix `schema.TASK`."""
-        if not (self._rows.changes or self.ledger.is_changed):
-            return {}
-        self.ledger.flush()
-        return self._rows.changes
+    # Requests
+
+    def begin_entry(self, group: WriteGroup) -> None:
+        self._entry_time = group.entry_time
+        self.lifecycle.level = self.ledger.level = group.feature_level
+        if self.lifecycle.level >= levels.ISOLATION:
+            self.ledger.starts_left = STARTS_MAX
+            self.ledger.running_max = RUNNING_MAX
+
+    def try_shortcut(self, group: WriteGroup, command: TaskCommand, who: Identity | None) -> AppliedResult | None:
+        kind = command.WhichOneof("command")
+        if kind == "submit":
+            return shortcuts.try_submit(group, self.lifecycle, command, who)
+        if kind == "complete":
+            return shortcuts.try_complete(group, self.lifecycle, command, who)
+        return None
+
+    def apply(
+        self, group: WriteGroup, request: Request, txn: AnyTxn | None, responds: bool
+    ) -> Awaitable[AppliedResult | KvError]:
+        if txn is None:
+            return apply_task_request(self.lifecycle, group, request, responds)
+        return run_signals(self.lifecycle, group, txn, responds)
+
+    def is_exempt_from_nospace(self, group: WriteGroup, command: TaskCommand) -> bool:
+        if command.HasField("add_dead_letter"):  # a subscriber must be able to get past a failing message
+            return group.feature_level >= levels.TRANSACTIONS
+        is_completion = group.feature_level >= levels.WRITES and command.HasField("complete")
+        return is_completion and attempts.is_completed(self._rows, command.complete)
+
+    def refuse_repeat(self, table: AuthTable, who: Identity, command: TaskCommand) -> KvError | None:
+        # The responses to these commands hold no values, so the queue's permissions are not checked again. That check
+        # could wrongly fail, because the id or name may belong to another team's task or schedule by now.
+        if command.WhichOneof("command") in _COMMANDS_BY_NAME and self.lifecycle.level >= levels.TASK_INDEX:
+            return table.refuse_stale(who)
+        return refuse_command(table, who, command, self._rows, self.ledger)
+
+    # Commits
+
+    def must_commit(self, bytes_left: int) -> bool:
+        return self._rows.size_bytes >= bytes_left or self.lifecycle.mark != 0
+
+    def flush(self, group: WriteGroup) -> bool:
+        ledger = self.ledger
+        if self._rows.changes or ledger.dirty_queues or ledger.dirty_workers:
+            ledger.flush()
+            group.tasks = self._rows.changes
+        group.has_subscriptions = bool(ledger.subscriptions)  # if so, the store needs a newer format
+        return len(ledger.assigned) > 0
 
     def announce_assignments(self) -> None:
         """Report the write group's assignments to `on_assigned`, at most once. `committed` also calls this."""
@@ -128,16 +178,8 @@ class Tasks:
             for notify in self.on_assigned:
                 notify(self.ledger.assigned)
 
-    def when_committed(self, callback: Callable[[], None]) -> None:
-        """Call `callback`, which must not raise, now or after the pending commit, if there is one."""
-        if self._rows.changes:
-            self._after_commit.append(callback)
-        else:
-            callback()
-
     def committed(self) -> None:
-        """Notify the listeners. Call this once the write group is in the store."""
-        if self.mark:
+        if self.lifecycle.mark:
             self._report_mark()
         while self._after_commit:
             callback = self._after_commit.pop()
@@ -170,8 +212,8 @@ class Tasks:
             notify(events)
 
     def _report_mark(self) -> None:
-        mark = self.mark
-        self.mark = 0
+        mark = self.lifecycle.mark
+        self.lifecycle.mark = 0
         for notify in self.on_mark:
             notify(mark)
 
@@ -180,3 +222,23 @@ class Tasks:
         scan_start = self.timers_from
         earlier_timers = [row for row, value in self._rows.changes.items() if value and TIMERS < row < scan_start]
         self.timers_from = min(earlier_timers, default=scan_start)
+
+    # Leases
+
+    def is_worker(self, lease: int) -> bool:
+        return lease in self.ledger.workers
+
+    def refuse_lease(self, table: AuthTable, who: Identity, lease: int) -> KvError | None:
+        return refuse_controlling_worker(table, who, lease, self.ledger)
+
+    def lease_revoked(self, group: WriteGroup, lease: int) -> Awaitable[None]:
+        return workers.end_lost_attempts(self.lifecycle, group, lease)
+
+    # The cluster
+
+    def level_requested(self) -> None:
+        # Older versions left unused queues behind on some members. All members drop them at this same entry.
+        self.ledger.remove_unused()
+
+    def jump(self, group: WriteGroup, revision: int) -> Awaitable[None]:
+        return fence(self.lifecycle, group, revision)

@@ -1,32 +1,10 @@
-"""Filters the changes in a subscription's key range."""
+"""Filters the changes of a subscription's keys by their kind and origin."""
 
-import re
-from fnmatch import translate
-
-from kvstore.common.key_ranges import range_bounds
-from kvstore.common.reserved import SUBSCRIPTION_KEYS
-from kvstore.common.topics import is_reclaim, split_key, topic_prefix
+from kvstore.common.topics import is_reclaim
 from kvstore.pb.history_pb2 import Change
-from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import is_delete
 from kvstore.store.state.mvcc.history.records import Records
-
-
-def pattern_of(subscription: Subscription) -> re.Pattern[str] | None:
-    """Return the pattern for the names of the subscribed topics, or None if the subscription reads plain keys."""
-    return re.compile(translate(subscription.pattern)) if subscription.pattern else None
-
-
-def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
-    """Whether a subscription matches a key. Offset keys never match, so subscribers do not see their own commits."""
-    if pattern is None:
-        return not key.startswith(SUBSCRIPTION_KEYS)
-    message = split_key(key)
-    if message is None:
-        return False
-    topic = message[0]
-    return pattern.fullmatch(topic) is not None
 
 
 def is_of_kind(kind: "Change.Kind.ValueType", event: bytes) -> bool:
@@ -43,15 +21,3 @@ def is_reclaimed(records: Records, row: bytes, event: bytes) -> bool:
     revision, _ = schema.split_event(row)
     _, origin = records.of(revision)
     return is_reclaim(origin.user, origin.request_id)
-
-
-def may_read(subscription: Subscription, prefix: bytes) -> bool:
-    """Whether a subscription may want changes under a prefix of topics."""
-    low, high = range_bounds(subscription.key, subscription.range_end)
-    if schema.after(prefix) <= low:
-        return False
-    if high is not None and high <= prefix:
-        return False
-    if not topic_prefix(prefix):
-        return True  # the prefix may cover several topics
-    return is_wanted(pattern_of(subscription), prefix)

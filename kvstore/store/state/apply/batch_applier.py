@@ -42,7 +42,7 @@ class BatchApplier:
         batch = decode_batch_unchecked(data)
         group.begin_entry(batch.time)
         self._requests.receipts.begin_entry(group.entry_time)
-        self._requests.tasks.begin_entry(group)
+        self._requests.queues.begin_entry(group)
 
         entry = EntryContext(group, index, term)
         await self._apply_requests(entry, batch.requests[:])

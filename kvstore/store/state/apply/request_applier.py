@@ -9,33 +9,27 @@
 request needs it.
 """
 
-from typing import Final, final
+from typing import final
 
 from kvstore import errors
 from kvstore.auth.table import Identity
-from kvstore.common import levels
 from kvstore.common.transactions import AnyTxn
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import Request
-from kvstore.queues.state.tasks.admission.permissions import refuse_command
-from kvstore.queues.state.tasks.commands import attempts, workers
-from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state import auth
 from kvstore.store.state.apply import shortcuts
 from kvstore.store.state.apply.response_size import are_small, reads_of
 from kvstore.store.state.cluster import alarms, epochs
-from kvstore.store.state.draining import is_exempt_from_nospace
+from kvstore.store.state.draining import only_progress
 from kvstore.store.state.leases import leases_to_revoke
 from kvstore.store.state.mvcc.deletes import revoke
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.store.state.operations import Result, apply_operation, txn_in
 from kvstore.store.state.origins import encode_origin
+from kvstore.store.state.queues import Queues
 from kvstore.store.state.receipts import Receipts
 from kvstore.store.state.txn.txn import AppliedResult
-
-# The task commands that select an existing task or schedule by its id or name.
-_COMMANDS_BY_NAME: Final = ("cancel", "retry", "set_schedule", "delete_schedule")
 
 
 @final
@@ -60,9 +54,9 @@ class EntryContext:
 
 @final
 class RequestApplier:
-    def __init__(self, store: MvccStore, tasks: Tasks, receipts: Receipts) -> None:
+    def __init__(self, store: MvccStore, queues: Queues, receipts: Receipts) -> None:
         self._store = store
-        self.tasks = tasks
+        self.queues = queues
         self.receipts = receipts
         self.active_alarms = alarms.raised(store)
         store.on_swap.append(self._reload_alarms)
@@ -75,7 +69,7 @@ class RequestApplier:
         group = entry.group
         txn = txn_in(request)
         if group.auth.table.enabled:
-            denied = await auth.permission_error(group, request, txn, self.tasks.ledger)
+            denied = await auth.permission_error(group, request, txn, self.queues)
             if denied is not None:
                 return denied
         if self.active_alarms:
@@ -85,7 +79,7 @@ class RequestApplier:
 
         if request.HasField("lease_revoke"):
             return await self._revoke(entry, request)
-        result = await apply_operation(group, self.tasks, request, txn, entry.term, needs_response)
+        result = await apply_operation(group, self.queues, request, txn, entry.term, needs_response)
         has_new_revision = group.end_request()
         if has_new_revision:
             entry.add_origin(request)
@@ -93,9 +87,8 @@ class RequestApplier:
         if request.HasField("alarm"):
             self.active_alarms = alarms.raised(group)
         elif request.HasField("feature_level"):
-            # Older versions left unused queues behind on some members. All members drop them at this same entry.
-            self.tasks.ledger.remove_unused()
-            await epochs.begin_epoch(group, self.tasks.lifecycle, request.feature_level, entry.index, entry.term)
+            self.queues.level_requested()
+            await epochs.begin_epoch(group, self.queues, request.feature_level, entry.index, entry.term)
         elif request.history.HasField("erase") and isinstance(result, AppliedResult):
             # The stored responses may contain erased values.
             self.receipts.rows.drop_responses()
@@ -105,16 +98,16 @@ class RequestApplier:
         """Return the error with which an active alarm refuses the request, or None.
 
         A full store still accepts the requests that consumers need to drain their backlog, and repeated completions.
+        The member that receives such a request still refuses it once the store has reached twice the quota.
         """
         refused = alarms.refusal(self.active_alarms, request, txn)
         if refused is None or refused != errors.NO_SPACE:
             return refused
-        if is_exempt_from_nospace(group, request, txn):
-            return None
-        is_completion = group.feature_level >= levels.WRITES and request.task.HasField("complete")
-        if is_completion and attempts.is_completed(self.tasks.lifecycle.rows, request.task.complete):
-            return None
-        return refused
+        if request.HasField("task"):
+            is_exempt = self.queues.is_exempt_from_nospace(group, request.task)
+        else:
+            is_exempt = only_progress(group.store.quotas, group.feature_level, txn)
+        return None if is_exempt else refused
 
     async def _revoke(self, entry: EntryContext, request: Request) -> Result:
         """Revoke leases. This is the only request that may create several revisions: one for each lease's keys."""
@@ -124,7 +117,7 @@ class RequestApplier:
             return leases
         for lease in leases:
             await revoke(group, lease)
-            await workers.end_lost_attempts(self.tasks.lifecycle, group, lease)
+            await self.queues.lease_revoked(group, lease)
             has_new_revision = group.end_request()
             if has_new_revision:
                 entry.add_origin(request)
@@ -136,7 +129,7 @@ class RequestApplier:
             return None
         group = entry.group
         revision = group.current_revision
-        result = shortcuts.try_request(group, self.tasks, request, needs_response)
+        result = shortcuts.try_request(group, self.queues, request, needs_response)
         if group.current_revision > revision:
             entry.add_origin(request)
         return result
@@ -202,16 +195,10 @@ class RequestApplier:
 
     async def _permission_error_of_repeat(self, group: WriteGroup, request: Request) -> KvError | None:
         """Check permissions again for a repeated request, since its stored response may hold values."""
-        refused = await auth.permission_error(group, request, txn_in(request), self.tasks.ledger)
+        refused = await auth.permission_error(group, request, txn_in(request), self.queues)
         if refused is not None or not request.HasField("task"):
             return refused
-
-        who = Identity(request.user, request.auth_revision)
-        # The responses to these commands hold no values, so the queue's permissions are not checked again. That check
-        # could wrongly fail, because the id or name may belong to another team's task or schedule by now.
-        if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.level >= levels.TASK_INDEX:
-            return group.auth.table.refuse_stale(who)
-        return refuse_command(group.auth.table, who, request.task, self.tasks.lifecycle.rows, self.tasks.ledger)
+        return self.queues.refuse_repeat(group.auth.table, Identity(request.user, request.auth_revision), request.task)
 
 
 def _was_applied_despite(error: KvError) -> bool:

@@ -28,14 +28,13 @@ from kvstore.pb.command_pb2 import Request
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
-from kvstore.queues.state.shortcuts import try_complete, try_submit
-from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.checks import check_op, check_range
 from kvstore.store.state.counters import increment
 from kvstore.store.state.mvcc.encoding import RESPONSES_TAG, field
 from kvstore.store.state.mvcc.entry_cost import SHARE_BYTES
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.reader import NOTHING_EXPIRED
+from kvstore.store.state.queues import Queues
 from kvstore.store.state.txn.compared_topics import is_first_comparison
 from kvstore.store.state.txn.compares import holds_for_key, holds_for_missing_key
 from kvstore.store.state.txn.duplicate_keys import written_key
@@ -47,7 +46,7 @@ _DELETED_ONE: Final = b"\x10\x01"  # DeleteRangeResponse.deleted = 1
 _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on another member
 
 
-def try_request(group: WriteGroup, tasks: Tasks, request: Request, needs_response: bool) -> AppliedResult | None:
+def try_request(group: WriteGroup, queues: Queues, request: Request, needs_response: bool) -> AppliedResult | None:
     """Apply a request in at most one revision of its own, or return None. Do not call this while an alarm is active."""
     table = group.auth.table
     who = Identity(request.user, request.auth_revision) if table.enabled else None  # None: authentication is off
@@ -58,12 +57,7 @@ def try_request(group: WriteGroup, tasks: Tasks, request: Request, needs_respons
             if is_allowed and _is_plain(group, put):
                 return _put_plain(group, put.key, put.value, needs_response)
         elif request.HasField("task"):
-            command = request.task  # the shortcuts of tasks check permissions themselves
-            kind = command.WhichOneof("command")
-            if kind == "submit":
-                return try_submit(group, tasks.lifecycle, command, who)
-            if kind == "complete":
-                return try_complete(group, tasks.lifecycle, command, who)
+            return queues.try_shortcut(group, request.task, who)  # which checks the permissions
         elif request.HasField("txn"):
             is_allowed = who is None or refuse_txn(table, who, request.txn) is None
             if is_allowed:

@@ -51,7 +51,7 @@ async def test_tasks_resume_after_a_restore(tmp_path: Path) -> None:
     assert again.store.format == rows.FORMAT_TASKS
     assert list_tasks(again.store, "", 9) == list_tasks(state.store, "", 9)
     assert again.store.size_bytes() >= 27_000
-    token = next(iter(again.applier.tasks.ledger.running))
+    token = next(iter(again.applier.queues.ledger.running))
     (done,) = await again.apply(TaskCommand(complete=TaskCompleteRequest(id="t0", token=token)))
     assert isinstance(done, AppliedResult)
     states = [task.state for task in list_tasks(again.store, "", 9)]

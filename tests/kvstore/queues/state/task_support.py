@@ -39,7 +39,7 @@ class Cluster:
         self.state = State(path)
         self.state.time = 100 * SECOND
         self.assigned: list[Delivery] = []
-        self.state.applier.tasks.on_events.append(lambda news: self.assigned.extend(news.assigned))
+        self.state.applier.queues.on_events.append(lambda news: self.assigned.extend(news.assigned))
 
     async def ask(self, **command: object) -> Result:
         (result,) = await self.state.apply(TaskCommand(**command))
@@ -66,7 +66,7 @@ class Cluster:
     async def wait(self, seconds: float) -> None:
         self.state.time += int(seconds * SECOND)
         rows = self.state.store.scan(b"qt", b"q" + timers_until(self.state.time)).rest()
-        ledger = self.state.applier.tasks.ledger
+        ledger = self.state.applier.queues.ledger
         due = TasksDue(
             timers=[row[1:] for row, _ in rows], tokens=ledger.overdue(self.state.time), queues=sorted(ledger.queues)
         )
@@ -93,7 +93,7 @@ async def feed_of_two(cluster: Cluster) -> TaskCommand:
     """Create a consumer group with a consumer, and return a command that dispatches two changes with the same key."""
     await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=Subscription(name="mail", key=b"k")))
     await cluster.work(5, queues=(MAIL, "q"))
-    source = cluster.state.applier.tasks.ledger.subscriptions[MAIL]
+    source = cluster.state.applier.queues.ledger.subscriptions[MAIL]
     changes = [{"place": {"revision": revision}, "order": b"k"} for revision in (2, 3)]
     return TaskCommand(feed=TasksFeed(queue=MAIL, id=source.id, after=source.place, changes=changes))
 

@@ -23,7 +23,7 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(clearing, "STEP_MAX", STEP)
     random = Random(seed)
     cluster = Cluster(tmp_path / "s")
-    ledger = cluster.state.applier.tasks.ledger
+    ledger = cluster.state.applier.queues.ledger
 
     async def feed(revisions: range) -> Result:
         source = ledger.subscriptions[MAIL]
@@ -71,7 +71,7 @@ async def test_one_timer_request_clears_a_bounded_number_of_messages(
     monkeypatch.setattr(clearing, "STEP_MAX", STEP)
     monkeypatch.setattr(timers, "DUE_BYTES_MAX", 1)
     cluster = Cluster(tmp_path / "s")
-    ledger = cluster.state.applier.tasks.ledger
+    ledger = cluster.state.applier.queues.ledger
     await cluster.state.apply(FeatureLevel(level=levels.DELIVERY))
     for name in "abc":
         await cluster.ask(set_subscription={"subscription": {"name": name, "key": b"k"}})
@@ -88,7 +88,7 @@ async def test_ordered_flag_of_a_subscription_is_ignored_below_its_feature_level
     cluster = Cluster(tmp_path / "s")
     await cluster.ask(set_subscription={"subscription": {"name": "mail", "key": b"k", "is_ordered": True}})
     await cluster.work(queues=(MAIL,))
-    source = cluster.state.applier.tasks.ledger.subscriptions[MAIL]
+    source = cluster.state.applier.queues.ledger.subscriptions[MAIL]
     await cluster.ask(feed={"queue": MAIL, "id": source.id, "after": source.place, "changes": [{}]})
     assert len(cluster.assigned) == 1
     cluster.state.close()

@@ -16,7 +16,7 @@ async def test_messages_are_stored_as_protobuf_encodes_them_and_assigned_in_orde
     group = Subscription(name="mail", key=b"k", retries=0, run_timeout_ms=500)
     await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=group))
     await cluster.work(9, queues=(MAIL,))
-    source = cluster.state.applier.tasks.ledger.subscriptions[MAIL]
+    source = cluster.state.applier.queues.ledger.subscriptions[MAIL]
     keyed = [(b"a", b""), (b"a", b""), (b"a", b"x"), (b"b" * 1000, b""), (b"a", b"y"), (b"", b"")]
     changes = [{"place": {"revision": at}, "key": key, "order": order} for at, (key, order) in enumerate(keyed)]
     await cluster.ask(feed=TasksFeed(queue=MAIL, id=source.id, after=source.place, changes=changes))

@@ -197,7 +197,7 @@ def test_offering_items_in_a_batch_equals_offering_them_one_by_one(seed: int) ->
         settled = random.choice([0, 5, 100])
         for member in (together, each):
             ledger = member.begin()
-            ledger.set_limits(starts, held)
+            ledger.starts_left, ledger.running_max = starts, held
             register_worker(ledger, worker, ["a"], capacity)
             ledger.workers[worker].row.reports_starts = reports_starts
             carry_out(ledger, limit, now, step)

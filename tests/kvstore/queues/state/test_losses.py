@@ -30,7 +30,7 @@ async def lose(one: Cluster) -> None:
 
 
 def held(one: Cluster, id_: str):
-    return one.state.applier.tasks.ledger.find(id_)
+    return one.state.applier.queues.ledger.find(id_)
 
 
 async def test_only_the_task_that_kills_its_worker_is_dead_lettered(new: Cluster) -> None:

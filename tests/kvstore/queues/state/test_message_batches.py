@@ -30,7 +30,7 @@ async def cluster(tmp_path, level):
 
 
 def running(cluster):
-    return sorted(cluster.state.applier.tasks.ledger.running.values(), key=lambda delivery: delivery.item)
+    return sorted(cluster.state.applier.queues.ledger.running.values(), key=lambda delivery: delivery.item)
 
 
 async def commit(cluster, first, *others):

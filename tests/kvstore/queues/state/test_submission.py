@@ -130,7 +130,7 @@ async def test_the_parts_of_an_abandoned_group_count_for_the_quota_until_they_ar
 async def test_a_user_cannot_add_to_the_staged_group_of_another(cluster: Cluster) -> None:
     await send(cluster, 0)
     rest = TaskSubmitRequest(tasks=GROUP[2:], part=GroupPart(group="t", offset=2))
-    assert submit_part(cluster.state.applier.tasks.lifecycle, None, rest, "eve") is None
+    assert submit_part(cluster.state.applier.queues.lifecycle, None, rest, "eve") is None
     assert stored(cluster) == ""
 
 

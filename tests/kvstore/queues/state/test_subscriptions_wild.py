@@ -45,7 +45,7 @@ def submission(rng: Random) -> TaskSubmitRequest:
 
 def subscription_commands(cluster: Cluster, rng: Random, ids: list[str]) -> Iterator[dict]:
     wanted = {"name": "mail", "key": b"k", "retries": rng.randrange(3), "is_ordered": rng.random() < 0.1}
-    source = cluster.state.applier.tasks.ledger.subscriptions.get(MAIL)
+    source = cluster.state.applier.queues.ledger.subscriptions.get(MAIL)
     if source is None or rng.random() < 0.3:
         yield {"set_subscription": {"subscription": wanted, "from_revision": rng.choice([None, 0, 5])}}
     if source is None:
@@ -67,7 +67,7 @@ def subscription_commands(cluster: Cluster, rng: Random, ids: list[str]) -> Iter
 
 def commands(cluster: Cluster, rng: Random) -> Iterator[dict]:
     store = cluster.state.store
-    ledger = cluster.state.applier.tasks.ledger
+    ledger = cluster.state.applier.queues.ledger
     ids = [row[2:].decode() for row, _ in store.scan(b"qi", b"qj").rows(60)] or IDS
     timers = [row[1:] for row, _ in store.scan(b"qt", b"qu").rows(60)]
     yield from subscription_commands(cluster, rng, ids)
@@ -90,7 +90,7 @@ def requests(cluster: Cluster, rng: Random) -> list:
     if rng.random() < 0.05:
         return [LeaseRevoke(ids=[WORKER]), LeaseGrantRequest(ID=WORKER, TTL=10)]
     if rng.random() < 0.05:
-        return [ack(*cluster.state.applier.tasks.ledger.running.values())]
+        return [ack(*cluster.state.applier.queues.ledger.running.values())]
     return [TaskCommand(**one) for one in rng.choices(list(commands(cluster, rng)), k=rng.choice([1, 1, 3]))]
 
 
@@ -101,7 +101,7 @@ def check_counts(cluster: Cluster) -> None:
         kind = "running" if one.holder else "behind" if one.is_behind else "delayed" if one.at else "waiting"
         counted[one.queue, kind] += 1
     stored: Counter[tuple[str, str]] = Counter()
-    for name, queue in cluster.state.applier.tasks.ledger.queues.items():
+    for name, queue in cluster.state.applier.queues.ledger.queues.items():
         stored.update({(name, kind): getattr(queue.row, kind) for kind in ("behind", "delayed", "waiting")})
         stored[name, "running"] = queue.running
     assert counted == stored
@@ -135,7 +135,7 @@ async def test_members_agree_under_random_commands_and_no_rows_leak(
         entries = [entry(index, 10 * index, wanted, time=state.time)]
         await state.feed(entries)
         await restarted.feed(entries)
-        restarted.applier.tasks.ledger.load()
+        restarted.applier.queues.ledger.load()
         check_counts(cluster)
         wanted = requests(cluster, rng)
     assert state_hash(state.store) == state_hash(restarted.store)

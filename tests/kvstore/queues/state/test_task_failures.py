@@ -126,7 +126,7 @@ async def test_a_dismissed_task_is_deleted_unless_its_group_needs_it(cluster: Cl
     for id_ in ("last", "a"):
         await cluster.ask(cancel={"id": id_, "dismiss": True})
         assert read_status(cluster.state.store, id_) is None
-    assert (cluster.state.store.task_bytes, cluster.state.applier.tasks.ledger.queues["q"].row.dead) == (0, 0)
+    assert (cluster.state.store.task_bytes, cluster.state.applier.queues.ledger.queues["q"].row.dead) == (0, 0)
 
 
 @pytest.mark.parametrize("cluster", [levels.WRITES], indirect=True)

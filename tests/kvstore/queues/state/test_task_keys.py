@@ -41,7 +41,7 @@ def edit(id_: str, **options) -> Task:
 
 
 def running(cluster: Cluster) -> dict:
-    return {attempt.item: attempt for attempt in cluster.state.applier.tasks.ledger.running.values()}
+    return {attempt.item: attempt for attempt in cluster.state.applier.queues.ledger.running.values()}
 
 
 async def set_limit(cluster: Cluster, limit: int) -> None:
@@ -119,7 +119,7 @@ async def test_random_requests_follow_the_model(keyed: Cluster, seed: int, monke
     model = Model(keyed.state.time // MILLISECOND)
     for _ in range(200):
         if rng.random() < 0.2:
-            keyed.state.applier.tasks.ledger.load()  # as after a restart
+            keyed.state.applier.queues.ledger.load()  # as after a restart
         await random_step(keyed, model, rng)
 
         free_slots = rng.choice([0, 0, 0, 1, 2])
@@ -131,7 +131,7 @@ async def test_random_requests_follow_the_model(keyed: Cluster, seed: int, monke
         for job in model.unfinished():
             status = keyed.status(job.task.id)
             assert (status.state, status.waits_for_key) == (job.state, model.waits_for_key(job))
-        assert keyed.state.applier.tasks.ledger.queues["q"].unfinished_count == len(model.unfinished())
+        assert keyed.state.applier.queues.ledger.queues["q"].unfinished_count == len(model.unfinished())
 
     assert_index_matches(keyed.state.store)
     await keyed.work(3)
@@ -144,7 +144,7 @@ async def test_tasks_from_before_the_upgrade_share_one_turn(cluster: Cluster) ->
     await cluster.state.apply(FeatureLevel(level=levels.TASK_KEYS - 1))
     await cluster.submit(*tasks_of("", 3))
     await set_limit(cluster, 1)  # an older member forwards the field, but does not apply it
-    assert cluster.state.applier.tasks.ledger.queues["q"].row.key_concurrency == 0
+    assert cluster.state.applier.queues.ledger.queues["q"].row.key_concurrency == 0
     await cluster.state.apply(FeatureLevel(level=levels.TASK_KEYS))
     await cluster.submit(*tasks_of("a", 3), *tasks_of("b", 1))
     await cluster.work()
@@ -179,7 +179,7 @@ async def test_a_change_of_the_limit_takes_bounded_steps(keyed: Cluster, monkeyp
     await keyed.work(7)
     monkeypatch.setattr(task_state, "STARTS_MAX", 4)
     monkeypatch.setattr(key_limits, "STEP_MAX", 3)
-    ledger = keyed.state.applier.tasks.ledger
+    ledger = keyed.state.applier.queues.ledger
     await set_limit(keyed, 1)
     await keyed.submit(*tasks_of("z", 1))
     await keyed.work(20)

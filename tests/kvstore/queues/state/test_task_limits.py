@@ -52,7 +52,7 @@ async def test_raising_the_feature_level_removes_empty_queue_rows_of_earlier_ver
     batch = state.store.engine.batch()
     batch.put(schema.TASK + b"qalbums", b"")
     state.store.write(batch)
-    state.applier.tasks.ledger.load()
+    state.applier.queues.ledger.load()
     await state.apply(FeatureLevel(level=levels.ISOLATION))
     assert state.store.get(schema.TASK + b"qalbums") is None
     assert state.store.format == schema.FORMAT_FEATURE_LEVEL
@@ -67,7 +67,7 @@ async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(i
     monkeypatch.setattr("kvstore.queues.state.tasks.ledger.assignment.SHARE", 2)
     await isolated.submit(*[Task(id=str(number), queue="q") for number in range(11)])
     await isolated.work(100)
-    ledger, running = isolated.state.applier.tasks.ledger, []
+    ledger, running = isolated.state.applier.queues.ledger, []
     while queues := ledger.unblocked_queues(isolated.state.time):
         running.append(len(ledger.running))
         await isolated.ask(due=TasksDue(queues=queues))
@@ -87,7 +87,7 @@ async def test_schedules_with_large_payloads_fire_a_few_at_a_time(isolated) -> N
     counts = []
     for _ in range(5):
         await isolated.wait(1)
-        counts.append(isolated.state.applier.tasks.ledger.queues["q"].row.waiting)
+        counts.append(isolated.state.applier.queues.ledger.queues["q"].row.waiting)
     assert counts[0] <= 4
     assert counts[-1] == 12
     assert len(list_tasks(isolated.state.store, "", 100)) == len(list_schedules(isolated.state.store, "", 100)) == 1
@@ -96,7 +96,7 @@ async def test_schedules_with_large_payloads_fire_a_few_at_a_time(isolated) -> N
 async def test_losing_a_worker_reads_no_task_payloads(isolated) -> None:
     await isolated.submit(Task(id="a", queue="q", payload=bytes(1_000_000), retries=0))
     await isolated.work()
-    rows = isolated.state.applier.tasks._rows
+    rows = isolated.state.applier.queues._rows
     before = rows.work_bytes
     await isolated.state.apply(LeaseRevoke(ids=[WORKER]))
     assert rows.work_bytes == before
@@ -130,7 +130,7 @@ async def test_apply_limits_the_number_of_queues(isolated, monkeypatch) -> None:
     await isolated.work(5)
     for attempt in isolated.assigned[:5]:
         await isolated.complete(attempt)
-    assert sorted(isolated.state.applier.tasks.ledger.queues) == [*"abcq"]
+    assert sorted(isolated.state.applier.queues.ledger.queues) == [*"abcq"]
     assert isolated.status("d").state == CANCELLED
 
 

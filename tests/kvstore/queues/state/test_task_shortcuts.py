@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSetQueueRequest, TaskSubmitRequest
+from kvstore.queues.state import shortcuts
 from kvstore.queues.state.tasks import rows
 from kvstore.store.state.applier import AppliedResult
-from kvstore.store.state.apply import shortcuts
 from tests.kvstore.queues.state.task_support import Cluster
 from tests.kvstore.store.state.support import state_hash
 

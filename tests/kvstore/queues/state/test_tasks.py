@@ -116,7 +116,7 @@ async def test_failing_task_is_retried_and_then_dead_lettered(cluster: Cluster) 
     assert len(cluster.assigned) == 1, "it waits for half of its time at least"
     await cluster.wait(2.1)
     assert await cluster.fail(cluster.assigned[-1]) == TaskState.FAILED
-    assert cluster.state.applier.tasks.ledger.queues["q"].row.dead == 1
+    assert cluster.state.applier.queues.ledger.queues["q"].row.dead == 1
     assert await cluster.ask(retry=TaskRetryRequest(id="nobody")) == NO_TASK
     await cluster.ask(retry=TaskRetryRequest(id="a"))
     assert [one.attempt for one in cluster.assigned] == [1, 2, 1]
@@ -256,12 +256,12 @@ async def test_dead_lettered_task_fails_its_group_until_it_is_retried(cluster: C
     await cluster.wait(0)
     assert "task b of its group is dead" in cluster.status("last").error
     assert cluster.status("outer").state == TaskState.FAILED
-    assert cluster.state.applier.tasks.ledger.queues["q"].row.dead == 3
+    assert cluster.state.applier.queues.ledger.queues["q"].row.dead == 3
     await cluster.ask(retry=TaskRetryRequest(id="b"))
     for item in ("b", "last", "outer"):
         assert cluster.assigned[-1].item == item
         await cluster.complete(cluster.assigned[-1])
-    assert cluster.state.applier.tasks.ledger.queues["q"].row.dead == 0
+    assert cluster.state.applier.queues.ledger.queues["q"].row.dead == 0
 
 
 async def test_results_of_a_group_are_kept_until_its_final_task_completes(cluster: Cluster) -> None:
@@ -384,7 +384,7 @@ async def test_members_agree_regardless_of_entry_grouping_and_restarts(tmp_path:
     entries = []
     first = State(tmp_path / "first")
     states = []
-    ledger = first.applier.tasks.ledger
+    ledger = first.applier.queues.ledger
     for number in range(400):
         now = SECOND + number * MILLISECOND
         requests = [a_command(rng, ledger, 3 * number + at) for at in range(rng.choice([1, 1, 3]))]

@@ -48,7 +48,7 @@ def some_tasks(rng):
 
 
 def steps(cluster: Cluster, rng):
-    ledger = cluster.state.applier.tasks.ledger
+    ledger = cluster.state.applier.queues.ledger
     changes = [{"place": {"revision": rng.choice([2, 3])}, "order": b"k"}]
     yield lambda: cluster.ask(submit={"tasks": some_tasks(rng)})
     yield lambda: cluster.ask(
@@ -88,13 +88,13 @@ async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Clu
             await cluster.state.apply(FeatureLevel(level=levels.NEWEST))
         await rng.choice(list(steps(cluster, rng)))()
         states = [one.state for one in list_tasks(cluster.state.store, "", 1000)]
-        queues = cluster.state.applier.tasks.ledger.queues.values()
+        queues = cluster.state.applier.queues.ledger.queues.values()
         assert states.count(FAILED) == sum(one.row.dead for one in queues)
         assert states.count(RUNNING) == sum(one.running for one in queues)
         assert states.count(WAITING) == sum(one.row.waiting + one.row.behind for one in queues)
         if step % 10 == 0:
             assert_index_matches(cluster.state.store)
-    assert cluster.state.applier.tasks.ledger.totals.is_indexed
+    assert cluster.state.applier.queues.ledger.totals.is_indexed
     assert count_totals(TaskRows(cluster.state.store)).bytes == cluster.state.store.task_bytes
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import Applier
 from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from tests.kvstore.store.state.support import Entry, Sinks, entry
@@ -17,7 +18,7 @@ KEYS = 100_000
 @pytest.mark.slow
 async def test_big_delete_yields_to_the_event_loop(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     store = MvccStore.open(tmp_path / "s", StoreOptions(slice_ns=500_000))  # many slices, even on a fast machine
-    applier = Applier(store, 1, 1, Sinks())
+    applier = Applier(store, Tasks(store), 1, 1, Sinks())
 
     async def feed(one: Entry) -> None:
         await applier.apply([one])

@@ -122,5 +122,5 @@ async def test_prefix_retention_works_on_a_store_of_an_earlier_version(tmp_path:
     await state.apply(HistoryCommand(forget_by_key=due_horizon(store, budget, 10**9).encode()))
     await Compactor(store).run()
     assert [schema.split_event(row)[0] for row, _ in store.scan(*EVENTS).rest()] == [*range(5, 20, 2), 20, 21]
-    assert (store.format, len(state.applier.tasks.ledger.subscriptions)) == (schema.FORMAT_PREFIX_RETENTION, 1)
+    assert (store.format, len(state.applier.queues.ledger.subscriptions)) == (schema.FORMAT_PREFIX_RETENTION, 1)
     state.close()

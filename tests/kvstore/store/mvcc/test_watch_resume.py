@@ -46,7 +46,7 @@ async def test_resumed_watch_is_canceled_if_its_revisions_were_pruned(watched: W
 
 async def test_resumed_watch_is_canceled_if_a_restore_skipped_its_revisions(watched: Watched) -> None:
     group = WriteGroup(watched.store)
-    await jump(group, Tasks(watched.store).lifecycle, 110, 9, 1)
+    await jump(group, Tasks(watched.store), 110, 9, 1)
     group.commit(9, 1)
     watched.new_hub()
     assert await outcome(watched, 20, resumed=True) == "compacted"

@@ -6,6 +6,7 @@ from typing import final
 from google.protobuf.message import Message
 
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import Applier, Result
 from kvstore.store.state.mvcc.events import RevisionEvents
 from kvstore.store.state.mvcc.store import MvccStore
@@ -71,7 +72,7 @@ class Watched:
         self._limits = limits or WatchLimits()
         self.wakes = 0
         self.hub = self.new_hub()
-        self._applier = Applier(self.store, 7, 1, self)
+        self._applier = Applier(self.store, Tasks(self.store), 7, 1, self)
         self._sequence = 0
         self.answers: dict[int, Result] = {}
 

@@ -17,6 +17,7 @@ from kvstore.operations.retention.jobs import SpaceJobs
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.queues.space.reserve import Reserve
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.timers.timers import TaskClock
 from kvstore.rpc import make_server
 from kvstore.store.access import Auth
@@ -169,9 +170,15 @@ class FakeServer:
         self.waiting_room = make_waiting_room(self, self.auth, Runtime())
         self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
         self._applier = Applier(
-            self.store, self.member_id, 1, self, lease_sink=self.leases.changed, token_sink=self.auth.changed
+            self.store,
+            Tasks(self.store),
+            self.member_id,
+            1,
+            self,
+            lease_sink=self.leases.changed,
+            token_sink=self.auth.changed,
         )
-        self.tasks = self._applier.tasks
+        self.tasks = self._applier.queues
         self.receipts = self._applier.receipts
         self._waiting: list[Proposal] = []
         self._asked: dict[int, Proposal] = {}

@@ -67,7 +67,7 @@ def task(id_="a", queue="q", **options):
 
 
 def exists(runs, id_):
-    return runs.state.applier.tasks.lifecycle.has_task(id_)
+    return runs.state.applier.queues.lifecycle.has_task(id_)
 
 
 def all_timers(runs):

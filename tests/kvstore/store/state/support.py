@@ -12,6 +12,7 @@ from kvstore.pb.command_pb2 import ClusterVersion, FeatureLevel, HistoryCommand,
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import AppliedResult, Applier, LogEntry, Result
 from kvstore.store.state.command import Op, encode_batch, encode_request
 from kvstore.store.state.mvcc import schema
@@ -106,7 +107,7 @@ class State:
     def __init__(self, path: Path, member: int = MEMBER, options: StoreOptions | None = None) -> None:
         self.store = MvccStore.open(path, options)
         self.sinks = Sinks()
-        self.applier = Applier(self.store, member, 1, self.sinks)
+        self.applier = Applier(self.store, Tasks(self.store), member, 1, self.sinks)
         self.sequence = 0
         self.time = 0  # the time of the next entries in nanoseconds; if 0, each entry is slightly later than the last
 

@@ -16,6 +16,7 @@ from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.command_pb2 import Authenticate, FeatureLevel, LeaseRevoke, Request, UserAdd, UserDelete
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state import applier as applier_module
 from kvstore.store.state import auth
 from kvstore.store.state.applier import Applier, Result
@@ -33,7 +34,9 @@ class Members:
     def __init__(self, path: Path) -> None:
         self.state = State(path)
         self.tokens: list[TokenChange] = []
-        self.state.applier = Applier(self.state.store, MEMBER, 1, self.state.sinks, token_sink=self.tokens.extend)
+        self.state.applier = Applier(
+            self.state.store, Tasks(self.state.store), MEMBER, 1, self.state.sinks, token_sink=self.tokens.extend
+        )
 
     @property
     def table(self) -> AuthTable:

@@ -11,6 +11,7 @@ from kvstore import errors
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import EntryRecord, LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import AppliedResult, Applier
 from kvstore.store.state.mvcc import deletes, schema
 from kvstore.store.state.mvcc.latest import load_stale_leases
@@ -166,7 +167,7 @@ async def test_txn_with_an_unknown_lease_changes_nothing(state: State) -> None:
 async def test_lessor_is_notified_of_lease_changes_in_order(tmp_path: Path) -> None:
     told: list[LeaseChange] = []
     store = MvccStore.open(tmp_path / "s")
-    applier = Applier(store, MEMBER, 1, Sinks(), lease_sink=told.extend)
+    applier = Applier(store, Tasks(store), MEMBER, 1, Sinks(), lease_sink=told.extend)
     requests = [
         pb.LeaseGrantRequest(ID=5, TTL=60),
         pb.LeaseRevokeRequest(ID=5),

@@ -7,6 +7,7 @@ import pytest
 from kvstore import errors
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import MemberChange, MemberPublish
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import CONFIGURATION, AppliedResult, Applier
 from kvstore.store.state.cluster.members import ClusterTable, Member
 from kvstore.store.state.command import Op, UnknownRequest, encode_batch, encode_request
@@ -39,7 +40,7 @@ def added(learner: bool = False) -> pb.Member:
 
 def make(path: Path, first: list[Member]) -> tuple[State, ClusterTable]:
     state = State(path)
-    state.applier = Applier(state.store, 7, 1, state.sinks, read_configuration)
+    state.applier = Applier(state.store, Tasks(state.store), 7, 1, state.sinks, read_configuration)
     table = ClusterTable(state.store)
     table.bootstrap(first)
     return state, table

@@ -73,7 +73,7 @@ async def hash_after(path, level, make, new):
     await state.apply(FeatureLevel(level=level), LeaseGrantRequest(ID=LEASE, TTL=100))
     worker = {"worker": LEASE, "queues": ["q"], "capacity": 1}
     await state.apply(TaskCommand(submit={"tasks": [Task(id="t", queue="q")]}), TaskCommand(work=worker))
-    (token,) = state.applier.tasks.ledger.running
+    (token,) = state.applier.queues.ledger.running
     request = encode_request(*make(token, new), MEMBER, 1, state.sequence + 1)
     await state.feed([Entry(state.store.applied_index + 1, encode_batch(5000, [request]))])
     found = state_hash(state.store)

@@ -163,7 +163,7 @@ async def test_a_refused_completion_leaves_the_task_running(state: State) -> Non
     await state.apply(quota(b"k", max_keys=1), pb.LeaseGrantRequest(ID=5, TTL=60))
     await state.apply(TaskCommand(work=TaskWorkRequest(worker=5, queues=["q"], capacity=1)))
     await state.apply(TaskCommand(submit=TaskSubmitRequest(tasks=[Task(id="t", queue="q")])))
-    [token] = state.applier.tasks.ledger.running
+    [token] = state.applier.queues.ledger.running
 
     def complete(*keys: bytes) -> TaskCommand:
         txn = pb.TxnRequest(success=[put(key) for key in keys])

@@ -9,6 +9,7 @@ from random import Random
 
 from kvstore.queues.state.tasks.ledger.assignment import Ledger
 from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.tasks.totals import count_totals
 from kvstore.store.state.applier import Applier
 from kvstore.store.state.mvcc import schema
@@ -53,7 +54,7 @@ class Follower:
 
     def _open(self, store: MvccStore) -> None:
         self.store = store
-        self._applier = Applier(store, 0, 1, Unwatched(), read_configuration)
+        self._applier = Applier(store, Tasks(store), 0, 1, Unwatched(), read_configuration)
 
     async def apply(self, entries: list[Entry]) -> None:
         began = time.thread_time()
@@ -64,7 +65,7 @@ class Follower:
         while self.store.erased < self.store.erasures:
             await erase_rows(self.store)
         assert_exact(self.store)
-        return await hashes(self.store, self._applier.tasks.ledger) | {"rows": state_hash(self.store)}
+        return await hashes(self.store, self._applier.queues.ledger) | {"rows": state_hash(self.store)}
 
     async def restart(self) -> None:
         await self.store.flush()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from kvstore.pb.command_pb2 import RequestBatch
 from kvstore.store.state.command import decode_batch
-from tests.support.builds import ROOT, build_of
+from tests.support.builds import ROOT, build_of, git
 from tests.support.releases import previous_release
 
 SAVED = Path(__file__).with_name("logs.json.xz")
@@ -62,9 +62,17 @@ def at_level(log, level):
     return [from_the_start, tuple(entries)] if has_upgrade else [from_the_start]
 
 
+def released_script():
+    release = previous_release()
+    paths = git("ls-tree", "-r", "--name-only", "--full-tree", release, "tests").stdout.split()
+    (path,) = (path for path in paths if path.endswith("/levels/replay.py"))
+    return git("show", f"{release}:{path}").stdout
+
+
 def replays(build, logs):
-    """Return the hashes that `build` computes from each log."""
-    command = [sys.executable, Path(__file__).with_name("replay.py")]
+    """Return the hashes that `build` computes from each log, with its own copy of replay.py."""
+    script = Path(__file__).with_name("replay.py").read_text() if build == ROOT else released_script()
+    command = [sys.executable, "-P", "-c", script]  # -P keeps the current directory out of the import path
     environment = os.environ | {"PYTHONPATH": str(build)}
     return json.loads(subprocess.check_output(command, env=environment, input=pickle.dumps(logs)))
 

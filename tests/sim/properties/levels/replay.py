@@ -1,6 +1,6 @@
 """Applies the pickled logs on its standard input, and prints the hashes of their rows and responses.
 
-The previous release runs this file too, so it imports no tests, and only such internals as both builds have.
+Each build runs its own copy of this file, and the hashes are compared. So the way to compute them must not change.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from zlib import crc32
 import structlog
 
 from kvstore.errors import KvError
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.state.applier import Applier
 from kvstore.store.state.command import decode_batch
 from kvstore.store.state.mvcc.store import MvccStore
@@ -40,7 +41,7 @@ async def hashes_of(log):
     requests = (request for data in reversed(log) for request in decode_batch(data).requests)
     sender = next(requests)  # only the member that has received a request builds its response
     with tempfile.TemporaryDirectory() as folder, closing(MvccStore.open(Path(folder, "store"))) as store:
-        applier = Applier(store, sender.member, sender.boot, responses)
+        applier = Applier(store, Tasks(store), sender.member, sender.boot, responses)
         # Members never log some requests at a low level. The hashes end at an entry that this build cannot apply.
         with suppress(Exception):
             for index, data in enumerate(log, 1):

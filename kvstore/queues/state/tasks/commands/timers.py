@@ -18,7 +18,7 @@ from typing import Final
 from kvstore.common import levels
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.tasks_pb2 import FAILED, TasksDue
-from kvstore.queues.state.tasks import redirects, timer_rows
+from kvstore.queues.state.tasks import cluster_time, redirects, timer_rows
 from kvstore.queues.state.tasks.admission.ids import id_in_queue
 from kvstore.queues.state.tasks.admission.permissions import is_job_queue
 from kvstore.queues.state.tasks.commands import key_limits, staging, timeouts
@@ -41,7 +41,6 @@ from kvstore.queues.state.tasks.transitions.outcomes import rewrite_outcome
 from kvstore.queues.state.tasks.transitions.removal import begin_deleting_journal, delete_journal_batch
 from kvstore.queues.state.tasks.upgrade import level7_quotas
 from kvstore.queues.state.tasks.upgrade.early_expiry import early_timers
-from kvstore.store.state import cluster_time
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.txn.txn import AppliedResult
 

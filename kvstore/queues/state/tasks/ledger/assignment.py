@@ -47,7 +47,7 @@ class Ledger(LedgerState):
     def __init__(self, rows: Rows) -> None:
         self.level = 0  # the feature level of the current log entry
         self.starts_left = _NO_LIMIT  # how many more tasks the current log entry may assign
-        self._running_max = _NO_LIMIT
+        self.running_max = _NO_LIMIT  # once this many tasks are running, each queue is capped at SHARE tasks
         super().__init__(rows)
 
     def load(self) -> None:
@@ -56,7 +56,7 @@ class Ledger(LedgerState):
         self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
         # These two spare `unblocked_queues` from examining all queues.
         self._rate_limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
-        self._may_have_hit_limit = True  # whether a limit of `set_limits` may have held back a task
+        self._may_have_hit_limit = True  # whether `starts_left` or `running_max` may have held back a task
 
     # -- waiting -------------------------------------------------------------------------------------
 
@@ -349,13 +349,8 @@ class Ledger(LedgerState):
 
     # -- limits --------------------------------------------------------------------------------------
 
-    def set_limits(self, starts: int, running: int) -> None:
-        """Allow at most `starts` more assignments. Once `running` tasks are running, cap each queue at SHARE tasks."""
-        self.starts_left = starts
-        self._running_max = running
-
     def is_within_running_limit(self, queue: Queue) -> bool:
-        return len(self.running) < self._running_max or queue.running < SHARE
+        return len(self.running) < self.running_max or queue.running < SHARE
 
     def _may_start(self, queue: Queue, now: int) -> bool:
         """Whether the queue may assign a task now.

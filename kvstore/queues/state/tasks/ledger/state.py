@@ -103,11 +103,6 @@ class LedgerState:
                 self._queue(name).worker_count += 1
             worker.join_free_lists(self.queues)  # each queue lists its workers with spare capacity
 
-    @property
-    def is_changed(self) -> bool:
-        """Whether there is anything to flush, even if no row has been written yet."""
-        return bool(self.dirty_queues or self.dirty_workers)
-
     def flush(self) -> None:
         """Write the changes that exist only in memory. Call this before the rows are committed."""
         self.flushed_queues |= self.dirty_queues

@@ -12,11 +12,11 @@ from typing import Final, final
 
 from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import Task, TaskSchedule
+from kvstore.queues.state.tasks.cluster_time import time_offset
 from kvstore.queues.state.tasks.ledger.assignment import Ledger
 from kvstore.queues.state.tasks.reads import PAGE_BYTES
 from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND, SECOND, timer_row, timer_time
-from kvstore.store.state.cluster_time import time_offset
 from kvstore.store.state.mvcc.store import EngineReader
 
 NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")

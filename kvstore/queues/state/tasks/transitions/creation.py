@@ -18,6 +18,7 @@ from typing import Final
 
 from kvstore.common import levels
 from kvstore.pb.tasks_pb2 import BLOCKED, Delivery, Task, TaskDelivery
+from kvstore.queues.state.tasks import cluster_time
 from kvstore.queues.state.tasks.ledger.index import ABSENT, PRESENT, TASK_BYTES, listing_of, write_rows
 from kvstore.queues.state.tasks.ledger.ordering import enqueue_in_order
 from kvstore.queues.state.tasks.options import failure_bytes
@@ -26,7 +27,6 @@ from kvstore.queues.state.tasks.tables import aliases
 from kvstore.queues.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.queues.state.tasks.task_store import TaskStore
 from kvstore.queues.state.tasks.timer_rows import DEADLINE, MILLISECOND, START_TIMEOUT, timer_row
-from kvstore.store.state import cluster_time
 from kvstore.store.state.mvcc.schema import pack_u64, unpack_u64
 
 RESERVATIONS: Final = b"R"

@@ -21,6 +21,7 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.queues.state.tasks.ledger.storage import all_rows
 from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.tables.journals import HEADS, read_entries, read_head
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND
 from kvstore.queues.state.tasks.totals import count_totals
 from kvstore.store.state.applier import AppliedResult, Applier, Result
@@ -82,7 +83,7 @@ class Runs(Cluster):
         super().__init__(path / "first")
         self.path = path
         self.store = self.state.store
-        self.ledger = self.state.applier.tasks.ledger
+        self.ledger = self.state.applier.queues.ledger
         self.user = ""  # the sender of the next requests
         self.log: list[Entry] = []
         self.state.apply = self.apply  # type: ignore[method-assign]
@@ -186,7 +187,7 @@ class Runs(Cluster):
         try:
             await together.feed(self.log)
             for entry in self.log:
-                restarting.applier = Applier(restarting.store, MEMBER + 2, 1, restarting.sinks)
+                restarting.applier = Applier(restarting.store, Tasks(restarting.store), MEMBER + 2, 1, restarting.sinks)
                 await restarting.feed([entry])
             assert state_hash(together.store) == state_hash(restarting.store) == state_hash(self.store)
         finally:

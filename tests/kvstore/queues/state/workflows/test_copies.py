@@ -57,7 +57,7 @@ async def test_runs_continue_after_a_restore_from_a_snapshot_file(runs, tmp_path
     )
     assert read_status(store, "r").state == RUNNING
     assert [one.kind for one in journal_of(store, "r")] == [Kind.STEP, Kind.CHILD, Kind.CHILD_END, Kind.SIGNAL]
-    [again] = await restored.apply(runs.checkpoint("a", token=restored.applier.tasks.ledger.find("r").number))
+    [again] = await restored.apply(runs.checkpoint("a", token=restored.applier.queues.ledger.find("r").number))
     assert TaskCompleteResponse.FromString(again.body).repeated
     assert_counters_match(store)
     restored.close()
