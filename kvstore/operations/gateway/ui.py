@@ -24,7 +24,7 @@ from kvstore.operations.gateway.health import failure
 from kvstore.operations.gateway.json.responses import Receive, Scope, Send, refuse
 from kvstore.rpc.server.local import LocalMethods
 
-FOLDER: Final = Path(__file__).parents[1] / "ui"
+FOLDER: Final = Path(__file__).parents[2] / "ui"
 NAME: Final = re.compile(r"(?:components/|lib/|views/)?[a-z-]{1,64}\.(html|js|css|svg)")  # such as views/keys.js
 TYPES: Final = {
     "html": "text/html; charset=utf-8",
