@@ -3,10 +3,12 @@
 from typing import Final
 
 # Key prefixes
+RESERVED_KEYS: Final = b"kvstore/"  # the keys that the store writes itself begin with this
 TOPIC_KEYS: Final = b"kvstore/topics/"  # followed by a topic name; holds messages (topics.py)
 # Followed by a subscription name. The key holds the offset, and its permissions control access to the subscription.
 SUBSCRIPTION_KEYS: Final = b"kvstore/subscriptions/"
 STREAM_KEYS: Final = b"kvstore/streams/"  # followed by a stream name; holds the last event's number
+MIRROR_KEYS: Final = b"kvstore/mirrors/"  # followed by a mirror's name; holds how far `kvctl make-mirror` has come
 QUEUE_KEYS: Final = b"kvstore/tasks/"  # followed by a queue name; this key's permissions apply to the queue
 # By default, the Django backend records a task's attempts at DJANGO_KEYS + ID + "/". They are deleted with the task.
 DJANGO_KEYS: Final = "django/tasks/"

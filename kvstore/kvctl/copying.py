@@ -1,4 +1,4 @@
-"""Helpers for export, import and make-mirror: they read keys with their TTLs, and skip messages and offsets.
+"""Helpers for the subcommands that copy keys: they read keys with their TTLs, and skip messages and offsets.
 
 Topics store their messages, and subscriptions their offsets, under reserved keys. Copying such a key would publish a
 message or move an offset in the destination.
@@ -6,12 +6,12 @@ message or move an offset in the destination.
 
 import sys
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from kvstore.client import errors
-from kvstore.client.types import KeyValue, TtlResult, prefix_end
+from kvstore.client.types import KeyValue, TtlResult, key_range
 from kvstore.common.reserved import is_internal
 
 if TYPE_CHECKING:
@@ -45,19 +45,55 @@ class Warnings:
         print(f"warning: {text}", file=sys.stderr)
 
 
+class KeyRange(NamedTuple):
+    start: bytes
+    end: bytes
+
+    @classmethod
+    def of_prefix(cls, prefix: bytes) -> Self:
+        return cls(*key_range(prefix, None, prefix=True, from_key=False))
+
+
 def is_protected(key: bytes, *prefixes: bytes) -> bool:
     """Return whether to skip the key. Messages and offsets are skipped unless a prefix explicitly selects them."""
     # With the added slash, the prefix "kvstore/topics" selects messages too.
     return is_internal(key) and not any(is_internal(prefix + b"/") for prefix in prefixes)
 
 
-async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
     """Yield all keys under the prefix in order, in pages of limited size."""
-    key = prefix or b"\0"  # a key cannot be empty, so \0 is the first of all keys
-    end = prefix_end(prefix)
+    return range_pages(client, KeyRange.of_prefix(prefix), revision)
+
+
+async def range_pages(client: "Client", keys: KeyRange, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+    """Prefer a stream, since each `get` of a page counts all the keys that follow it."""
+    try:
+        async for page in in_pages(client.get_stream(*keys, revision=revision)):
+            yield page
+    except errors.Unimplemented:  # etcd before 3.7
+        async for page in _get_pages(client, keys, revision):
+            yield page
+
+
+async def in_pages(kvs: AsyncIterable[KeyValue]) -> AsyncIterator[Sequence[KeyValue]]:
+    page = []
+    page_bytes = 0
+    async for kv in kvs:
+        page.append(kv)
+        page_bytes += len(kv.key) + len(kv.value)
+        if len(page) == PAGE_KEYS_MAX or page_bytes >= PAGE_BYTES:
+            yield page
+            page = []
+            page_bytes = 0
+    yield page
+
+
+async def _get_pages(client: "Client", keys: KeyRange, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+    key, end = keys
     limit = PAGE_KEYS_FIRST
     while True:
         page = await client.get(key, end, revision=revision, limit=limit)
+        revision = revision or page.header.revision
         yield page.kvs
         if not page.more:
             return

@@ -18,13 +18,14 @@ class ExitCode(IntEnum):
     ERROR = 1
     USAGE = 2
     UNAVAILABLE = 3  # no response in time; a write may have been applied
+    DIFFERENT = 4  # diff has found a difference
     PARTIAL = 5  # import or export skipped some items
     INTERRUPTED = 130
 
 
 EXIT_CODES_HELP: Final = (
     "Exit codes: 0 success; 1 error; 2 usage error; 3 no member responded in time (a write may still have been "
-    "applied); 5 import or export skipped some items; 130 interrupted."
+    "applied); 4 diff found a difference; 5 import or export skipped some items; 130 interrupted."
 )
 
 

@@ -44,7 +44,10 @@ def say(text: str) -> None:
 
 def quote(data: bytes) -> str:
     """Return `data` in double quotes with non-printable characters escaped, like Go's %q."""
-    return '"' + "".join(map(_escape_character, data.decode(errors="surrogateescape"))) + '"'
+    text = data.decode(errors="surrogateescape")
+    if text.isprintable() and '"' not in text and "\\" not in text:  # far faster than looking at each character
+        return f'"{text}"'
+    return '"' + "".join(map(_escape_character, text)) + '"'
 
 
 def _escape_character(char: str) -> str:

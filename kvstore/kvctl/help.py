@@ -14,7 +14,7 @@ SECTIONS: Final = {
     "Messages and tasks": ("topic", "subscription", "stream", "task"),
     "Cluster": ("member", "peers", "endpoint", "move-leader", "time", "feature-level", "downgrade"),
     "Maintenance": ("check", "alarm", "compact", "defrag", "job", "debug"),
-    "Backups and copies": ("backup", "snapshot", "import", "export", "make-mirror"),
+    "Backups and copies": ("backup", "snapshot", "diff", "apply", "import", "export", "make-mirror"),
     "Users and quotas": ("auth", "user", "role", "team", "quota"),
     "kvctl itself": ("completion", "version"),
 }

@@ -45,6 +45,7 @@ MODULES: Final = {
     "history.erase": ("history erase", "history erasures"),
     "history.export": ("history export",),
     "history.replay": ("history replay", "history verify"),
+    "apply": ("diff", "apply"),
     "import_": ("import",),
     "export": ("export",),
     "mirror": ("make-mirror",),

@@ -5,18 +5,22 @@ the original. A deadline is the Unix time at which a key expires.
 """
 
 import asyncio
+import hashlib
+import re
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from kvstore.client import Client, errors, txn
 from kvstore.client.calls.kept_keys import keeping_keys
 from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
-from kvstore.client.types import ExpireResult, TxnResult
+from kvstore.client.types import ExpireResult, GetResult, TxnResult
+from kvstore.common.reserved import MIRROR_KEYS
 from kvstore.kvctl.copying import TTLS_UNSUPPORTED, Warnings, read_deadlines
-from kvstore.kvctl.failures import explain
+from kvstore.kvctl.failures import Failure, explain
+from kvstore.kvctl.formats import text_of
 
 RETRY_SECONDS: Final = 1.0
 
@@ -30,6 +34,16 @@ class Deadlines:
 
     by_key: dict[bytes, float] = field(default_factory=dict)  # only the keys that have a TTL
     deleted_keys: set[bytes] = field(default_factory=set)
+
+
+class Position(NamedTuple):
+    """How far a mirror has come. The destination stores it, so that it is lost and restored with the copies."""
+
+    revision: int  # the source's
+    is_copying: bool = False  # the first copy, of the keys at that revision, is incomplete
+
+    def encode(self) -> bytes:
+        return b"%d copying" % self.revision if self.is_copying else b"%d" % self.revision
 
 
 async def read_source_deadlines(source: Client, keys: Sequence[bytes]) -> Deadlines:
@@ -51,6 +65,7 @@ class Destination:
     stores_ttls: bool  # false with --no-ttls, or once the cluster has refused a TTL
     ttl_seconds_min: float  # a shorter TTL is raised to this
     warn: Warnings
+    position_key: bytes = b""  # empty if no position is stored
 
     def key_of_copy(self, key: bytes) -> bytes:
         return self.prefix + key.removeprefix(self.source_prefix)
@@ -58,23 +73,55 @@ class Destination:
     def key_of_original(self, copy_key: bytes) -> bytes:
         return self.source_prefix + copy_key.removeprefix(self.prefix)
 
-    async def write(self, values: Values, deadlines: Deadlines) -> None:
-        """Put and delete copies in one transaction. If the cluster does not support TTLs, do without them."""
-        await _write_with_retries(lambda: self._send_values(values, deadlines))
+    async def read_position(self, source_id: int) -> Position | None:
+        """Return where an earlier run has stopped, or None if it has left no copies. Later writes store a position."""
+        name = hashlib.sha256(repr((self.source_prefix, self.prefix)).encode()).hexdigest()[:16]
+        key = MIRROR_KEYS + f"{source_id:x}-{name}".encode()
+        # The put never runs, but needs the permission.
+        reads = [txn.get(key), txn.get(self.prefix, prefix=True, count_only=True)]
+        try:
+            result = await with_retries("destination", lambda: self.client.txn(then=reads, otherwise=[txn.put(key)]))
+        except errors.PermissionDenied:
+            self.warn(
+                "after a restart, this mirror will miss the deletes made meanwhile: in the destination, the user "
+                f"needs readwrite on the copies and on {key.decode()}"
+            )
+            return None
+        self.position_key = key
+        stored, copies = result.responses
+        assert isinstance(stored, GetResult)
+        if stored.value is None or not copies:
+            return None
+        if match := re.fullmatch(rb"(\d{1,18})( copying)?", stored.value):
+            return Position(int(match[1]), is_copying=bool(match[2]))
+        raise self.cannot_resume(f"the stored position is invalid: {text_of(stored.value[:100])}")
 
-    async def _send_values(self, values: Values, deadlines: Deadlines) -> TxnResult:
+    def cannot_resume(self, cause: str) -> Failure:
+        first_step = f"delete the key {self.position_key.decode()} in the destination, " if self.position_key else ""
+        return Failure(
+            f"the mirror cannot go on: {cause}. To start anew, {first_step}remove stale copies with "
+            "`kvctl apply --from-cluster`, and run the mirror without --rev"
+        )
+
+    async def write(self, values: Values, deadlines: Deadlines, position: Position | None = None) -> None:
+        """Put and delete copies in one transaction. If the cluster does not support TTLs, do without them."""
+        last = [txn.put(self.position_key, position.encode())] if position and self.position_key else []
+        if values or last:
+            await _write_with_retries(lambda: self._send_values(values, deadlines, last))
+
+    async def _send_values(self, values: Values, deadlines: Deadlines, last: Sequence[txn.AnyRequest]) -> TxnResult:
         if self.stores_ttls:
             operations = [
                 self._operation(key, value, self._ttl_of_copy(key, deadlines)) for key, value in values.items()
             ]
             try:
-                return await self.client.txn(then=operations)
+                return await self.client.txn(then=[*operations, *last])
             except errors.Unimplemented:  # the cluster is etcd
                 self.warn(f"{TTLS_UNSUPPORTED} once the mirror stops")
                 self.stores_ttls = False
 
         operations = [self._operation(key, value, ttl=None) for key, value in values.items()]
-        return await self.client.txn(then=operations)
+        return await self.client.txn(then=[*operations, *last])
 
     def _operation(self, key: bytes, value: bytes | None, ttl: float | None) -> txn.AnyRequest:
         if value is None:

@@ -1,27 +1,33 @@
 """Replicates the keys under a prefix, with their TTLs, from a source cluster to a destination cluster.
 
     mirror = Mirror(source, destination, b"config/", b"backup/config/", ops_max=128)
-    revision = await mirror.copy()
-    await mirror.follow(revision + 1)
+    await mirror.run()
 
-To continue an earlier run, call `resume` instead of `copy`. Meanwhile, another task calls `refresh` every
-REFRESH_SECONDS, because a watch does not report renewed TTLs.
+The destination stores the mirror's position with the copies of each revision, so a later run replays exactly the
+changes that it lacks. Another task calls `refresh` every REFRESH_SECONDS, because a watch does not report renewed TTLs.
 
 In this module, `key` is always the key of the original. A deadline is the Unix time at which a key expires.
 """
 
 import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from kvstore.client import Client, errors
-from kvstore.client.types import KeyValue
-from kvstore.kvctl.copying import INTERNAL_SKIPPED, Warnings, is_protected, pages, read_deadlines
-from kvstore.kvctl.formats import quote
-from kvstore.kvctl.mirror_requests import Deadlines, Destination, Values, read_source_deadlines, with_retries
+from kvstore.client.history import CaughtUp
+from kvstore.client.history.missing import ADVICE
+from kvstore.client.types import Event, KeyValue
+from kvstore.common.reserved import MIRROR_KEYS
+from kvstore.kvctl.copying import INTERNAL_SKIPPED, Warnings, in_pages, is_protected, pages, read_deadlines
+from kvstore.kvctl.formats import quote, say
+from kvstore.kvctl.mirror_requests import Deadlines, Destination, Position, Values, read_source_deadlines, with_retries
 from kvstore.kvctl.mirror_ttls import TtlRenewer
 
 TXN_BYTES_MAX: Final = 512 * 1024
+REPLAYED_CHANGES: Final = 1000  # how many changes from the history are collected before they are copied
 REFRESH_SECONDS: Final = 5.0
 # Each refresh reads the TTLs of all keys that are about to expire, and of this many other keys, which take turns.
 REFRESH_KEYS: Final = 5000
@@ -32,6 +38,10 @@ class Change(NamedTuple):
     revision: int
     kv: KeyValue  # the key and the value in the source cluster
     is_put: bool
+
+    @classmethod
+    def of(cls, event: Event) -> "Change":
+        return cls(event.kv.mod_revision, event.kv, is_put=event.type != "DELETE")
 
 
 @dataclass(slots=True)
@@ -81,12 +91,60 @@ class Mirror:
         self._copied_revision = 0  # the source's revision up to which changes have been copied
         self.total = 0  # the number of changes copied
 
-    async def copy(self) -> int:
-        """Copy all current keys, and return the revision at which they were read."""
-        revision = (await self._source.get(self._prefix, prefix=True, count_only=True)).header.revision
-        async for page in pages(self._source, self._prefix, revision):
+    async def run(self, first_revision: int = 0) -> None:
+        """Copy the keys, or go on where an earlier run has stopped, or at `first_revision`. Then copy every change."""
+        source = (await self._source.get(self._prefix, prefix=True, count_only=True)).header
+        position = await self._destination.read_position(source.cluster_id)
+        try:
+            if first_revision:
+                await self.resume()
+            elif position is None:
+                first_revision = await self.copy(source.revision) + 1
+            elif position.revision > source.revision:
+                raise self._destination.cannot_resume(f"the source has gone back behind revision {position.revision}")
+            else:
+                say(f"Resuming at revision {position.revision}")
+                await self._catch_up(position)
+                first_revision = position.revision + 1
+            await self.follow(first_revision)
+        except errors.Unimplemented:  # etcd has no history
+            raise self._destination.cannot_resume("the source has compacted changes that it needs") from None
+        except errors.RevisionError as error:
+            cause = error.message.removesuffix(ADVICE)
+            raise self._destination.cannot_resume(f"the source has pruned changes that it needs ({cause})") from None
+
+    async def copy(self, revision: int = 0) -> int:
+        """Copy the keys as of a revision, by default the current one, and return that revision."""
+        revision = revision or (await self._source.get(self._prefix, prefix=True, count_only=True)).header.revision
+        await self._destination.write({}, Deadlines(), Position(revision, is_copying=True))
+        async for page in self._pages_at(revision):
             await self._replicate([Change(revision, kv, is_put=True) for kv in page], is_first_copy=True)
+        await self._destination.write({}, Deadlines(), Position(revision))
         return revision
+
+    async def _pages_at(self, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
+        try:
+            async for page in pages(self._source, self._prefix, revision):
+                yield page
+        except errors.Compacted:
+            past = await self._source.state_at(self._prefix, prefix=True, revision=revision)
+            async for page in in_pages(past):
+                yield page
+
+    async def _catch_up(self, position: Position) -> None:
+        if position.is_copying:
+            await self.copy(position.revision)
+            return
+        self._copied_revision = position.revision
+        await self.resume()
+        # Copies may have expired meanwhile. With a deadline of 0, the next refresh renews them or writes them again.
+        if self._destination.stores_ttls and await self._source.find_ttl(self._prefix):
+            async for page in pages(self._source, self._prefix, revision=0):
+                deadlines = await read_source_deadlines(
+                    self._source, [kv.key for kv in page if self._is_copied(kv.key)]
+                )
+                for key in deadlines.by_key:
+                    self._renewer.track(key, 0)
 
     async def resume(self) -> None:
         """Find the TTLs that an earlier run has copied, so that this run keeps renewing them."""
@@ -109,12 +167,42 @@ class Mirror:
     async def follow(self, revision: int) -> None:
         """Copy every change, starting at `revision`."""
         self._copied_revision = revision - 1
-        async with self._source.watch(self._prefix, prefix=True, start_revision=revision) as watch:
+        while True:
+            try:
+                return await self._watch()
+            except errors.Compacted:
+                revision = self._copied_revision
+                await self._replay_history()
+                if self._copied_revision == revision:
+                    raise
+
+    async def _watch(self) -> None:
+        start = self._copied_revision + 1
+        async with self._source.watch(self._prefix, prefix=True, start_revision=start, progress_notify=True) as watch:
             async for response in watch:
-                changes = [
-                    Change(event.kv.mod_revision, event.kv, is_put=event.type != "DELETE") for event in response.events
-                ]
-                await self._replicate(changes)
+                if response.is_progress:  # or the position of a quiet prefix would fall behind the compactions
+                    await self._advance(response.header.revision)
+                else:
+                    await self._replicate(list(map(Change.of, response.events)))
+
+    async def _replay_history(self) -> None:
+        changes: list[Change] = []
+        history = self._source.follow(self._prefix, prefix=True, from_revision=self._copied_revision + 1)
+        async with aclosing(history):
+            async for item in history:
+                if isinstance(item, CaughtUp):
+                    await self._replicate(changes)
+                    await self._advance(item.revision)
+                    return
+                if len(changes) >= REPLAYED_CHANGES and item.revision > changes[-1].revision:
+                    await self._replicate(changes)
+                    changes = []
+                changes.append(Change.of(item.event))
+
+    async def _advance(self, revision: int) -> None:
+        if revision > self._copied_revision:
+            await self._destination.write({}, Deadlines(), Position(revision))
+            self._copied_revision = revision
 
     async def refresh(self) -> None:
         """Renew the TTLs of the copies whose originals were renewed or are about to expire."""
@@ -126,10 +214,22 @@ class Mirror:
             put_keys = [kv.key for _, kv, is_put in changes if is_put]
             deadlines = await read_source_deadlines(self._source, put_keys)
 
-        for batch in self._split_into_batches(changes, is_first_copy):
+        batches = self._split_into_batches(changes, is_first_copy)
+        for batch, following in zip_longest(batches, batches[1:]):
+            completes_revision = not is_first_copy and (following is None or following.revision > batch.revision)
+            position = Position(batch.revision) if completes_revision else None
+            has_room = batch.has_room(b"", 0, self._destination.ops_max)
             async with self._write_lock:
-                await self._write(batch.values, deadlines)
+                await self._write(batch.values, deadlines, position if has_room else None)
                 self._copied_revision = batch.revision
+            if not has_room:
+                await self._destination.write({}, deadlines, position)
+
+    def _is_copied(self, key: bytes) -> bool:
+        if is_protected(self._destination.key_of_copy(key), self._prefix, self._destination.prefix):
+            self._warn(INTERNAL_SKIPPED, quote(key))
+            return False
+        return not key.startswith(MIRROR_KEYS)  # a position describes only the cluster that stores it
 
     def _split_into_batches(self, changes: list[Change], is_first_copy: bool) -> list[_Batch]:
         """Group the changes into transactions, and warn of what cannot be copied faithfully."""
@@ -137,8 +237,7 @@ class Mirror:
         for revision, kv, is_put in changes:
             key = kv.key
             copy_key = self._destination.key_of_copy(key)
-            if is_protected(copy_key, self._prefix, self._destination.prefix):  # a topic's message, or an offset
-                self._warn(INTERNAL_SKIPPED, quote(key))
+            if not self._is_copied(key) or kv.erased:  # only a value that has been replaced can be erased
                 continue
             if kv.lease:
                 self._warn("keys are copied without their lease, and will not expire once the mirror stops", quote(key))
@@ -154,9 +253,9 @@ class Mirror:
             batches[-1].add(key, value, size)
         return batches
 
-    async def _write(self, values: Values, deadlines: Deadlines) -> None:
+    async def _write(self, values: Values, deadlines: Deadlines, position: Position | None = None) -> None:
         """Write one transaction to the destination, and start or stop renewing the TTLs of its keys."""
-        await self._destination.write(values, deadlines)
+        await self._destination.write(values, deadlines, position)
         self.total += len(values)
         for key, value in values.items():
             if value is None:

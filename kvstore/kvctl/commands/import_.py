@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -11,11 +11,11 @@ import typer
 from kvstore.cli.progress import Progress
 from kvstore.client import errors
 from kvstore.kvctl.failures import ExitCode, Failure, LeftOut, explain
-from kvstore.kvctl.formats import base64_text, quote, size, write, write_json
+from kvstore.kvctl.formats import base64_text, counted, quote, say, size, write, write_json
+from kvstore.kvctl.importing import options
 from kvstore.kvctl.importing.items import Item
-from kvstore.kvctl.importing.journal import Journal, default_path
 from kvstore.kvctl.importing.loader import Import
-from kvstore.kvctl.importing.records import Format, Leased, Reading
+from kvstore.kvctl.importing.records import Leased, Reading
 from kvstore.kvctl.importing.sources import Source
 from kvstore.kvctl.invocation import ungrouped
 from kvstore.kvctl.session import Session
@@ -29,44 +29,31 @@ async def import_(
     session: Session,
     source: Annotated[Path, typer.Argument(metavar="SRC", help="A directory, a file, or - for stdin.")],
     prefix: Annotated[str, typer.Option("--prefix", help="Prefix to prepend to each key, such as site/.")],
-    concurrency: Annotated[int, typer.Option(min=1, max=1024, help="Number of concurrent puts.")] = 32,
-    retry_for: Annotated[str, typer.Option(help="How long to retry a put while the cluster is unavailable.")] = "5m",
+    concurrency: Annotated[int, typer.Option(min=1, max=1024, help="Number of concurrent transactions.")] = 4,
+    retry_for: Annotated[str, typer.Option(help="How long to retry a write while the cluster is unavailable.")] = "5m",
     max_request_bytes: Annotated[
         int, typer.Option(help="A value whose request would exceed this size is invalid.")
     ] = REQUEST_BYTES_MAX,
-    resume: Annotated[
-        bool, typer.Option("--resume/--no-resume", help="Skip keys that an interrupted import already put.")
-    ] = True,
-    journal: Annotated[
-        Path | None,
-        typer.Option(help="File that records the import's progress.", show_default="under ~/.local/state/kvctl"),
-    ] = None,
     acked: Annotated[
         Path | None, typer.Option(help="File in which to log each acknowledged put and its revision.")
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the keys and values, and write nothing.")] = False,
-    format_: Annotated[
-        Format | None, typer.Option("--format", help="The file's format.", show_default="detected")
-    ] = None,
-    encoding: Annotated[str, typer.Option(help="The file's encoding, such as cp1250.", show_default="detected")] = "",
+    format_: options.FileFormat = None,
+    encoding: options.Encoding = "",
     skip_invalid: Annotated[
         bool | None,
         typer.Option(
             help="Import the valid records even if others are invalid.", show_default="for directories and JSON Lines"
         ),
     ] = None,
-    separator: Annotated[str, typer.Option(help="What joins the levels of a nested document in a key.")] = "/",
-    document: Annotated[
-        int | None, typer.Option(min=1, help="YAML or JSON with several documents: the one to import, from 1.")
-    ] = None,
-    key_column: Annotated[
-        str, typer.Option(help="CSV: the keys' column, by name or, without a header, by number.")
-    ] = "",
-    value_column: Annotated[str, typer.Option(help="CSV: the values' column, by name or number.")] = "",
-    base64: Annotated[
-        bool | None, typer.Option(help='Whether the JSON fields "key" and "value" are base64.', show_default=False)
-    ] = None,
-    leased: Annotated[Leased, typer.Option(help="Skip keys that had a lease, or keep them forever.")] = Leased.SKIP,
+    separator: options.Separator = "/",
+    document: options.Document = None,
+    key_column: options.KeyColumn = "",
+    value_column: options.ValueColumn = "",
+    base64: options.Base64 = None,
+    leased: Annotated[
+        Leased, typer.Option(help="Skip keys that have or had a lease, or store them forever.")
+    ] = Leased.SKIP,
     allow_empty: Annotated[
         bool, typer.Option("--allow-empty", help="Accept a file without records, or an etcd dump without values.")
     ] = False,
@@ -78,9 +65,10 @@ async def import_(
 
     Keys from `kvctl export` keep their time of expiry. Messages and offsets are skipped, unless --prefix names them.
 
-    After an interruption, run the same command again to resume.
+    Equal values are not written again, so after an interruption, run the same command again. Keys under the prefix that
+    the source lacks are named, and stay; `kvctl apply` deletes them.
 
-    The file of --acked has one JSON line for each acknowledged put, with `name`, `key` (base64) and `revision`.
+    The file of --acked has one JSON line for each key that is stored, with `name`, `key` (base64) and `revision`.
 
     Examples:
 
@@ -91,9 +79,6 @@ async def import_(
     kvctl import config.yaml --prefix config/ --dry-run
     """
     retry_seconds = seconds(retry_for, "--retry-for")
-    if str(source) != "-" and not source.exists():
-        raise Failure(f"{source}: no such file or directory; check the path")
-
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()  # collects the files and lines that are skipped
     read_options = Reading(
@@ -120,37 +105,23 @@ async def import_(
         if dry_run:
             _preview(session, items, reader.format_name)
         else:
-            journal_path = journal or default_path(source, raw_prefix)
-            with _open_import(session, journal_path, acked, left_out=left_out, retry_seconds=retry_seconds) as importer:
-                await _run_import(importer, items, total, prefix=raw_prefix, resume=resume, concurrency=concurrency)
+            if acked and not acked.exists():
+                acked.touch(0o600)  # it names keys
+            with acked.open("wb") if acked else nullcontext() as acked_file:
+                importer = Import(session.client, acked_file, left_out, leased, retry_seconds)
+                await _run_import(importer, items, total, prefix=raw_prefix, concurrency=concurrency)
             _show_result(session, importer)
 
     if left_out.reasons:
         raise Failure(f"{len(left_out.reasons)} files or lines were skipped, see above", ExitCode.PARTIAL)
 
 
-@contextmanager
-def _open_import(
-    session: Session, journal_path: Path, acked_path: Path | None, *, left_out: LeftOut, retry_seconds: float
-) -> Iterator[Import]:
-    """Yield an import with its two files open. If the block fails, the journal remains, so that a rerun can resume."""
-    if acked_path is None:
-        acked_path = Path(os.devnull)  # without --acked, the log of acknowledged puts is discarded
-    elif not acked_path.exists():
-        acked_path.touch(0o600)  # it names keys
-    with Journal(journal_path) as journal, acked_path.open("wb") as acked_file:
-        yield Import(session.client, journal, acked_file=acked_file, left_out=left_out, retry_seconds=retry_seconds)
-
-
-async def _run_import(
-    importer: Import, items: Iterator[Item], total: int, *, prefix: bytes, resume: bool, concurrency: int
-) -> None:
+async def _run_import(importer: Import, items: Iterator[Item], total: int, *, prefix: bytes, concurrency: int) -> None:
     """Put all items. If a request fails, raise a Failure that says how far the import got."""
     try:
-        await importer.prepare(prefix, resume)
-        # The concurrent puts fail with an ExceptionGroup. `ungrouped` raises its first error instead.
+        # The concurrent writes fail with an ExceptionGroup. `ungrouped` raises its first error instead.
         with Progress("import", total) as progress, ungrouped():
-            await importer.put_all(items, concurrency, progress)
+            await importer.run(prefix, items, concurrency, progress)
     except errors.ClientError as error:
         failure = explain(error)
         raise Failure(
@@ -159,8 +130,13 @@ async def _run_import(
 
 
 def _show_result(session: Session, importer: Import) -> None:
-    counts = {"acknowledged": importer.acknowledged, "resumed": importer.resumed, "left_out": importer.left_out.reasons}
-    session.show(counts, importer.summary())
+    counts = {"acknowledged": importer.acknowledged, "unchanged": importer.unchanged, "not_in_source": importer.extra}
+    session.show(counts | {"left_out": importer.left_out.reasons}, importer.summary())
+    if importer.extra:
+        names = ", ".join(map(quote, importer.extra_keys))
+        more = ", ..." if importer.extra > len(importer.extra_keys) else ""
+        extra = counted(importer.extra, "key")
+        say(f"warning: the prefix keeps {extra} that the source lacks, which `kvctl apply` deletes: {names}{more}")
 
 
 def _preview(session: Session, items: Iterator[Item], format_name: str) -> None:

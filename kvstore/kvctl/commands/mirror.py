@@ -3,17 +3,15 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from kvstore.common.client_urls import parse_endpoints
-from kvstore.kvctl.failures import as_usage, usage
+from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, write
+from kvstore.kvctl.other_cluster import other_cluster
 from kvstore.kvctl.session import Session
-from kvstore.kvctl.settings import Settings
 
 REPORT_SECONDS: Final = 30.0
 
@@ -42,6 +40,9 @@ async def make_mirror(
     every 30 seconds. TTLs are copied and their renewals are polled. Messages and offsets are skipped, unless a prefix
     names them. A TTL that `expire` gives to a key that was copied without one is not copied.
 
+    A restarted mirror goes on where it has stopped, and fails if the source has pruned those changes. It stores its
+    position in the destination, under kvstore/mirrors/.
+
     Examples:
 
     kvctl make-mirror 10.0.1.1:2379
@@ -59,47 +60,22 @@ async def make_mirror(
     else:
         target_prefix = dest_prefix
 
-    settings = _destination_settings(session.settings, destination, dest_cacert, dest_cert, dest_key)
-    async with Session(settings).new_client() as target:
+    if (dest_cert is None) != (dest_key is None):
+        raise usage("make-mirror: --dest-cert and --dest-key must be given together")
+
+    async with other_cluster(session, "make-mirror", destination, dest_cacert, dest_cert, dest_key) as target:
         mirror = Mirror(session.client, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops, ttls)
 
         async def report() -> None:
             write(str(mirror.total))
             flush()
 
-        if rev:  # an earlier run has made the initial copy
-            await mirror.resume()
         async with asyncio.TaskGroup() as group:
             reporting = group.create_task(_every(REPORT_SECONDS, report))
             refreshing = group.create_task(_every(REFRESH_SECONDS, mirror.refresh))
-            if not rev:
-                copied_revision = await mirror.copy()
-                rev = copied_revision + 1
-            await mirror.follow(rev)
+            await mirror.run(rev)
             reporting.cancel()
             refreshing.cancel()
-
-
-def _destination_settings(
-    source: Settings, destination: str, cacert: Path | None, cert: Path | None, key: Path | None
-) -> Settings:
-    """Return the settings for the destination. It uses the source's credentials, unless its URL has its own."""
-    with as_usage("make-mirror: "):
-        url = parse_endpoints(destination, has_tls=bool(cacert or cert))
-    if not url.endpoints:
-        raise usage("make-mirror: name an endpoint of the other cluster, such as 10.0.1.1:2379")
-    if (cert is None) != (key is None):
-        raise usage("make-mirror: --dest-cert and --dest-key must be given together")
-
-    if cacert is None:
-        cacert = url.files.get("cacert")
-    if cert is None:
-        cert = url.files.get("cert")
-        key = url.files.get("key")
-    settings = replace(source, endpoints=tuple(url.endpoints), cacert=cacert, cert=cert, key=key)
-    if url.user or url.token_file:
-        return replace(settings, user=url.user, password=url.password, token_file=url.token_file)
-    return settings
 
 
 async def _every(seconds: float, call: Callable[[], Awaitable[None]]) -> None:

@@ -37,7 +37,7 @@ from kvstore.kvctl.importing.entry_fields import (
     is_set,
     unknown_fields,
 )
-from kvstore.kvctl.importing.records import Format, Leased, Problem, Reading, Record, Records
+from kvstore.kvctl.importing.records import Format, Problem, Reading, Record, Records
 from kvstore.kvctl.importing.trees import Node
 
 _INVALID_DEADLINE: Final = '"expires_at" must be a time such as 2030-01-31T18:00:00Z, at most 100 years from now'
@@ -46,16 +46,11 @@ _INVALID_DEADLINE: Final = '"expires_at" must be a time such as 2030-01-31T18:00
 def read_entry(entry: Node, location: str, options: Reading) -> Records:
     """Yield the entry's record or its problem, and warn of what the import loses."""
     fields = fields_of(entry)
-    if is_set(fields, "lease"):
-        if options.leased is Leased.SKIP:
-            options.warn("keys with a lease are left out; --leased keep stores them forever", location)
-            return
-        options.warn("keys are stored without their lease and will not expire", location)
     _warn_of_losses(fields, location, options)
 
     try:
         key, value = decode_entry(entry, options)
-        yield Record(location, key, value, _parse_deadline(fields))
+        yield Record(location, key, value, _parse_deadline(fields), is_leased=is_set(fields, "lease"))
     except ValueError as error:
         yield Problem(location, f"{error}{_format_advice(fields)}")
 

@@ -9,8 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import xxhash
-
 from kvstore.kvctl.failures import LeftOut
 from kvstore.kvctl.formats import quote
 from kvstore.kvctl.importing.records import Problem, Record
@@ -20,12 +18,12 @@ REQUEST_OVERHEAD_BYTES: Final = 64  # the size of a put request without its key 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    name: str  # for messages and the journal: a relative path, or a position such as "line 7"
+    name: str  # for messages: a relative path, or a position such as "line 7"
     key: bytes
     size: int  # the size of the value in bytes
-    fingerprint: int  # changes with the value: a file's modification time, or a record's hash
     load: Callable[[], bytes]  # returns the value; raises OSError
     deadline: float | None = None  # when the key expires, in seconds since 1970
+    is_leased: bool = False
 
 
 def _put_problem(key: bytes, size: int, request_bytes_max: int) -> str:
@@ -38,7 +36,7 @@ def _put_problem(key: bytes, size: int, request_bytes_max: int) -> str:
 
 
 def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: LeftOut) -> Iterator[Item]:
-    """Yield the files in path order, skipping symbolic links and what is unreadable or too large."""
+    """Yield the files, skipping symbolic links and what is unreadable or too large."""
 
     def refuse(error: OSError) -> None:
         left_out.add(os.path.relpath(error.filename or root, root), error.strerror or str(error))
@@ -65,7 +63,7 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
             elif not os.access(path, os.R_OK):
                 left_out.add(relative, "Permission denied")
             else:
-                yield Item(relative, key, status.st_size, status.st_mtime_ns, Path(path).read_bytes)
+                yield Item(relative, key, status.st_size, Path(path).read_bytes)
 
 
 class StagedRecords:
@@ -78,7 +76,7 @@ class StagedRecords:
         self._prefix = prefix
         self._request_bytes_max = request_bytes_max
         self._db = sqlite3.connect("")  # a private file that disappears with the process
-        self._db.execute("CREATE TABLE records (key BLOB UNIQUE, location TEXT, value BLOB, deadline REAL)")
+        self._db.execute("CREATE TABLE records (key BLOB UNIQUE, location TEXT, value BLOB, deadline REAL, leased)")
 
     def add(self, record: Record) -> Problem | None:
         """Stage a record. If its key already has another value, drop the earlier record and report it as a problem."""
@@ -87,7 +85,8 @@ class StagedRecords:
             return Problem(record.location, cause)
         earlier = self._db.execute("SELECT location, value FROM records WHERE key = ?", (key,)).fetchone()
         self._db.execute(
-            "REPLACE INTO records VALUES (?, ?, ?, ?)", (key, record.location, record.value, record.deadline)
+            "REPLACE INTO records VALUES (?, ?, ?, ?, ?)",
+            (key, record.location, record.value, record.deadline, record.is_leased),
         )
         if earlier is None:
             return None
@@ -103,23 +102,8 @@ class StagedRecords:
         return int(self._db.execute("SELECT count(*) FROM records").fetchone()[0])
 
     def __iter__(self) -> Iterator[Item]:
-        for key, location, value, deadline in self._db.execute("SELECT * FROM records ORDER BY rowid"):
-            fingerprint = _fingerprint(key, value, deadline)
-            yield Item(
-                name=location,
-                key=key,
-                size=len(value),
-                fingerprint=fingerprint,
-                load=partial(bytes, value),
-                deadline=deadline,
-            )
+        for key, location, value, deadline, is_leased in self._db.execute("SELECT * FROM records ORDER BY key"):
+            yield Item(location, key, len(value), partial(bytes, value), deadline, bool(is_leased))
 
     def close(self) -> None:
         self._db.close()
-
-
-def _fingerprint(key: bytes, value: bytes, deadline: float | None) -> int:
-    """Return one hash of the deadline, the key and the value. They are chained through the hash's seed."""
-    expiry_second = max(int(deadline or 0), 0)
-    key_hash = xxhash.xxh3_64_intdigest(key, seed=expiry_second)
-    return xxhash.xxh3_64_intdigest(value, seed=key_hash)

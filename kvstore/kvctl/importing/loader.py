@@ -1,118 +1,125 @@
-"""Puts items concurrently, retries while the cluster is unavailable, and skips what an earlier run has put."""
+"""Puts the items that differ from the stored keys, in large transactions, and retries while the cluster is unavailable.
+
+The items arrive in key order, and are cut into batches. Each batch is compared with its own range of keys, and these
+ranges together make up the prefix. An import keeps no state: a second run finds the keys of the first one equal.
+"""
 
 import asyncio
 import json
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain, pairwise
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
 from kvstore.cli.progress import Progress
 from kvstore.client import errors
-from kvstore.client.types import PutResult, prefix_end
-from kvstore.kvctl.copying import TTLS_UNSUPPORTED, Warnings
+from kvstore.kvctl.applying.commits import TOO_LARGE, batches, halves, send
+from kvstore.kvctl.applying.edits import Edit, compare
+from kvstore.kvctl.copying import KeyRange, Warnings
 from kvstore.kvctl.failures import LeftOut
-from kvstore.kvctl.formats import base64_text, size
+from kvstore.kvctl.formats import base64_text, quote, size
 from kvstore.kvctl.importing.items import Item
-from kvstore.kvctl.importing.journal import Journal, JournalEntry
+from kvstore.kvctl.importing.records import Leased
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-PAGE_KEYS: Final = 10_000
 BACKOFF_SECONDS_MAX: Final = 2.0
-TTL_SECONDS_MIN: Final = 0.001  # the TTL of a key whose deadline passes during the import
+EXTRA_KEYS_SHOWN: Final = 20
 
 R = TypeVar("R")
 
 
 @dataclass(slots=True)
 class Import:
-    """One run of `kvctl import`. Call `prepare`, and then `put_all`."""
+    """One run of `kvctl import`."""
 
     client: "Client"
-    journal: Journal
-    acked_file: IO[bytes]  # the file of --acked, which gets a JSON line for each acknowledged put
+    acked_file: IO[bytes] | None  # the file of --acked, which gets a JSON line for each acknowledged item
     left_out: LeftOut
-    retry_seconds: float  # how long each put is retried
+    leased: Leased
+    retry_seconds: float  # how long each batch is retried
     acknowledged: int = 0
     acknowledged_bytes: int = 0
-    resumed: int = 0  # number of acknowledged items that an earlier run had already put
-    earlier_entries: dict[str, JournalEntry] = field(default_factory=dict)  # the journal of earlier runs, by item name
-    mod_revisions: dict[bytes, int] = field(default_factory=dict)  # each key's current mod revision in the cluster
+    unchanged: int = 0  # the number of acknowledged items that the cluster already had
+    extra: int = 0  # the number of stored keys that the source lacks
+    extra_keys: list[bytes] = field(default_factory=list)  # the first of them
     warn: Warnings = field(default_factory=Warnings)
+    _pending: dict[bytes, Item] = field(default_factory=dict)  # the unacknowledged items of the batches under way
 
     def summary(self) -> str:
-        resumed = f", {self.resumed} of them by an earlier run" if self.resumed else ""
-        return f"acknowledged {self.acknowledged} ({size(self.acknowledged_bytes)}){resumed}"
+        unchanged = f", {self.unchanged} of them unchanged" if self.unchanged else ""
+        return f"acknowledged {self.acknowledged} ({size(self.acknowledged_bytes)}){unchanged}"
 
-    async def prepare(self, prefix: bytes, resume: bool) -> None:
-        """Load the journal, and find out which of its keys the cluster still has."""
-        # This read only serves to learn the cluster's ID.
-        probe = await self._with_retries(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
-        self.earlier_entries = self.journal.load(probe.header.cluster_id, resume)
-        if not self.earlier_entries:
-            return
-        key = prefix or b"\0"  # a key cannot be empty, so \0 is the first of all keys
-        end = prefix_end(prefix)
-        while True:
-            page = await self._with_retries(partial(self.client.get, key, end, limit=PAGE_KEYS, keys_only=True))
-            self.mod_revisions |= {kv.key: kv.mod_revision for kv in page.kvs}
-            if not page.more:
-                return
-            key = page.kvs[-1].key + b"\0"  # the first possible key after this page
-
-    async def put_all(self, items: Iterator[Item], concurrency: int, progress: Progress) -> None:
-        """Put all items. The workers share the iterator, so at most `concurrency` values are in memory."""
+    async def run(self, prefix: bytes, items: Iterator[Item], concurrency: int, progress: Progress) -> None:
+        """Put all items. The workers share an iterator, so at most `concurrency` batches of values are in memory."""
+        with_ttls = bool(await self._with_retries(partial(self.client.find_ttl, prefix)))
+        work = _with_ranges(KeyRange.of_prefix(prefix), batches(items, lambda item: len(item.key) + item.size))
 
         async def worker() -> None:
-            for item in items:
-                await self._put_or_resume(item)
-                progress.advance()
+            for keys, batch in work:
+                await self._with_retries(partial(self._store, keys, list(self._load(batch)), with_ttls))
+                progress.advance(len(batch))
 
         async with asyncio.TaskGroup() as group:
             for _ in range(concurrency):
                 group.create_task(worker())
 
-    async def _put_or_resume(self, item: Item) -> None:
-        entry = self.earlier_entries.get(item.name)
-        if entry is not None and self._is_still_stored(item, entry):
-            if self.mod_revisions[item.key] > entry.revision:
-                self.warn("keys written since an earlier run put them are kept; --no-resume replaces them", item.name)
-            self.resumed += 1
-            self._acknowledge(item, entry.revision)
-            return
-        try:
-            value = item.load()
-            result = await self._with_retries(lambda: self._put(item, value))
-        except errors.RequestTooLarge:
-            self.left_out.add(item.name, f"{item.size} bytes are over the server's request limit")
-        except OSError as error:
-            self.left_out.add(item.name, error.strerror or str(error))
-        else:
-            revision = result.header.revision
-            self.journal.add(item.name, JournalEntry(item.size, item.fingerprint, revision))
-            self._acknowledge(item, revision)
-
-    def _is_still_stored(self, item: Item, entry: JournalEntry) -> bool:
-        """Return whether the item is unchanged since an earlier run put it, and the cluster still has its key."""
-        is_unchanged = entry.size == item.size and entry.fingerprint == item.fingerprint
-        return is_unchanged and self.mod_revisions.get(item.key, 0) >= entry.revision
-
-    async def _put(self, item: Item, value: bytes) -> PutResult:
-        if item.deadline is not None:
+    def _load(self, batch: list[Item]) -> Iterator[Edit]:
+        for item in batch:
             try:
-                return await self.client.put(item.key, value, ttl=max(item.deadline - time.time(), TTL_SECONDS_MIN))
-            except errors.Unimplemented:  # the server is etcd
-                self.warn(TTLS_UNSUPPORTED, item.name)
-        return await self.client.put(item.key, value)
+                value = item.load()
+            except OSError as error:
+                self.left_out.add(item.name, error.strerror or str(error))
+            else:
+                self._pending[item.key] = item
+                yield Edit.put(item.key, value, item.deadline)
+
+    async def _store(self, keys: KeyRange, puts: list[Edit], with_ttls: bool) -> None:
+        changes = []
+        extra = 0
+        extra_keys = []
+        async for edit in compare(self.client, keys, 0, puts, with_ttls=with_ttls):
+            if edit.after is None:
+                if edit.skip_reason is None:
+                    extra += 1
+                    if extra <= EXTRA_KEYS_SHOWN:
+                        extra_keys.append(edit.key)
+            elif edit.key not in self._pending:  # an earlier try of this batch has dealt with the key
+                continue
+            elif edit.before and edit.changes_nothing:
+                self.unchanged += 1
+                self._acknowledge([edit], edit.before.mod_revision)
+            elif edit.before and edit.before.lease and self.leased is Leased.SKIP:
+                self.warn("stored keys with a lease are left alone; --leased keep replaces them", quote(edit.key))
+                del self._pending[edit.key]
+            else:
+                changes.append(edit)
+
+        if changes:
+            await self._put(changes)
+        self.extra += extra
+        self.extra_keys = sorted(self.extra_keys + extra_keys)[:EXTRA_KEYS_SHOWN]
+
+    async def _put(self, edits: list[Edit]) -> None:
+        try:
+            result = await send(self.client, edits)
+        except TOO_LARGE:  # the server has lower limits
+            if len(edits) == 1:
+                item = self._pending.pop(edits[0].key)
+                self.left_out.add(item.name, f"{item.size} bytes are over the server's request limit")
+                return
+            for half in halves(edits):
+                await self._put(half)
+        else:
+            self._acknowledge(edits, result.header.revision)
 
     async def _with_retries(self, call: Callable[[], Awaitable[R]]) -> R:
         """Retry `call` while the cluster is unavailable or overloaded, or the outcome is unknown.
 
         The client retries a write only until its deadline, and not at all with etcd. The import can safely retry for
-        longer, because its puts are idempotent: the same item always yields the same key and value.
+        longer, because the same item always yields the same key and value.
         """
         import tenacity
 
@@ -127,16 +134,28 @@ class Import:
                     return await call()
                 except errors.ClientError as error:
                     if error.outcome_unknown:
-                        self.warn("a put got no response and is sent again, so it may be applied twice")
+                        self.warn("a write got no response; if it arrives late, its puts may be applied twice")
                     raise
         raise AssertionError("tenacity ends with a result or an exception")
 
-    def _acknowledge(self, item: Item, revision: int) -> None:
-        self.acknowledged += 1
-        self.acknowledged_bytes += item.size
-        record = {"name": item.name, "key": base64_text(item.key), "revision": revision}
-        self.acked_file.write(json.dumps(record).encode() + b"\n")
-        self.acked_file.flush()
+    def _acknowledge(self, edits: list[Edit], revision: int) -> None:
+        items = [self._pending.pop(edit.key) for edit in edits]
+        self.acknowledged += len(items)
+        self.acknowledged_bytes += sum(item.size for item in items)
+        if self.acked_file:
+            for item in items:
+                record = {"name": item.name, "key": base64_text(item.key), "revision": revision}
+                self.acked_file.write(json.dumps(record).encode() + b"\n")
+            self.acked_file.flush()
+
+
+def _with_ranges(keys: KeyRange, groups: Iterator[list[Item]]) -> Iterator[tuple[KeyRange, list[Item]]]:
+    """Give each batch the range up to the next one's first key. Without items, there is one empty batch."""
+    start = keys.start
+    for batch, following in pairwise(chain([next(groups, [])], groups, [[]])):
+        end = following[0].key if following else keys.end
+        yield KeyRange(start, end), batch
+        start = end
 
 
 def _is_transient(error: BaseException) -> bool:

@@ -35,6 +35,7 @@ class Record:
     key: bytes  # without the --prefix of the import
     value: bytes
     deadline: float | None = None  # when the key expires, in seconds since 1970
+    is_leased: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Reads and checks the whole input of `kvctl import` before anything is written.
+"""Reads and checks the whole input of `kvctl import`, `diff` or `apply` before anything is written.
 
 The result is a series of items, each of which becomes one put. A directory has an item for each file. A single file is
 parsed into records, such as the rows of a CSV file, and each valid record becomes an item.
@@ -19,7 +19,7 @@ from kvstore.kvctl.failures import Failure, LeftOut
 from kvstore.kvctl.formats import quote
 from kvstore.kvctl.importing.items import Item, StagedRecords, scan_folder
 from kvstore.kvctl.importing.readers import read
-from kvstore.kvctl.importing.records import Format, Problem, Reading, Unreadable
+from kvstore.kvctl.importing.records import Format, Leased, Problem, Reading, Unreadable
 from kvstore.kvctl.importing.text import open_as_text
 
 PROBLEMS_SHOWN: Final = 20
@@ -35,6 +35,7 @@ class Source:
     request_bytes_max: int
     skip_invalid: bool | None  # None skips invalid items only in a directory or in JSON Lines
     left_out: LeftOut
+    is_import: bool = True  # `diff` and `apply` have their own rules for leased keys and for an empty source
 
     @property
     def format_name(self) -> str:
@@ -43,24 +44,26 @@ class Source:
 
     @contextmanager
     def checked(self) -> Iterator[tuple[Iterator[Item], int]]:
-        """Yield the items and their number. Raises Failure if the source is refused."""
+        """Yield the items in key order, and their number. Raises Failure if the source is refused."""
+        if str(self.path) != "-" and not self.path.exists():
+            raise Failure(f"{self.path}: no such file or directory; check the path")
         if str(self.path) != "-" and self.path.is_dir():
-            count = self._check_and_count_files()
-            files = scan_folder(self.path, self.prefix, self.request_bytes_max, self.left_out)
-            yield self._skip_unwritable(files), count
+            files = self._check_files()
+            yield self._skip_unwritable(iter(files)), len(files)
         else:
             with closing(StagedRecords(self.prefix, self.request_bytes_max)) as staged:
                 self._stage_and_check_file(staged)
                 yield self._skip_unwritable(iter(staged)), len(staged)
 
-    def _check_and_count_files(self) -> int:
-        """Return the number of valid files."""
-        # This scan is quiet, because the scan that yields the items reports the same files.
-        invalid = LeftOut(quiet=True)
-        count = sum(1 for _ in scan_folder(self.path, self.prefix, self.request_bytes_max, invalid))
-        if self.skip_invalid is False:
+    def _check_files(self) -> list[Item]:
+        if self.options.format:
+            raise self._failure("--format does not apply to a directory, whose files are stored whole")
+        must_be_valid = self.skip_invalid is False
+        invalid = LeftOut(quiet=True) if must_be_valid else self.left_out
+        files = sorted(scan_folder(self.path, self.prefix, self.request_bytes_max, invalid), key=lambda item: item.key)
+        if must_be_valid:
             self._fail_on_problems(Problem(name, reason) for name, reason in invalid.reasons.items())
-        return count
+        return files
 
     def _stage_and_check_file(self, staged: StagedRecords) -> None:
         try:
@@ -73,7 +76,7 @@ class Source:
         # Empty JSON Lines input is a valid export of zero keys. In other formats, empty input usually means that
         # the previous command in the pipeline failed.
         may_be_empty = self.options.format is Format.JSONL or self.options.allow_empty
-        if not len(staged) and not may_be_empty:
+        if self.is_import and not len(staged) and not may_be_empty:
             raise self._failure("there are no records; if that is expected, pass --allow-empty")
 
     def _skip_unwritable(self, items: Iterator[Item]) -> Iterator[Item]:
@@ -95,6 +98,10 @@ class Source:
             return INTERNAL_SKIPPED
         if item.deadline is not None and item.deadline <= time.time():
             return "keys are skipped because they have expired"
+        if item.is_leased and self.is_import:
+            if self.options.leased is Leased.SKIP:
+                return "keys with a lease are left out; --leased keep stores them forever"
+            self.options.warn("keys are stored without their lease and will not expire", item.name)
         return None
 
     def _stage(self, staged: StagedRecords) -> Iterator[Problem]:
@@ -117,7 +124,7 @@ class Source:
     def _fail_on_problems(self, problems: Iterator[Problem]) -> None:
         """If there are problems, print the first ones and raise Failure."""
         count = 0
-        advice = "--skip-invalid imports the others"
+        advice = "--skip-invalid imports the others" if self.is_import else "skipping one would delete its key"
         for problem in problems:
             count += 1
             if count <= PROBLEMS_SHOWN:
@@ -132,4 +139,4 @@ class Source:
 
     def _failure(self, cause: str) -> Failure:
         name = "stdin" if str(self.path) == "-" else self.path
-        return Failure(f"{name}: {cause}; nothing was imported")
+        return Failure(f"{name}: {cause}; nothing was {'imported' if self.is_import else 'written'}")

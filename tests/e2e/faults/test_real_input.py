@@ -68,7 +68,7 @@ def test_import_of_the_standard_library_survives_a_leader_failure(
         command = [
             *(str(Path(sys.executable).with_name("kvctl")), "import", str(tmp_path / "stdlib")),
             *("--prefix", PREFIX.decode(), "--endpoints", ",".join(cluster.endpoints)),
-            *("--acked", str(acked), "--journal", str(tmp_path / "journal.jsonl")),
+            *("--acked", str(acked)),
         ]
         importing = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=clean_environment()

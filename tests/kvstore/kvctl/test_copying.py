@@ -31,7 +31,7 @@ async def client(address: str) -> AsyncIterator[Client]:
 
 
 def kvctl(address: str, verb: str, path: Path, *flags: str) -> Outcome:
-    outcome = run("kvctl", f"--endpoints={address}", verb, str(path), *flags, XDG_STATE_HOME=str(path.parent))
+    outcome = run("kvctl", f"--endpoints={address}", verb, str(path), *flags)
     outcome.ok()
     return outcome
 

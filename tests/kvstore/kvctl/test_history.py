@@ -197,7 +197,7 @@ async def test_restore_reverts_keys_and_fails_if_they_change_concurrently(
         monkeypatch.setattr(typer, "confirm", meanwhile)
         late = await kvctl("history", "restore", "c/", "--at", "3")
         assert asked[0].startswith("Restore 1 key to revision 3, made 1970-")
-        assert (late.code, "nothing was restored: a key has changed" in late.err) == (1, True)
+        assert (late.code, "nothing was written: a key has changed" in late.err) == (1, True)
         assert (await client.get("c/a")).value == b"1"
 
 
@@ -219,15 +219,13 @@ async def test_restore_reports_keys_that_differ_only_in_their_ttl(kvctl: Kvctl, 
         assert await client.ttl("t/lost") is None
 
 
-async def test_restore_too_large_for_one_transaction_is_rejected_before_the_prompt(
-    kvctl: Kvctl, member: RunningMember
-) -> None:
+async def test_restore_changes_more_keys_than_max_txn_ops_in_one_revision(kvctl: Kvctl, member: RunningMember) -> None:
     async with Client([member.url]) as client:
         for part in (range(100), range(100, 130)):
             await client.txn(then=[txn.put(f"many/{number}") for number in part])
         many = await kvctl("history", "restore", "many/", "--at", "5", "--yes")
-        assert "one transaction cannot change 130 keys, and nothing was restored: restore longer prefixes" in many.err
-        assert (await client.get("many/", prefix=True, count_only=True)).count == 130
+        assert "Changed 130 keys in revision 8" in many.err
+        assert not await client.get("many/", prefix=True, count_only=True)
 
 
 async def test_replay_writes_an_sqlite_file_that_agrees_with_verify(

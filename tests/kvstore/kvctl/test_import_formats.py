@@ -172,7 +172,7 @@ def test_options_resolve_ambiguous_files(tmp_path: Path) -> None:
     assert imported(file, "A=Привет".encode("cp1251"), encoding="cp1251") == {"A": "Привет"}
     assert imported(file, "a: {b: 1}", separator=".") == {"a.b": "1"}
     assert imported(file, LEASED, leased=Leased.KEEP) == {"a": "1"}
-    assert imported(file, LEASED, allow_empty=True) == {}
+    assert imported(file, LEASED) == {}
 
 
 def test_node_and_python_dotenv_dialects_parse_differently(tmp_path: Path) -> None:
@@ -229,9 +229,8 @@ def test_etcd_or_consul_dump_is_never_imported_without_base64_decoding(
 @pytest.mark.slow
 def test_dry_run_and_rejected_import_write_nothing(cluster: Cluster, tmp_path: Path) -> None:
     command = ("import", "-", "--prefix=stdin/")
-    state = str(tmp_path)
-    preview = kvctl(cluster, *command, "--dry-run", "-wjson", stdin=b"A=1\n", XDG_STATE_HOME=state)
+    preview = kvctl(cluster, *command, "--dry-run", "-wjson", stdin=b"A=1\n")
     assert json.loads(preview.ok()) == {"name": "line 1", "key": "c3RkaW4vQQ==", "value": "MQ=="}
-    kvctl(cluster, *command, stdin=b"B=2\noops\n", XDG_STATE_HOME=state).failed(1, "nothing was imported")
-    kvctl(cluster, *command, "--skip-invalid", stdin=b"C=3\noops\n", XDG_STATE_HOME=state).failed(5, "skipped")
+    kvctl(cluster, *command, stdin=b"B=2\noops\n").failed(1, "nothing was imported")
+    kvctl(cluster, *command, "--skip-invalid", stdin=b"C=3\noops\n").failed(5, "skipped")
     assert kvctl(cluster, "get", "stdin/", "--prefix").ok() == b"stdin/C\n3\n"

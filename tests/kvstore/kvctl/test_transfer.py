@@ -40,19 +40,17 @@ def source(tmp_path: Path) -> Path:
 @pytest.mark.slow
 def test_folder_survives_import_and_export_byte_for_byte(cluster: Cluster, source: Path, tmp_path: Path) -> None:
     acked = tmp_path / "acked"
-    state = {"XDG_STATE_HOME": str(tmp_path / "state")}
-    outcome = kvctl(cluster, "import", str(source), "--prefix=f/", f"--acked={acked}", **state)
+    outcome = kvctl(cluster, "import", str(source), "--prefix=f/", f"--acked={acked}")
     assert outcome.ok().startswith(b"acknowledged 42 (")
     records = [json.loads(line) for line in acked.read_bytes().splitlines()]
     assert {base64.b64decode(r["key"]) for r in records} == {b"f/" + os.fsencode(name) for name in tree(source)}
     assert all(r["revision"] > 0 for r in records)
-    assert list((tmp_path / "state").rglob("*.jsonl")) == []
     assert kvctl(cluster, "export", "--prefix=f/", str(tmp_path / "out")).ok().startswith(b"exported 42 keys")
     assert tree(tmp_path / "out") == tree(source)
 
     lines = tmp_path / "f.jsonl"
     kvctl(cluster, "export", "--prefix=f/", str(lines)).ok()
-    kvctl(cluster, "import", str(lines), "--prefix=g/", **state).ok()
+    kvctl(cluster, "import", str(lines), "--prefix=g/").ok()
     kvctl(cluster, "export", "--prefix=g/", str(tmp_path / "out2")).ok()
     assert tree(tmp_path / "out2") == tree(source)
 
@@ -66,7 +64,7 @@ def test_files_that_cannot_be_imported_are_listed(cluster: Cluster, tmp_path: Pa
     (root / "link").symlink_to("fits")
     (root / "linked folder").symlink_to("folder")
     os.mkfifo(root / "pipe")
-    outcome = kvctl(cluster, "import", str(root), "--prefix=o/", "-w", "json", XDG_STATE_HOME=str(tmp_path))
+    outcome = kvctl(cluster, "import", str(root), "--prefix=o/", "-w", "json")
     outcome.failed(5, "4 files or lines were skipped")
     told = json.loads(outcome.out)
     assert told["acknowledged"] == 1
@@ -74,9 +72,7 @@ def test_files_that_cannot_be_imported_are_listed(cluster: Cluster, tmp_path: Pa
     assert "skipped: larger: 1572864 bytes are over the request limit" in outcome.error
     assert kvctl(cluster, "get", "o/", "--prefix", "--keys-only").ok() == b"o/fits\n\n"
     # With kvctl's own limit raised, the server rejects the large file instead.
-    outcome = kvctl(
-        cluster, "import", str(root), "--prefix=o/", "--max-request-bytes=9999999", XDG_STATE_HOME=str(tmp_path)
-    )
+    outcome = kvctl(cluster, "import", str(root), "--prefix=o/", "--max-request-bytes=9999999")
     outcome.failed(5, "4 files or lines were skipped")
     assert "larger: 1572864 bytes are over the server's request limit" in outcome.error
 
@@ -87,7 +83,7 @@ def test_import_stores_valid_json_lines_and_reports_invalid_ones(cluster: Cluste
     file.write_text(
         '{"key_utf8": "a", "value_utf8": "\u20ac"}\n\n{"key": "Yg==", "value": "/w=="}\nnonsense\n{"value": ""}\n'
     )
-    outcome = kvctl(cluster, "import", str(file), "--prefix=l/", XDG_STATE_HOME=str(tmp_path))
+    outcome = kvctl(cluster, "import", str(file), "--prefix=l/")
     outcome.failed(5, "2 files or lines were skipped")
     assert "line 4" in outcome.error
     assert "line 5" in outcome.error
@@ -121,9 +117,7 @@ def test_malformed_json_lines_are_rejected() -> None:
             decode_entry(parse_json(line.decode())[0], Reading())
 
 
-def import_process(
-    cluster: Cluster, source: Path, prefix: str, tmp_path: Path, *more: str
-) -> "subprocess.Popen[bytes]":
+def import_process(cluster: Cluster, source: Path, prefix: str, tmp_path: Path) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(
         [
             program("kvctl"),
@@ -132,12 +126,11 @@ def import_process(
             str(source),
             f"--prefix={prefix}",
             f"--acked={tmp_path / 'acked'}",
-            "--concurrency=4",
-            *more,
+            "--concurrency=1",
         ],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env=environment(XDG_STATE_HOME=str(tmp_path / "state")),
+        env=environment(),
     )
 
 
@@ -153,8 +146,8 @@ def wait_for_lines(file: Path, count: int, process: "subprocess.Popen[bytes]") -
 def many(tmp_path: Path) -> Path:
     root = tmp_path / "many"
     root.mkdir()
-    for number in range(1200):
-        (root / f"{number:04}").write_bytes(b"%d" % number * 20)
+    for number in range(400):  # enough for twenty transactions
+        (root / f"{number:04}").write_bytes(b"%04d" % number * 12_500)
     return root
 
 
@@ -164,52 +157,33 @@ def test_import_resumes_after_being_killed(cluster: Cluster, many: Path, tmp_pat
     wait_for_lines(tmp_path / "acked", 50, process)
     process.send_signal(signal.SIGKILL)
     process.communicate()
-    before = [json.loads(line) for line in (tmp_path / "acked").read_bytes().splitlines()]
-    # A journal line torn by the kill must be harmless. A deleted key and a changed file must be imported again.
-    [journal] = (tmp_path / "state").rglob("*.jsonl")
-    with journal.open("ab") as file:
-        file.write(b'{"name": "tor')
+    before = [json.loads(line) for line in (tmp_path / "acked").read_bytes().splitlines()[:50]]
+    # A deleted key and a changed file must be imported again.
     kvctl(cluster, "del", f"k/{before[0]['name']}").ok()
     (many / before[1]["name"]).write_bytes(b"changed")
-    kvctl(cluster, "put", f"k/{before[2]['name']}", (many / before[2]["name"]).read_text()).ok()
-    done = len(journal.read_bytes().splitlines()) - 2
     process = import_process(cluster, many, "k/", tmp_path)
     out, error = process.communicate(timeout=60)
     assert process.returncode == 0, error
-    assert f"{done - 2} of them by an earlier run" in out.decode()
-    assert f"--no-resume replaces them (first at {before[2]['name']})" in error.decode()
-    assert not journal.exists()
+    assert b"of them unchanged" in out
     kvctl(cluster, "export", "--prefix=k/", str(tmp_path / "out")).ok()
     assert tree(tmp_path / "out") == tree(many)
     after = {
         record["name"]: record["revision"] for record in map(json.loads, (tmp_path / "acked").read_bytes().splitlines())
     }
-    assert len(after) == 1200
+    assert len(after) == 400
     kept = [record for record in before[2:] if after[record["name"]] == record["revision"]]
-    assert len(kept) >= len(before) - 2
+    assert len(kept) == len(before) - 2
 
 
 @pytest.mark.slow
 def test_import_continues_when_a_member_dies(cluster: Cluster, many: Path, tmp_path: Path) -> None:
-    process = import_process(cluster, many, "m/", tmp_path, "--no-resume")
+    process = import_process(cluster, many, "m/", tmp_path)
     wait_for_lines(tmp_path / "acked", 50, process)
     cluster.kill(0)
     cluster.start_member(0)
     out, error = process.communicate(timeout=60)
     assert process.returncode == 0, error
-    assert b"acknowledged 1200" in out
+    assert b"acknowledged 400" in out
     cluster.wait_ready()
     kvctl(cluster, "export", "--prefix=m/", str(tmp_path / "out")).ok()
     assert tree(tmp_path / "out") == tree(many)
-
-
-@pytest.mark.slow
-def test_two_imports_of_one_source_do_not_share_a_journal(cluster: Cluster, many: Path, tmp_path: Path) -> None:
-    first = import_process(cluster, many, "two/", tmp_path)
-    wait_for_lines(tmp_path / "acked", 1, first)
-    second = import_process(cluster, many, "two/", tmp_path)
-    _, error = second.communicate(timeout=30)
-    first.communicate(timeout=60)
-    if second.returncode != 0:
-        assert b"another import of the same files is running" in error
-    assert first.returncode == 0

@@ -68,23 +68,22 @@ async def test_a_key_quota_that_refuses_a_message_says_that_ids_count(app: App, 
         await app.client.publish("shop.orders", "a dog", id="2")
 
 
-async def test_import_warns_when_it_repeats_a_put(
+async def test_import_does_not_repeat_a_write_whose_response_was_lost(
     app: App, kvctl: Kvctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put = Client.put
+    commit = Client.txn
     lost = [errors.DeadlineExceeded("no response", outcome_unknown=True)]
 
     async def losing(*args: Any, **options: Any) -> Any:
-        result = await put(*args, **options)
+        result = await commit(*args, **options)
         if lost:
             raise lost.pop()
         return result
 
-    monkeypatch.setattr(Client, "put", losing)
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(Client, "txn", losing)
     (file := tmp_path / "keys.jsonl").write_text('{"key_utf8": "a"}\n')
     assert "may be applied twice" in (await kvctl("import", str(file), "--prefix=in/")).err
-    assert (await app.client.get("in/a")).kvs[0].version == 2
+    assert (await app.client.get("in/a")).kvs[0].version == 1
 
 
 async def test_task_watch_says_that_it_leaves_tasks_out(app: App, kvctl: Kvctl) -> None:

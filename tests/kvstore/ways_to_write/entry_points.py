@@ -278,7 +278,7 @@ class Restore(EntryPoint):
         deleted = root.delete(key).header.revision
         for quota in quotas:
             root.set_prefix_quota(quota.prefix, max_keys=quota.max_keys)
-        self.site.kvctl("history", "restore", key, f"--at=rev{deleted - 1}", "--yes")
+        self.site.kvctl("history", "restore", key, "--exact", f"--at=rev{deleted - 1}", "--yes")
 
 
 class Import(EntryPoint):
@@ -291,7 +291,7 @@ class Import(EntryPoint):
         file = self.folder / f"{next(numbers)}.jsonl"
         folder = key.rpartition("/")[0]
         self.site.kvctl("export", f"--prefix=source/{folder}/", str(file))
-        self.site.kvctl("import", str(file), f"--prefix={folder}/", f"--journal={file}.journal")
+        self.site.kvctl("import", str(file), f"--prefix={folder}/")
 
 
 class Mirror(Import):

@@ -184,7 +184,7 @@ NOT_APPLICABLE = {
         "it writes the keys that it is given, and numbers no events",
     ),
     ("idempotency_key", "history restore"): "it takes no key, since a repeat finds no difference to write",
-    ("idempotency_key", "export and import"): "it makes many writes, and resumes from its journal",
+    ("idempotency_key", "export and import"): "it makes many writes, and a repeat skips equal values",
     ("idempotency_key", "mirror"): "it makes many writes, and resumes from a revision",
     ("idempotency_key", "etcd snapshot"): "etcd's format has no receipts",
     ("audit_record", "etcd snapshot"): "etcd's format has no authors",

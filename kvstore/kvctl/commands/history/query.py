@@ -186,12 +186,12 @@ async def history_diff(
         say(f"--- {revision_text(diff.from_revision, diff.from_time_ns)}")
         say(f"+++ {revision_text(diff.to_revision, diff.to_time_ns)}")
     async for difference in diff:
-        print_difference(session, difference)
+        _print_difference(session, difference)
     if diff.items.more:
         say("There are more differences: raise --limit")
 
 
-def print_difference(session: Session, difference: "Difference") -> None:
+def _print_difference(session: Session, difference: "Difference") -> None:
     if session.is_json:
         ttls = present(before_ttl=difference.before_ttl, after_ttl=difference.after_ttl)
         write_json({"before": kv_json(difference.before), "after": kv_json(difference.after), **ttls})
