@@ -90,8 +90,8 @@ async def test_restore_and_replay_keep_ttls_and_leave_internal_keys_unchanged(cl
     await client.delete("logins/", prefix=True)
     own = (await client.get("kvstore/", prefix=True)).kvs
 
-    restored = await history(address, "restore", "", "--at", point, "--yes")
-    assert "hold messages, offsets or stream versions: 2" in restored.error
+    restored = await history(address, "restore", "", "--prefix", "--at", point, "--yes")
+    assert "messages, offsets or stream versions: 2" in restored.error
     assert (await client.get("kvstore/", prefix=True)).kvs == own
     assert 60 < await client.ttl("logins/expire") <= 600 < await client.ttl("logins/put") <= 3600
     assert ((await client.get("logins/persist")).value, await client.ttl("logins/persist")) == (b"good", None)
