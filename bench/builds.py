@@ -8,6 +8,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from tests.support.builds import commit_of
+
 ROOT: Final = Path(__file__).parent.parent
 # A benchmark may also be started in build/compiled, a copy of the checkout which the next build deletes.
 CHECKOUT: Final = ROOT.parents[1] if ROOT.match("build/compiled") else ROOT
@@ -20,6 +22,21 @@ def builds_of(checkout: Path) -> dict[str, Path]:
 
 
 BUILDS: Final = builds_of(CHECKOUT)
+
+
+def checkout_of(name: str) -> Path:
+    """Return the folder of this name, or a cached copy of the commit of this name. Raises OSError if it is neither."""
+    if Path(name, "kvstore").is_dir():
+        return Path(name).resolve()
+    commit = commit_of(name)
+    copy = CHECKOUT / "build/bench/checkouts" / commit
+    if not copy.exists():
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        unfinished = tempfile.mkdtemp(dir=copy.parent)
+        archive = subprocess.run(["git", "archive", commit], cwd=CHECKOUT, capture_output=True, check=True)
+        subprocess.run(["tar", "-x", "-C", unfinished], input=archive.stdout, check=True)
+        os.rename(unfinished, copy)
+    return copy
 
 
 def update_compiled(checkout: Path = CHECKOUT) -> None:

@@ -47,15 +47,16 @@ class NotServedError(Exception):
     """The system does not support the feature that the row measures."""
 
 
-def etcd_release() -> str:
-    """Return etcd's version, such as "3.7.4". Exits if ETCD does not name an etcd program."""
+def etcd_release(program: str = "") -> str:
+    """Return etcd's version, such as "3.7.4". Exits if the program, by default ETCD, is not etcd."""
+    program = program or ETCD
     try:
-        said = subprocess.run([ETCD, "--version"], capture_output=True, text=True, check=False, env={}).stdout
+        said = subprocess.run([program, "--version"], capture_output=True, text=True, check=False, env={}).stdout
     except OSError as error:
-        sys.exit(f"ETCD={ETCD}: {error.strerror}")
+        sys.exit(f"ETCD={program}: {error.strerror}")
     found = re.search(r"^etcd Version: (\S+)", said, re.MULTILINE)
     if found is None:
-        sys.exit(f"ETCD={ETCD} is not an etcd: with --version it says {said.strip()[:200]!r}")
+        sys.exit(f"ETCD={program} is not an etcd: with --version it says {said.strip()[:200]!r}")
     return found[1]
 
 
@@ -290,11 +291,6 @@ def resident_bytes(pid: int, field: str = "VmRSS") -> int:
         if line.startswith(f"{field}:"):
             return int(line.split()[1]) * 1024
     return 0  # the process is exiting
-
-
-def cpu_seconds(pids: list[int]) -> float:
-    """Return the CPU time that these processes have used. The ticks in /proc are too coarse for a short turn."""
-    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # the clock that clock_getcpuclockid(3) returns
 
 
 @contextlib.asynccontextmanager

@@ -22,7 +22,8 @@ from typing import Final
 from bench import kept
 from bench.__main__ import MACHINE, event_loop
 from bench.bystander import CALL_SECONDS, bystander
-from bench.clusters import Members, cpu_seconds
+from bench.clusters import Members
+from bench.cpu import cpu_seconds
 from bench.large import put_directly, random_value
 from bench.messages import PUT, RANGE, Keys, field
 from bench.report import commit, markdown

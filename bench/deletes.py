@@ -11,7 +11,8 @@ from typing import Final
 
 from bench.__main__ import MACHINE, event_loop
 from bench.bystander import CALL_SECONDS, bystander
-from bench.clusters import Members, cluster, cpu_seconds
+from bench.clusters import Members, cluster
+from bench.cpu import cpu_seconds
 from bench.messages import PUT, RANGE, TXN, VALUE_BYTES, Keys, field
 from bench.report import commit, markdown
 from kvstore.pb import rpc_pb2 as pb

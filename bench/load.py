@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from bench import channel, h2
-from bench.clusters import cpu_seconds
+from bench.cpu import cpu_seconds
 from bench.histogram import Histogram
 
 WARM_UP_SECONDS: Final = 0.5

@@ -41,11 +41,11 @@ func fill(client *etcd.Client, count, size int) string {
 	return fillPrefix(client, newPrefix(), count, size)
 }
 
-func fillPrefix(client *etcd.Client, prefix string, count, size int) string {
+func fillPrefix(client *etcd.Client, prefix string, count, size int, options ...etcd.OpOption) string {
 	forEach((count+putsPerTxn-1)/putsPerTxn, 8, func(batch int) {
 		var operations []etcd.Op
 		for number := batch * putsPerTxn; number < min(count, (batch+1)*putsPerTxn); number++ {
-			operations = append(operations, etcd.OpPut(keyOf(prefix, number), incompressible(number, size)))
+			operations = append(operations, etcd.OpPut(keyOf(prefix, number), incompressible(number, size), options...))
 		}
 		call(func(ctx context.Context) (*etcd.TxnResponse, error) {
 			return client.Txn(ctx).Then(operations...).Commit()

@@ -32,6 +32,7 @@ type Task struct {
 	Login    *Login  // nil: the cluster has neither TLS nor users
 
 	Paths map[string][]string // of the workload "pauses": the endpoints of each group of clients
+	Job   Job                 // of the workload "wide"
 }
 
 type Login struct {
@@ -48,6 +49,7 @@ var workloads = map[string]func(Task) Figures{
 	"kubernetes": kubernetes,
 	"delay":      delay,
 	"pauses":     pauses,
+	"wide":       wide,
 
 	"bystander":    bystander,
 	"mutex":        storm((*greedy).mutex),

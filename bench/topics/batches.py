@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from typing import Final
 
-from bench.clusters import cpu_seconds
+from bench.cpu import cpu_seconds
 from bench.measure import RefusedError, Scene
 from bench.turns import Numbers
 from kvstore.client import Client, Message, txn
