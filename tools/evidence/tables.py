@@ -9,6 +9,7 @@ from bench import publish as bench
 from bench.report import markdown
 from bench.rows import HEADLINES
 from bench.turns import Ratio
+from bench.wide import report as wide
 from kvstore.version import VERSION
 from tests.compat.conformance.differential import record as differential
 from tests.compat.suites.modules import ETCD, H2SPEC, KUBERNETES
@@ -101,6 +102,7 @@ def _noted(page: str, place: str, jobs: str, combine: Callable[..., str], head: 
 TABLES = [
     Table("README.md", "bench", "bench", partial(_bench, bench.headline)),
     Table(BENCHMARKS, "bench", "bench", lambda run: f"{_bench(bench.table, run)}\n\n{RATIOS}"),
+    Table(BENCHMARKS, "wide", "wide", lambda run: wide.Run.of(_figures(run)).summary()),
     Table(BENCH, "soak", "soak", lambda run: "\n\n".join(figure["text"] for figure in _figures(run))),
     Table(BENCH, "storms-plain", "storms-plain", _storms),
     Table(SIMULATION, "sim", "sim", _simulation),
@@ -120,6 +122,7 @@ TABLES = [
     _noted(DETAILS, "planted", "planted", listed, "mutant | run | detected after, s | failed verdicts"),
     _noted(DETAILS, "known-bugs", "suite-robustness", listed, "known bug | detected in | by the check"),
     Table(DETAILS, "storms-users", "storms-users", _storms),
+    Table(DETAILS, "wide", "wide", lambda run: wide.Run.of(_figures(run)).table()),
     Table(DETAILS, "against", "against", _against),
 ]
 
