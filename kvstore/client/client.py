@@ -187,7 +187,7 @@ def _default_channel_factory(tls: rpc.ChannelTls | None) -> Callable[[str], Any]
     if tls is not None and not tls.verify:
         transport = "native"  # grpcio cannot skip the verification of certificates
     options = rpc.ChannelOptions(tls=tls, probe_ms=PROBE_MS, connections_max=CONNECTIONS_MAX)
-    return partial(rpc.make_channel, options=options, front=transport)
+    return partial(rpc.make_channel, options=options, implementation=transport)
 
 
 def _second_client(settings: ConnectionSettings, membership: Membership) -> Client:

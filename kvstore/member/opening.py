@@ -44,11 +44,11 @@ async def open_server(
     read_failures = ReadFailureHandler(config, on_fatal)
     store_options = _store_options(config, read_failures)
     plain = [address_of(url) for url in plain_peer_urls(config)]
-    dial = partial(make_peer_channel, front=rpc_implementation, tls=channel_tls(config.peer_tls))
+    dial = partial(make_peer_channel, implementation=rpc_implementation, tls=channel_tls(config.peer_tls))
     peer_factories: dict[str, Any] = {
         "channel_factory": dial if config.insecure else never_in_clear(dial),
         "server_factory": partial(
-            make_peer_server, front=rpc_implementation, tls=server_tls(config.peer_tls), plain=plain
+            make_peer_server, implementation=rpc_implementation, tls=server_tls(config.peer_tls), plain=plain
         ),
     }
     opening = open_member(

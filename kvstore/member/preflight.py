@@ -10,7 +10,7 @@ import structlog
 
 from kvstore.common.redaction import shown_path
 from kvstore.member.tls import tls_problem
-from kvstore.rpc import choose_front, default_front
+from kvstore.rpc import choose_implementation, default_implementation
 from kvstore.rpc.address import host_port
 from kvstore.rpc.server.sockets import can_listen
 from kvstore.settings.config import ServerConfig
@@ -23,8 +23,8 @@ log = structlog.get_logger("kvstore")
 def choose_rpc_implementation(config: ServerConfig) -> str:
     """Apply --rpc, and return the implementation in use, such as "native" or "grpcio". Raises BootstrapError."""
     if config.rpc:
-        choose_front(config.rpc)
-    implementation = default_front()
+        choose_implementation(config.rpc)
+    implementation = default_implementation()
     if implementation == "grpcio" and config.relays:
         raise BootstrapError("--rpc=grpcio does not support relays; remove --relays, or use --rpc=native")
     if implementation == "grpcio" and not config.listen_client_http_urls:

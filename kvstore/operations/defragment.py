@@ -11,8 +11,8 @@ from typing import Final, final
 import structlog
 
 from kvstore.common.failpoints import fail_async
+from kvstore.common.headroom import require_disk, require_memory
 from kvstore.common.histogram import DEFRAGMENTS
-from kvstore.common.room import require_disk, require_memory
 from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.store.replica import Replica
 from kvstore.store.state.mvcc.engine import BUFFER_BYTES

@@ -1,8 +1,8 @@
 """Create gRPC servers and channels for clients and peers.
 
 There are two interchangeable implementations: `native` (the default) and `grpcio`. The
-variable KVSTORE_RPC selects one for a process, `kvstore serve --rpc` for a member, and the argument `front` for a
-single server or channel.
+variable KVSTORE_RPC selects one for a process, `kvstore serve --rpc` for a member, and the argument `implementation`
+for a single server or channel.
 """
 
 import logging
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from kvstore.rpc.server.interface import RpcServer
 
 __all__ = [
-    "FRONTS",
+    "IMPLEMENTATIONS",
     "ChannelOptions",
     "ChannelTls",
     "ServerOptions",
     "ServerTls",
-    "choose_front",
-    "default_front",
+    "choose_implementation",
+    "default_implementation",
     "make_channel",
     "make_peer_channel",
     "make_peer_server",
@@ -34,9 +34,9 @@ __all__ = [
 
 log = LazyLogger(__name__)
 
-FRONTS: Final = ("native", "grpcio")
-DEFAULT_FRONT: Final = "native"
-FRONT_VARIABLE: Final = "KVSTORE_RPC"
+IMPLEMENTATIONS: Final = ("native", "grpcio")
+DEFAULT_IMPLEMENTATION: Final = "native"
+IMPLEMENTATION_VARIABLE: Final = "KVSTORE_RPC"
 
 _chosen: list[str] = []  # holds the name of this process's default implementation, once it is chosen
 # The IDs of the processes that have created a grpcio channel. A forked child inherits the set, and so can tell that
@@ -44,23 +44,23 @@ _chosen: list[str] = []  # holds the name of this process's default implementati
 _grpcio_pids: set[int] = set()
 
 
-def choose_front(name: str) -> None:
+def choose_implementation(name: str) -> None:
     """Select the RPC implementation for all servers and channels that this process creates from now on.
 
     Raises ValueError if the name is unknown.
     """
     if name == "native":
         _chosen[:] = [_native_or_fallback()]
-    elif name in FRONTS:
+    elif name in IMPLEMENTATIONS:
         _chosen[:] = [name]
     else:
-        raise ValueError(f"unknown RPC implementation {name!r}: must be one of {', '.join(FRONTS)}")
+        raise ValueError(f"unknown RPC implementation {name!r}: must be one of {', '.join(IMPLEMENTATIONS)}")
 
 
-def default_front() -> str:
+def default_implementation() -> str:
     """Return the name of the RPC implementation that this process uses by default: "native" or "grpcio"."""
     if not _chosen:
-        choose_front(os.environ.get(FRONT_VARIABLE) or DEFAULT_FRONT)
+        choose_implementation(os.environ.get(IMPLEMENTATION_VARIABLE) or DEFAULT_IMPLEMENTATION)
     return _chosen[0]
 
 
@@ -76,13 +76,13 @@ def _native_or_fallback() -> str:
     return "native"
 
 
-def _is_native(front: str | None) -> bool:
-    return (front or default_front()) == "native"
+def _is_native(implementation: str | None) -> bool:
+    return (implementation or default_implementation()) == "native"
 
 
-def make_server(options: ServerOptions | None = None, front: str | None = None) -> "RpcServer":
+def make_server(options: ServerOptions | None = None, implementation: str | None = None) -> "RpcServer":
     """Create a server that is not listening yet. Call this on the event loop that will run the server."""
-    if _is_native(front):
+    if _is_native(implementation):
         from kvstore.rpc.server.native import NativeServer
 
         return NativeServer(options or ServerOptions())
@@ -92,13 +92,13 @@ def make_server(options: ServerOptions | None = None, front: str | None = None) 
     return grpcio.GrpcioServer(options or ServerOptions())
 
 
-def make_channel(target: str, options: ChannelOptions | None = None, front: str | None = None) -> Any:
+def make_channel(target: str, options: ChannelOptions | None = None, implementation: str | None = None) -> Any:
     """Create a channel with the interface of `grpc.aio.Channel`, for use with generated stubs.
 
     `target` is "http://host:port", "https://host:port" (with `options.tls`), "host:port", "unix://PATH" or
     "unixs://PATH". The channel connects on its first call. Create it on the event loop that will use it.
     """
-    if _is_native(front):
+    if _is_native(implementation):
         from kvstore.rpc.client.channel import Channel
 
         return Channel(target, options or ChannelOptions())
@@ -112,13 +112,16 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
 
 
 def make_peer_server(
-    arguments: list[tuple[str, Any]], front: str | None = None, tls: ServerTls | None = None, plain: Container[str] = ()
+    arguments: list[tuple[str, Any]],
+    implementation: str | None = None,
+    tls: ServerTls | None = None,
+    plain: Container[str] = (),
 ) -> Any:
     """Create an unstarted server for the peer transport, with the interface and arguments of `grpc.aio.server`.
 
     `tls` applies to all of its addresses except those in `plain`.
     """
-    if _is_native(front):
+    if _is_native(implementation):
         from kvstore.common.descriptors import Callers
         from kvstore.rpc.server.listener import Server
 
@@ -130,7 +133,7 @@ def make_peer_server(
 
 
 def make_peer_channel(
-    target: str, arguments: list[tuple[str, Any]], front: str | None = None, tls: ChannelTls | None = None
+    target: str, arguments: list[tuple[str, Any]], implementation: str | None = None, tls: ChannelTls | None = None
 ) -> Any:
     """Create a channel for the peer transport, with the interface and arguments of a `grpc.aio` channel.
 
@@ -138,7 +141,7 @@ def make_peer_channel(
     """
     address = host_port(target)
     tls = tls_for(target, tls)
-    if _is_native(front):
+    if _is_native(implementation):
         from kvstore.rpc.client.channel import Channel
 
         return Channel(address, ChannelOptions.of_grpc(arguments, tls))

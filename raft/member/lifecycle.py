@@ -15,7 +15,7 @@ from raft.member.backup import Backup
 from raft.member.cluster import Cluster
 from raft.member.directory import Directory
 from raft.member.machine import Machine
-from raft.member.outbox import SAVE_POINT, Outbox
+from raft.member.outbox import SAVE_POINT, CommandOutbox
 from raft.member.process import kept_from_children, process_id
 from raft.member.state import State, encode
 from raft.node import Node
@@ -95,7 +95,7 @@ class Lifecycle:
             cleanup.callback(directory.log.close)
             if isinstance(self._files, OsFileSystem):
                 cleanup.enter_context(kept_from_children(self._path / "log" / "LOCK", self._listen))
-            self.outbox = Outbox(directory.identity.node_id, directory.session)
+            self.outbox = CommandOutbox(directory.identity.node_id, directory.session)
             self.outbox.leads = self.leads
             self.machine = Machine(self._state, self.outbox, self._path / "state", self._files, self._runtime)
             if not directory.identity.cluster_id:

@@ -25,7 +25,7 @@ from raft.core.membership import decode_configuration
 from raft.errors import Diverged, RaftError, UnknownFormat
 from raft.member.attributes import Attributes, Hashes, hashed
 from raft.member.backup import Backup
-from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, Outbox, record, records
+from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, CommandOutbox, record, records
 from raft.member.state import State, changes_keys, decode, encode, encode_error
 from raft.runtime import Runtime
 from raft.snapshot import MemorySnapshot, SnapshotReader
@@ -53,7 +53,7 @@ def _is_of_the_machine(error: Exception) -> bool:
 
 
 @dataclass(slots=True)
-class Session:
+class ProposerSession:
     """Tracks the commands applied for one run of a member's process. `number` increases with each restart."""
 
     number: int = 0
@@ -63,8 +63,8 @@ class Session:
 
 @final
 class Machine(FileStateMachine):
-    def __init__(self, state: State, outbox: Outbox, path: Path, files: FileSystem, runtime: Runtime) -> None:
-        self.sessions: dict[NodeId, Session] = {}  # one for each member, so the table needs no expiry
+    def __init__(self, state: State, outbox: CommandOutbox, path: Path, files: FileSystem, runtime: Runtime) -> None:
+        self.sessions: dict[NodeId, ProposerSession] = {}  # one for each member, so the table needs no expiry
         self.digests: list[tuple[int, str]] = []  # the index and digest of the latest save points
         self.hashes: dict[str, Hashes] = {}  # the attributes behind those digests that are of a dump of attributes
         self.digesting: asyncio.Task[None] | None = None  # runs the function that `State.digest` has returned
@@ -127,7 +127,9 @@ class Machine(FileStateMachine):
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION:
                 configuration, context = decode_configuration(entry.data)
-                self.sessions = {member: self.sessions.get(member, Session()) for member in configuration.members()}
+                self.sessions = {
+                    member: self.sessions.get(member, ProposerSession()) for member in configuration.members()
+                }
                 self.context = self.context if configuration.voters_outgoing else context.decode()
             elif entry.kind is EntryKind.COMMAND and entry.data != SAVE_POINT and (session := self._session(entry)):
                 is_own = session is self.sessions.get(self._outbox.node_id) and session.number == self._outbox.session
@@ -175,7 +177,7 @@ class Machine(FileStateMachine):
                 self._outbox.resolve(sequence, outcome)
         self._outbox.refuse_bound(self._term)
 
-    def _session(self, entry: Entry) -> Session | None:
+    def _session(self, entry: Entry) -> ProposerSession | None:
         """Return the session of a batch, or None if its sender is not a member or has restarted since."""
         if not entry.data.startswith(COMMANDS):
             raise UnknownFormat(f"entry {entry.index} was written by a later version of raft")
@@ -184,7 +186,7 @@ class Machine(FileStateMachine):
         if session is None or number < session.number:
             return None
         if number > session.number:
-            session = self.sessions[node_id] = Session(number, floor)
+            session = self.sessions[node_id] = ProposerSession(number, floor)
         if floor > session.floor:
             session.floor = floor
             session.outcomes = {sequence: one for sequence, one in session.outcomes.items() if sequence >= floor}
@@ -341,5 +343,7 @@ class Machine(FileStateMachine):
         self.sessions = {}
         for node_id, numbers, outcomes in sessions:
             number, floor = map(int, numbers.split())
-            self.sessions[node_id] = Session(number, floor, {sequence: one for sequence, _, one in records(outcomes)})
+            self.sessions[node_id] = ProposerSession(
+                number, floor, {sequence: one for sequence, _, one in records(outcomes)}
+            )
         self._resolve_calls()

@@ -43,7 +43,7 @@ def records(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
 
 
 @dataclass(slots=True)
-class Call:
+class PendingCommand:
     sequence: int
     data: bytes
     outcome: "asyncio.Future[bytes | Exception | None]"  # the encoded outcome, an exception, or None at the deadline
@@ -52,12 +52,12 @@ class Call:
 
 
 @final
-class Outbox(ProposalQueue):
+class CommandOutbox(ProposalQueue):
     def __init__(self, node_id: NodeId, session: int) -> None:
         super().__init__()
         self.node_id = node_id
         self.session = session
-        self.waiting: OrderedDict[int, Call] = OrderedDict()  # by sequence number
+        self.waiting: OrderedDict[int, PendingCommand] = OrderedDict()  # by sequence number
         self.leads: Callable[[Term], bool] = lambda term: False  # whether this member is the leader of a term now
         self._batch: list[int] = []  # the sequence numbers in the last entry of the latest `take`
         self._waiting_bytes = 0
@@ -65,7 +65,7 @@ class Outbox(ProposalQueue):
         self._sequence = 0
         self._oldest = 0  # the oldest waiting sequence number at the last call of `resend_overdue`
 
-    def add(self, command: bytes, key: bytes, term: Term | None = None) -> Call:
+    def add(self, command: bytes, key: bytes, term: Term | None = None) -> PendingCommand:
         """Queue a command. The caller must `remove` it afterwards. Raises ValueError, TooManyProposals."""
         if len(command) - 1 > COMMAND_BYTES_MAX or len(key) > KEY_BYTES_MAX:  # one byte gives the command's type
             raise ValueError(f"a command may have {COMMAND_BYTES_MAX} bytes, and an idempotency key {KEY_BYTES_MAX}")
@@ -74,12 +74,12 @@ class Outbox(ProposalQueue):
         self._sequence += 1
         data = record(self._sequence, key, command)
         outcome = asyncio.get_running_loop().create_future()
-        call = self.waiting[self._sequence] = Call(self._sequence, data, outcome, term)
+        call = self.waiting[self._sequence] = PendingCommand(self._sequence, data, outcome, term)
         self._waiting_bytes += len(data)
         self._unsent.append(call.sequence)
         return call
 
-    def remove(self, call: Call) -> None:
+    def remove(self, call: PendingCommand) -> None:
         del self.waiting[call.sequence]
         self._waiting_bytes -= len(call.data)
 

@@ -49,7 +49,7 @@ class SplitMixRng(Rng):
 
 
 @final
-class Member:
+class ClusterNode:
     """One node with its disk and its state machine. `raw` is None while the node is down."""
 
     def __init__(self, config: Config, storage: MemoryStorage) -> None:
@@ -95,7 +95,7 @@ class Cluster:
         self.on_message: Callable[[Message, bool], None] | None = None
         self.on_save: Callable[[NodeId, Ready], None] | None = None
         self.config = config or Config(node_id=1)
-        self.members: dict[NodeId, Member] = {}
+        self.members: dict[NodeId, ClusterNode] = {}
         self.disks: dict[NodeId, LogReader] = {}
         for node_id in self.configuration.members():
             self.add(node_id, self.configuration)
@@ -113,7 +113,7 @@ class Cluster:
     def add(self, node_id: NodeId, configuration: Configuration | None = None) -> None:
         """Start a node with an empty disk. Without a configuration it waits until it is made a member."""
         storage = MemoryStorage(configuration or Configuration(()))
-        self.members[node_id] = Member(replace(self.config, node_id=node_id), storage)
+        self.members[node_id] = ClusterNode(replace(self.config, node_id=node_id), storage)
         self.disks[node_id] = storage
         self.restart(node_id)
 

@@ -84,7 +84,7 @@ TRAPS = {
         "kvstore/rpc/test_http1.py::test_protocol_is_detected_when_the_first_bytes_arrive_one_by_one",
     ],
     "pings each five seconds are allowed": [
-        "kvstore/rpc/test_front.py::test_idle_connections_may_ping_every_five_seconds"
+        "kvstore/rpc/test_implementations.py::test_idle_connections_may_ping_every_five_seconds"
     ],
     "max receive is max-request-bytes and 512 KiB": [f"{HERE}::test_request_size_limits_match_etcds"],
     "/version has digits only": [

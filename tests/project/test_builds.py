@@ -110,7 +110,7 @@ async def test_async_call_accepts_an_infinite_timeout(member: Member) -> None:
 
 
 async def test_channel_accepts_metadata_as_lists_tuples_or_a_dict(member: Member) -> None:
-    async with rpc.make_channel(member.address, front="native") as channel:
+    async with rpc.make_channel(member.address, implementation="native") as channel:
         call = rpc_pb2_grpc.KVStub(channel).Range
         request = rpc_pb2.RangeRequest(key=b"key")
         for metadata in ([["a", "b"]], (("a-bin", bytearray(b"\xff")),), {"a": OwnText("b")}):

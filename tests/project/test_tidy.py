@@ -158,7 +158,7 @@ BANS = [
     Ban(
         "kvstore/",
         banned("grpc", "ngh2"),
-        "gRPC is used through kvstore.rpc, so that another front can take its place",
+        "gRPC is used through kvstore.rpc, so that another implementation can take its place",
         only=(
             "kvstore/rpc/",
             "kvstore/client/",  # uses the error and channel types of the generated stubs

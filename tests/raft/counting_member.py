@@ -1,4 +1,4 @@
-"""One process of test_front_door_faults.py: a member, and callers that record the result of each increment in a file.
+"""One process of test_member_faults.py: a member, and callers that record the result of each increment in a file.
 
 python -m tests.raft.counting_member DIRECTORY ADDRESS PEERS CALLERS INCREMENTS
 """

@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 
 from tests.sim import raft
 from tests.sim.backups import world as backups
-from tests.sim.front_door import world as front_door
 from tests.sim.gossip import seeds as gossip
 from tests.sim.member import plan as member
 from tests.sim.properties.workflows import checks as programs
 from tests.sim.properties.workflows.worlds import Violation
 from tests.sim.raft.campaign import INTERRUPTED, show_progress
+from tests.sim.raft_member import world as raft_member
 from tests.sim.restores import world as restores
 
 MINUTES: Final = 10.0
@@ -55,7 +55,7 @@ LEVELS: Final = {
     "restarts": Level(40, lambda seed: _run_member(seed, "restarts"), "tests.sim.member {} --workloads=restarts"),
     "backups": Level(15, lambda seed: backups.run(seed).violation, "tests.sim.backups {}"),
     "restores": Level(5, lambda seed: restores.run(seed).violation, "tests.sim.restores {}"),
-    "front-door": Level(3, lambda seed: front_door.run(seed).violation, "tests.sim.front_door {}"),
+    "raft-member": Level(3, lambda seed: raft_member.run(seed).violation, "tests.sim.raft_member {}"),
     "programs": Level(2, _run_programs, f"tests.sim.properties.workflows {{}} {PROGRAMS_PER_SEED}"),
     "gossip": Level(1, lambda seed: gossip.run(seed)[0], "tests.sim.gossip {}"),
 }

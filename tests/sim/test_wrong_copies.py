@@ -412,5 +412,5 @@ def test_learner_with_a_nearly_full_disk_gets_no_vote_and_peers_says_why(monkeyp
         await restart(world, voter)
         assert learner not in voters(world)
 
-    monkeypatch.setattr("kvstore.common.room.free_disk_bytes", lambda path: 1 << (20 if path.name == "m2" else 40))
+    monkeypatch.setattr("kvstore.common.headroom.free_disk_bytes", lambda path: 1 << (20 if path.name == "m2" else 40))
     simulate(script, members=1)

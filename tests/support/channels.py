@@ -13,5 +13,5 @@ from tests.support.waiting import WAIT_SECONDS
 channel_options = partial(rpc.ChannelOptions, connect_timeout_ms=int(WAIT_SECONDS * 1000))
 
 
-def make_channel(target: str, options: rpc.ChannelOptions | None = None, front: str | None = None) -> Any:
-    return rpc.make_channel(target, options or channel_options(), front)
+def make_channel(target: str, options: rpc.ChannelOptions | None = None, implementation: str | None = None) -> Any:
+    return rpc.make_channel(target, options or channel_options(), implementation)

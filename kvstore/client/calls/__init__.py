@@ -8,7 +8,7 @@ level_check.py   keeps requests from a cluster that would misread them
 ancestry.py      keeps them from a cluster that is not the client's own
 kept_keys.py     the idempotency keys of retry loops outside this package
 endpoints.py     chooses a member; endpoint.py has the connections to one
-hedge.py         a second attempt beside a slow one; sick/ finds out whether that helps
+hedge.py         a second attempt beside a slow one; failover/ finds out whether that helps
 resumption.py    reconnects long-lived streams
 """
 

@@ -15,7 +15,7 @@ An attempt passes through these layers, each of which adds one thing:
     _send_copies          sends two copies while a member hangs behind a load balancer
     _send_once            makes the RPC
 
-`Call` is an ordinary read. Its subclasses in kinds.py and keyed_write.py are the other reads, and the writes.
+`RetriedCall` is an ordinary read. Its subclasses in kinds.py and keyed_write.py are the other reads, and the writes.
 """
 
 import asyncio
@@ -28,13 +28,13 @@ from typing import TYPE_CHECKING, Final, Generic, final
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint, SetupTimeout
 from kvstore.client.calls.endpoints import EndpointPool, cancellations
+from kvstore.client.calls.failover.balancer import send_pair
+from kvstore.client.calls.failover.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.hedge import POLL_SECONDS, Hedge, hedge_delay
 from kvstore.client.calls.in_flight import give_up_place
 from kvstore.client.calls.level_check import check_level, must_check_level
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
 from kvstore.client.calls.retry_rules import is_refused_by_learner, rate_limit_delay
-from kvstore.client.calls.sick.balancer import send_pair
-from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import (
     CLIENT_CLOSED,
@@ -57,7 +57,7 @@ _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 @final
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FirstAttempt(Generic[R]):
-    """A first attempt that was sent on the fast path, before any `Call` existed, and has failed or is slow."""
+    """A first attempt that was sent on the fast path, before any `RetriedCall` existed, and has failed or is slow."""
 
     endpoint: Endpoint
     response: Awaitable[R]
@@ -68,7 +68,7 @@ class FirstAttempt(Generic[R]):
     has_user: bool  # whether the attempt carried a login token
 
 
-class Call(Generic[Q, R]):
+class RetriedCall(Generic[Q, R]):
     """A read, and the base class of writes."""
 
     # What kind of request this is

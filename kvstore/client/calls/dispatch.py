@@ -1,8 +1,8 @@
 """Starts calls, on a fast path if possible.
 
 Nearly every call succeeds at its first attempt. On a connected *native* channel (kvstore's own gRPC client, as opposed
-to grpcio), that attempt allocates only a stream and a future. A `Call`, which holds the state for retries, takes over
-only if the attempt fails, or is so slow that it should be *hedged*: sent to a second member as well.
+to grpcio), that attempt allocates only a stream and a future. A `RetriedCall`, which holds the state for retries, takes
+over only if the attempt fails, or is so slow that it should be *hedged*: sent to a second member as well.
 
 A write is hedged only if it carries an idempotency key. A write that is *idempotent* by itself is safe to repeat, but
 not to reorder: a copy that arrives after the call has returned could undo a later call.
@@ -12,9 +12,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from kvstore.client.calls.attempts import Call, FirstAttempt
+from kvstore.client.calls.attempts import FirstAttempt, RetriedCall
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.failover.diversions import MAY_FAIL_OVER
 from kvstore.client.calls.hedge import hedge_delay
 from kvstore.client.calls.idempotency import KeySource, takes_key
 from kvstore.client.calls.kept_keys import kept_keys
@@ -22,7 +23,6 @@ from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.kinds import Write
 from kvstore.client.calls.level_check import must_check_level
 from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
-from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER
 from kvstore.errors import Code
 
 _OK: Final = Code.OK  # saves an attribute lookup in each call
@@ -69,7 +69,7 @@ class Dispatcher:
 
     async def call(
         self,
-        call_class: type[Call[Q, R]],
+        call_class: type[RetriedCall[Q, R]],
         method: Callable[[Endpoint], Method[Q, R]],
         request: Q,
         timeout: float,
@@ -79,7 +79,7 @@ class Dispatcher:
         pool = self._pool
         key_source = self._key_source
 
-        # 1. If the client must first connect, or query what the cluster supports, a `Call` makes all attempts.
+        # 1. If the client must first connect, or query what the cluster supports, a `RetriedCall` makes all attempts.
         endpoint = pool.pick()
         rpc = fast_path_rpc(endpoint, method, timeout)
         wants_key = call_class is KeyedWrite
@@ -123,7 +123,7 @@ class Dispatcher:
                 endpoint.balancer.sample(response)
             return response
 
-        # 5. The attempt has failed or is slow, so a `Call` takes over.
+        # 5. The attempt has failed or is slow, so a `RetriedCall` takes over.
         first_attempt: FirstAttempt[R] = FirstAttempt(
             endpoint=endpoint,
             response=rpc.call_of(stream),  # an awaitable for the outcome of the stream
@@ -137,13 +137,13 @@ class Dispatcher:
 
     def new_call(
         self,
-        call_class: type[Call[Q, R]],
+        call_class: type[RetriedCall[Q, R]],
         method: Callable[[Endpoint], Method[Q, R]],
         request: Q,
         timeout: float,
         is_idempotent: bool,
-    ) -> Call[Q, R]:
-        call: Call[Q, R]
+    ) -> RetriedCall[Q, R]:
+        call: RetriedCall[Q, R]
         if issubclass(call_class, Write):
             call = call_class(self._pool, method, request, timeout, self._dial_timeout, self._key_source)
         else:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, final
 
 from kvstore.client.calls.ancestry import Ancestry
 from kvstore.client.calls.credentials import Credentials, TokenChannel
-from kvstore.client.calls.sick.balancer import Balancer
-from kvstore.client.calls.sick.budget import HedgeBudget
-from kvstore.client.calls.sick.hangs import HangDetector
+from kvstore.client.calls.failover.balancer import Balancer
+from kvstore.client.calls.failover.budget import HedgeBudget
+from kvstore.client.calls.failover.hangs import HangDetector
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
 from kvstore.client.errors import ClientError, DeadlineExceeded, NotConnected, Unavailable, Unimplemented
 from kvstore.common import timeouts

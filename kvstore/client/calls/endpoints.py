@@ -22,7 +22,7 @@ from typing import Any, Final
 from kvstore.client.calls.connections import Connections
 from kvstore.client.calls.credentials import Credentials
 from kvstore.client.calls.endpoint import Endpoint
-from kvstore.client.calls.sick.hangs import Query
+from kvstore.client.calls.failover.hangs import Query
 from kvstore.client.errors import ClientError
 from kvstore.common import jitter
 from kvstore.common.client_urls import parse_endpoints
@@ -193,7 +193,7 @@ class EndpointPool:
 
         # The other endpoints are witnesses: a response from any of them shows that the cluster as a whole works.
         other_probes: list[Query] = [other.probe_quorum for other in self.in_preferred_order(avoid=[endpoint])]
-        endpoint.hang_detector.probe(suspects=[endpoint.probe_quorum], witnesses=other_probes, interval=interval)
+        endpoint.hang_detector.probe(targets=[endpoint.probe_quorum], witnesses=other_probes, interval=interval)
         return endpoint.hang_detector.hangs
 
     @property

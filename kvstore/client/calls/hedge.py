@@ -3,7 +3,7 @@
 A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
 counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
 Each member has at most one attempt of a call at a time. If the client has only one endpoint, that endpoint gets further
-attempts only while it is a load balancer with a hung member behind it (sick/balancer.py).
+attempts only while it is a load balancer with a hung member behind it (failover/balancer.py).
 
 The slow attempt stays in its caller's task, and all hedges of a client share one timer. A task and a timer for each
 attempt would cost more than the attempt itself, and hardly any attempt is slow.
@@ -15,8 +15,8 @@ from typing import Any, Final, Protocol, TypeVar, cast, final
 
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.failover import balancer
 from kvstore.client.calls.retry_rules import is_final_error
-from kvstore.client.calls.sick import balancer
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""The kinds of calls that are retried differently from an ordinary read, which is a plain `Call`.
+"""The kinds of calls that are retried differently from an ordinary read, which is a plain `RetriedCall`.
 
 SmallRead   a get of one key             also goes to a second member as soon as it is slow
 Renewal     one renewal of a lease       is a small read on the connection for renewals
@@ -9,7 +9,7 @@ Write       a put to etcd                is never hedged; after an unknown outco
 from collections.abc import Callable
 from typing import TYPE_CHECKING, final
 
-from kvstore.client.calls.attempts import Call
+from kvstore.client.calls.attempts import RetriedCall
 from kvstore.client.calls.endpoint import Connection, Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.idempotency import KeySource
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from grpc.aio import AioRpcError
 
 
-class SmallRead(Call[Q, R]):
+class SmallRead(RetriedCall[Q, R]):
     """A read that is cheap to serve."""
 
     is_prompt = True  # a healthy member responds at once
@@ -38,7 +38,7 @@ class Renewal(SmallRead[Q, R]):
 
 
 @final
-class LongPoll(Call[Q, R]):
+class LongPoll(RetriedCall[Q, R]):
     """A read that waits for an event.
 
     Many such reads may be waiting at once in a healthy cluster, so they check for a hung member less often.
@@ -49,7 +49,7 @@ class LongPoll(Call[Q, R]):
     saves_time_for_retry = False  # the event may take the whole timeout
 
 
-class Write(Call[Q, R]):
+class Write(RetriedCall[Q, R]):
     """A write. If it fails, the error's `outcome_unknown` is True if any of its attempts may have been applied."""
 
     is_write = True
@@ -68,7 +68,7 @@ class Write(Call[Q, R]):
         dial_timeout: float,
         keys: KeySource,
     ) -> None:
-        Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
+        RetriedCall.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
         self._key_source = keys
 
     def _note_failure(self, error: ClientError, endpoint: Endpoint) -> None:

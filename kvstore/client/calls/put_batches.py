@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final, final
 
-from kvstore.client.calls.attempts import Call, FirstAttempt
+from kvstore.client.calls.attempts import FirstAttempt, RetriedCall
 from kvstore.client.calls.dispatch import Dispatcher, fast_path_rpc, first_headers
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
@@ -179,7 +179,7 @@ class PutBatcher:
             cluster_id=cluster_id,
             has_user=has_user,
         )
-        call: Call[PutRequest, PutResponse] = self._dispatcher.new_call(
+        call: RetriedCall[PutRequest, PutResponse] = self._dispatcher.new_call(
             KeyedWrite, lambda e: e.kv.Put, request, batch.timeout, is_idempotent=False
         )
         response = await call.run(first_attempt)

@@ -18,10 +18,10 @@ from typing import Any, Final, TypeVar, final
 from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Connection, Endpoint
 from kvstore.client.calls.endpoints import EndpointPool, wait_for_quota, with_jitter
+from kvstore.client.calls.failover.diversions import MAY_FAIL_OVER, Diversions
+from kvstore.client.calls.failover.silence import POLLS_PER_HEARTBEAT, SilenceTimer
 from kvstore.client.calls.polled_reader import PolledReader
 from kvstore.client.calls.retry_rules import is_refused_by_learner, is_temporary
-from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER, Diversions
-from kvstore.client.calls.sick.silence import POLLS_PER_HEARTBEAT, SilenceTimer
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import ClientError, NotConnected, QuotaExceeded, RateLimited, Unavailable, UpgradeRequired
 from kvstore.common.reserved import FREQUENT, HEARTBEAT_SECONDS, HEARTBEATS

@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from kvstore.client.calls.attempts import Call
+from kvstore.client.calls.attempts import RetriedCall
 from kvstore.client.calls.context import before_write
 from kvstore.client.calls.dispatch import Dispatcher
 from kvstore.client.calls.endpoint import Endpoint
@@ -78,8 +78,10 @@ class Calls:
     ) -> Coroutine[Any, Any, R]:
         """Send a read to `endpoint`, or to any member if it is None."""
         if endpoint is None:
-            return self._call_in_turn(Call, method, request, timeout, is_idempotent=True)
-        return Call(self._pool.pinned_to(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
+            return self._call_in_turn(RetriedCall, method, request, timeout, is_idempotent=True)
+        return RetriedCall(
+            self._pool.pinned_to(endpoint), method, request, timeout or self.timeout, self._dial_timeout
+        ).run()
 
     def read_small(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
@@ -130,7 +132,7 @@ class Calls:
 
     def _call_in_turn(
         self,
-        call_class: type[Call[Q, R]],
+        call_class: type[RetriedCall[Q, R]],
         method: Callable[[Endpoint], Method[Q, R]],
         request: Q,
         timeout: float | None,
@@ -157,7 +159,7 @@ class Calls:
         def opener(member: Endpoint) -> Method[Any, Stream]:
             return partial(_open_stream, method, member, pool)
 
-        call_class: type[Call[Any, Stream]] = SmallRead if is_prompt else Call
+        call_class: type[RetriedCall[Any, Stream]] = SmallRead if is_prompt else RetriedCall
         call = call_class(pool, opener, request, timeout or self.timeout, self._dial_timeout)
         # `timeout` may be minutes long, because the member needs time to build the first message. So retry a failed
         # login only for `dial_timeout`.

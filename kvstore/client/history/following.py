@@ -8,7 +8,7 @@ from typing import final
 
 from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoints import wait_for_quota
-from kvstore.client.calls.sick.silence import SILENT_SECONDS
+from kvstore.client.calls.failover.silence import SILENT_SECONDS
 from kvstore.client.errors import DeadlineExceeded, QuotaExceeded, RevisionError, Unavailable
 from kvstore.client.history.missing import Report
 from kvstore.client.types import Change

@@ -12,9 +12,9 @@ from typing import Any, Final, final
 from kvstore.client.background_loop import LoopThread, has_greenlets
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.failover.diversions import MAY_FAIL_OVER
 from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.calls.methods import trace_headers
-from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER
 from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 

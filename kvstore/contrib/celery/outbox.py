@@ -28,7 +28,7 @@ def carries_notices(exchange: str) -> bool:
 
 
 @final
-class Outbox:
+class NoticeOutbox:
     def __init__(self) -> None:
         self._turn = asyncio.Lock()  # keeps the notices in order
         self._late: set[asyncio.Task[None]] = set()  # the notices for which nobody waits any more
@@ -70,5 +70,5 @@ class Outbox:
 
 
 @cache
-def outbox_of(_client: Client) -> Outbox:
-    return Outbox()
+def outbox_of(_client: Client) -> NoticeOutbox:
+    return NoticeOutbox()

@@ -27,14 +27,14 @@ START_SECONDS: Final = 20.0  # how long to wait for a member to start the job
 KEEP_ALL: Final = 0  # the value of --keep that deletes no backup
 
 
-class Job(StrEnum):
+class JobName(StrEnum):
     BACKUP = "backup"
     CHECK = "check"
 
 
 async def job_run(
     session: NoFields,
-    job: Annotated[Job, typer.Argument(help="The job to run.")],
+    job: Annotated[JobName, typer.Argument(help="The job to run.")],
     keep: Annotated[
         int | None,
         typer.Option(min=0, help="Number of backups to keep; 0 keeps all. Default: 7, or more if a schedule does."),
@@ -49,7 +49,7 @@ async def job_run(
 
     kvctl job run backup --keep 30
     """
-    if job is Job.CHECK:
+    if job is JobName.CHECK:
         await check(session)
         return
 

@@ -12,7 +12,7 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.common import levels
-from kvstore.common.room import require_disk
+from kvstore.common.headroom import require_disk
 from kvstore.errors import Code, KvError
 from kvstore.operations.checks.comparison import NOBODY, Comparison
 from kvstore.operations.checks.isolation import run_isolation

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, final
 import structlog
 
 from kvstore.common import failpoints
-from kvstore.common.room import require_disk
+from kvstore.common.headroom import require_disk
 from kvstore.errors import KvError
 from kvstore.operations.backup.etcd.save import SnapshotFiles
 from kvstore.operations.erasure.leftovers import purge_log, wait_for_deletions

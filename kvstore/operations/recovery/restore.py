@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.common.fsync import sync_directory
-from kvstore.common.room import free_disk_bytes
+from kvstore.common.headroom import free_disk_bytes
 from kvstore.operations.backup.etcd import file, load
 from kvstore.operations.backup.etcd.bbolt.reader import BboltError
 from kvstore.operations.backup.etcd.file import OnProgress, SnapshotFileError

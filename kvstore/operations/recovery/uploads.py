@@ -4,7 +4,7 @@ import asyncio
 from typing import Final, final
 
 from kvstore.common.daemon_threads import in_daemon_thread
-from kvstore.common.room import require_disk
+from kvstore.common.headroom import require_disk
 from kvstore.operations.backup.complete import pruning
 from kvstore.operations.backup.complete.bucket import Bucket
 from kvstore.store.background import Background

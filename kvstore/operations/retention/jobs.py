@@ -22,7 +22,7 @@ from kvstore.queues.space.topic_limits import TopicLimiter
 from kvstore.store.replica import Replica
 from kvstore.store.space import compaction
 from kvstore.store.space.quota import Quota
-from kvstore.store.space.runner import Job
+from kvstore.store.space.runner import SpaceJob
 
 FOLLOWER_SHARE: Final = 0.85  # a follower compacts above this share of its quota, before it would refuse producers
 # A job that scans rests this many times as long as its step took, so it runs for about a tenth of the time.
@@ -47,11 +47,11 @@ class SpaceJobs:
         self._reclaim_due = asyncio.Event()
         self._history_due = asyncio.Event()
 
-    def all(self) -> list[Job]:
+    def all(self) -> list[SpaceJob]:
         meter = self.meter
         jobs = [
-            Job("count the existing keys and tasks", meter.count_existing, pause_seconds=0.005, idle_seconds=0.25),
-            Job(
+            SpaceJob("count the existing keys and tasks", meter.count_existing, pause_seconds=0.005, idle_seconds=0.25),
+            SpaceJob(
                 "measure the ids of messages",
                 meter.scan,
                 pause_seconds=0.01,
@@ -59,7 +59,7 @@ class SpaceJobs:
                 idle_seconds=10,
                 wakeup=meter.scan_due,
             ),
-            Job(
+            SpaceJob(
                 "report the backlogs",
                 meter.report,
                 pause_seconds=0.01,
@@ -67,10 +67,10 @@ class SpaceJobs:
                 idle_seconds=10,
                 wakeup=meter.report_due,
             ),
-            Job(
+            SpaceJob(
                 "compact at the quota", self.compact, pause_seconds=0.05, idle_seconds=0.25, wakeup=self._compaction_due
             ),
-            Job(
+            SpaceJob(
                 "prune tasks or topic keys",
                 self.reclaim,
                 pause_seconds=0.05,
@@ -78,13 +78,13 @@ class SpaceJobs:
                 idle_seconds=0.25,
                 wakeup=self._reclaim_due,
             ),
-            Job("enforce the limits of topics", self.drop_messages, pause_seconds=1, rest_factor=2),
-            Job("prune history", self.prune_history, idle_seconds=10, wakeup=self._history_due),
+            SpaceJob("enforce the limits of topics", self.drop_messages, pause_seconds=1, rest_factor=2),
+            SpaceJob("prune history", self.prune_history, idle_seconds=10, wakeup=self._history_due),
         ]
         schedule = compaction.policy(self._replica.config, self._replica.now())
         if schedule is not None:
             jobs.append(
-                Job(
+                SpaceJob(
                     "compact",
                     partial(compaction.compact_if_due, self._replica, schedule),
                     pause_seconds=schedule.seconds,

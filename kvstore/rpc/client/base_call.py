@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 S = TypeVar("S", bound=Stream)
 
 
-class Call(Generic[S]):
+class BaseCall(Generic[S]):
     """The base class of all calls."""
 
     # The slots of all subclasses are declared here, because a class cannot have two bases that both add slots.

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Generator, Iterable
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, final
 
 from kvstore.errors import Code
-from kvstore.rpc.client.base_call import Call
+from kvstore.rpc.client.base_call import BaseCall
 from kvstore.rpc.client.response_stream import ResponseStream
 from kvstore.rpc.client.stream import FINISHED, OK, Stream
 from kvstore.rpc.client.unary_response import UnaryResponse
@@ -37,7 +37,7 @@ def usage_error(text: str) -> Exception:
     return UsageError(text)
 
 
-class _ManyRequests(Call[S]):
+class _ManyRequests(BaseCall[S]):
     """A call with a request stream, fed from an iterator or by `write`."""
 
     __slots__ = ()
@@ -106,7 +106,7 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
         stream.half_close()
 
 
-class _OneResponse(Call[UnaryResponse]):
+class _OneResponse(BaseCall[UnaryResponse]):
     """A call with a single response. Awaiting the call returns the response."""
 
     __slots__ = ()
@@ -124,7 +124,7 @@ class _OneResponse(Call[UnaryResponse]):
         raise stream.error()
 
 
-class _ManyResponses(Call[ResponseStream]):
+class _ManyResponses(BaseCall[ResponseStream]):
     """A call with a response stream, consumed by `async for` or `read`."""
 
     __slots__ = ()

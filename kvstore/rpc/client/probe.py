@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 from kvstore.rpc.client.backlog import undelivered_bytes
-from kvstore.rpc.wire.session import Session
+from kvstore.rpc.wire.session import Http2Session
 
 PING_PAYLOAD: Final = b"kvstore?"
 # If the client has sent more than this since it last received data, it is assumed to be uploading a large request.
@@ -37,7 +37,7 @@ class Probe:
         it sends any ping    it calls `count_ping`
     """
 
-    def __init__(self, session: Session, interval_seconds: float, on_unresponsive: Callable[[], None]) -> None:
+    def __init__(self, session: Http2Session, interval_seconds: float, on_unresponsive: Callable[[], None]) -> None:
         self._session = session
         self._interval_seconds = interval_seconds
         self._on_unresponsive = on_unresponsive

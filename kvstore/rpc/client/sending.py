@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 from kvstore.rpc.client import nghttp2
 from kvstore.rpc.options import ChannelOptions
-from kvstore.rpc.wire.session import Flusher, Session
+from kvstore.rpc.wire.session import Flusher, Http2Session
 
 S = TypeVar("S")
 
@@ -18,7 +18,7 @@ S = TypeVar("S")
 QUEUED_BYTES_MAX: Final = 64 * 1024
 
 
-class ClientSending(Session, Generic[S]):
+class ClientSending(Http2Session, Generic[S]):
     """The sending half of a session. `S` is the stream type, which only the subclass needs to know."""
 
     def __init__(self, flusher: Flusher, options: ChannelOptions, keepalive_seconds: float) -> None:

@@ -37,7 +37,7 @@ from kvstore.rpc.http2.frames import (
     Violation,
     uint32,
 )
-from kvstore.rpc.http2.outbox import Outbox
+from kvstore.rpc.http2.outbox import FrameOutbox
 from kvstore.rpc.http2.payloads import (
     PartialHeaderBlock,
     check_control_frame,
@@ -69,7 +69,7 @@ class Connection:
         self, options: ServerOptions, now: Callable[[], float], schedule_flush: Callable[[], None] | None = None
     ) -> None:
         """`schedule_flush` is called when the memory budget has reset a stream, which it can do at any time."""
-        self.outbox = Outbox(options.responses, self._reset_to_free_memory)
+        self.outbox = FrameOutbox(options.responses, self._reset_to_free_memory)
         self._flood_limit = FloodLimit(now)
         self.streams = Streams(options, self.outbox, self._flood_limit)
         self._schedule_flush = schedule_flush

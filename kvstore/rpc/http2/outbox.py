@@ -97,7 +97,7 @@ class _Queue:
 
 
 @final
-class Outbox:
+class FrameOutbox:
     """Builds the frames that the server sends, and queues the data that flow control does not yet allow."""
 
     def __init__(self, budget: ResponseBudget, abort: Callable[[int], None]) -> None:

@@ -28,7 +28,7 @@ from kvstore.rpc.http2.frames import (
     unpadded,
 )
 from kvstore.rpc.http2.headers import CallHeaders, HeaderDecoder
-from kvstore.rpc.http2.outbox import Outbox
+from kvstore.rpc.http2.outbox import FrameOutbox
 from kvstore.rpc.options import ServerOptions
 
 _HEADER_INFLATION_MAX: Final = 4  # how many times larger than their encoded block headers may plausibly be
@@ -48,7 +48,7 @@ class Receiver(Protocol):
 
 @final
 class Streams:
-    def __init__(self, options: ServerOptions, outbox: Outbox, flood_limit: FloodLimit) -> None:
+    def __init__(self, options: ServerOptions, outbox: FrameOutbox, flood_limit: FloodLimit) -> None:
         self._outbox = outbox
         self._flood_limit = flood_limit
         self._header_decoder = HeaderDecoder()

@@ -30,7 +30,7 @@ from kvstore.rpc.server.connection.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.server.connection.tls_identity import auth_context
 from kvstore.rpc.server.connection.uploads import Uploads
 from kvstore.rpc.server.contexts import common_name
-from kvstore.rpc.wire.session import KEEPALIVE, Session
+from kvstore.rpc.wire.session import KEEPALIVE, Http2Session
 
 FLUSH_BYTES_MAX: Final = 1 << 20  # maximum bytes per flush, so that a fast reader cannot monopolize the event loop
 STREAM_BYTES: Final = 4096  # approximate memory per stream, held until it closes and its trailers are read
@@ -42,7 +42,7 @@ _NOT_READING: Final = KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is not 
 
 
 @final
-class ServerSession(Session):
+class ServerSession(Http2Session):
     """One client's connection. The base class owns the socket, and `connection` is the HTTP/2 state machine."""
 
     def __init__(self, shared: ServerState) -> None:

@@ -30,12 +30,12 @@ class Flusher:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._before_flush: list[Callable[[], None]] = []
-        self._pending_sessions: list[Session] = []
+        self._pending_sessions: list[Http2Session] = []
         self._is_scheduled = False
         self.received_bytes = 0  # the total of all sessions
         self.sent_bytes = 0
 
-    def schedule_flush(self, session: "Session") -> None:
+    def schedule_flush(self, session: "Http2Session") -> None:
         if not session.is_flush_scheduled:
             session.is_flush_scheduled = True
             self._pending_sessions.append(session)
@@ -75,7 +75,7 @@ class Flusher:
                 session.abort("internal error")
 
 
-class Session(asyncio.Protocol):
+class Http2Session(asyncio.Protocol):
     """One connection. The client and server subclasses implement HTTP/2 on it."""
 
     def __init__(self, flusher: Flusher, keepalive_seconds: float, timeout_seconds: float):

@@ -15,7 +15,7 @@ import structlog
 
 from kvstore.common.descriptors import log_files_max
 from kvstore.common.failpoints import fail_async
-from kvstore.common.room import DISK_RESERVE_BYTES, free_disk_bytes
+from kvstore.common.headroom import DISK_RESERVE_BYTES, free_disk_bytes
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.pb.peer_pb2 import CatchUpRequest, CatchUpResponse
 from kvstore.store.data.fetching import fetch

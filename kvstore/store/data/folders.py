@@ -26,7 +26,7 @@ import structlog
 
 from kvstore.common import failpoints
 from kvstore.common.fsync import sync_directory, write_synced
-from kvstore.common.room import free_disk_bytes
+from kvstore.common.headroom import free_disk_bytes
 from raft.types import Index
 
 log = structlog.get_logger(__name__)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, final
 import structlog
 
 from kvstore.common import levels
-from kvstore.common.room import is_disk_nearly_full
+from kvstore.common.headroom import is_disk_nearly_full
 from kvstore.errors import NO_LEADER
 from kvstore.pb.command_pb2 import MemberPublish
 from kvstore.pb.peer_pb2 import MemberRow, MemberView

@@ -18,7 +18,7 @@ from kvstore.store.membership.own_limits import limits_of
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import Replica
 from kvstore.store.space.fullness import HIGH_SHARE, is_compaction_enough
-from kvstore.store.space.runner import Job
+from kvstore.store.space.runner import SpaceJob
 from kvstore.store.state.cluster.limits import most_generous
 from kvstore.store.state.command import Op
 from kvstore.store.state.mvcc import schema
@@ -37,7 +37,7 @@ class LimitAgreement:
         self._published = published
         self._may_use_own_limits = False  # while there is no record; once True, it stays so
         self._has_warned = False
-        self.job = Job("agree on the cluster's limits", self._agree, idle_seconds=2)
+        self.job = SpaceJob("agree on the cluster's limits", self._agree, idle_seconds=2)
 
     def agreed(self) -> ClusterLimits | None:
         """Return the cluster's limits, or None if they are not known, in which case they delete nothing."""

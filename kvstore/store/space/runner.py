@@ -19,7 +19,7 @@ QUIET_SECONDS: Final = 2.0  # the least `idle_seconds` while the state does not 
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class SpaceJob:
     """A job keeps its progress in the replicated state, or can start anew, so that any leader can take it over."""
 
     name: str  # completes "could not ..." in the log
@@ -33,7 +33,7 @@ class Job:
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-async def run(replica: Replica, job: Job, changes: Changes) -> None:
+async def run(replica: Replica, job: SpaceJob, changes: Changes) -> None:
     """Run the job until this call is cancelled. A failure that repeats is logged once."""
     pause = Pause(changes, job.wakeup)
     last_failure = ""

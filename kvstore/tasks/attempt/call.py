@@ -20,7 +20,7 @@ from kvstore.tasks.signature import InvalidPayload
 
 
 @dataclass(slots=True)
-class Call:
+class FunctionCall:
     """One call of a task function. Running it never raises: any exception, even `SystemExit`, becomes a `Failure`."""
 
     app: App

@@ -16,7 +16,7 @@ from typing import Any, Final, final
 
 from kvstore.client import tracing
 from kvstore.common import timeouts
-from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.processes import guard
@@ -81,7 +81,9 @@ class Child:
         except (EOFError, ConnectionError):
             return await self._crash_failure()
 
-    async def run(self, call: Call, on_outage: Callable[[], None], stopping: asyncio.Event | None = None) -> Outcome:
+    async def run(
+        self, call: FunctionCall, on_outage: Callable[[], None], stopping: asyncio.Event | None = None
+    ) -> Outcome:
         """Run an attempt of the function that the child has loaded.
 
         stopping: notify the child when this is set, so that it suspends its workflow run for another worker.
@@ -104,7 +106,7 @@ class Child:
         self.is_ready = not self._is_interrupted
         return unpack_outcome(finished.outcome)
 
-    async def _receive_until_finished(self, call: Call, on_outage: Callable[[], None]) -> Finished:
+    async def _receive_until_finished(self, call: FunctionCall, on_outage: Callable[[], None]) -> Finished:
         while True:
             message = await self._receive()
             if isinstance(message, Finished):
@@ -191,7 +193,7 @@ class Child:
         return data
 
 
-def _run_request(call: Call) -> Run:
+def _run_request(call: FunctionCall) -> Run:
     attempt = call.attempt
     task = attempt._task.SerializeToString()
     trace_context = {} if tracing.tracer() is None else tracing.carrier()

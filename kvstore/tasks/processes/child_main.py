@@ -23,7 +23,7 @@ from typing import Any, final
 from kvstore.client import tracing
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.app import App
-from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.attempt.signals import on_stop_signals
 from kvstore.tasks.attempt.time_limit import TimeLimit
@@ -91,7 +91,7 @@ class _Server:
         run: Run = self._receive()
         task = Task.FromString(run.task)
         attempt = self._new_attempt(app, request.name, task, run)
-        call = Call(app, function, attempt, task.payload, run.results)
+        call = FunctionCall(app, function, attempt, task.payload, run.results)
         outcome = self._run(call, run.trace_context)
 
         for stream in (sys.stdout, sys.stderr):
@@ -120,7 +120,7 @@ class _Server:
             _interrupt_on_signal(self._time_limit_signal, attempt, time_limit)
         return attempt
 
-    def _run(self, call: Call, trace_context: dict[str, str]) -> Outcome:
+    def _run(self, call: FunctionCall, trace_context: dict[str, str]) -> Outcome:
         context = copy_context()
         context.run(tracing.adopt, trace_context)
         if inspect.iscoroutinefunction(call.function.function):

@@ -10,7 +10,7 @@ from typing import Final, final
 from kvstore.client import Client
 from kvstore.client.tracing import Span
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskLimits
-from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import do_nothing
 
@@ -63,7 +63,7 @@ class Job:
     limits: TaskLimits | None = None  # what the function declares and the submission has left unset
 
     # Running the function
-    call: Call | None = None  # the function and its input, once the job has a slot
+    call: FunctionCall | None = None  # the function and its input, once the job has a slot
     span: Span = None  # set if tracing is on
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
     run_seconds: float = 0.0  # set when the function has ended

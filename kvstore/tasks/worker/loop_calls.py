@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import final
 
-from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.processes.keeper import Keeper
@@ -38,7 +38,7 @@ class LoopCalls:
     def earliest_deadline(self) -> float:
         return min([job.deadline for job in self._jobs.values()], default=math.inf)
 
-    async def run(self, job: Job, call: Call, cancel_seconds: float) -> Outcome:
+    async def run(self, job: Job, call: FunctionCall, cancel_seconds: float) -> Outcome:
         """Run the function in an asyncio task of its own. After a cancellation, it has `cancel_seconds` to end."""
 
         def forget(_: object) -> None:

@@ -1,7 +1,7 @@
 """Runs a worker's attempts in a limited number of slots: on its event loop, in threads or in child processes.
 
-A `Job` is the worker's record of an attempt. An `Attempt` is what the task's function sees as `current()`, and a `Call`
-combines it with that function and its arguments.
+A `Job` is the worker's record of an attempt. An `Attempt` is what the task's function sees as `current()`, and a
+`FunctionCall` combines it with that function and its arguments.
 
 A *workflow* is a task that records its steps in a *journal*, so that a later attempt can resume it.
 """
@@ -17,7 +17,7 @@ from kvstore.client.errors import ClientError
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
 from kvstore.tasks.app import App
-from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.group_results import group_results
 from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.change import Attempt, assigned_attempt
@@ -95,7 +95,7 @@ class Runner:
                 journal=journal,
                 on_append=job.on_journal_append,
             )
-            call = Call(self._app, function, attempt, task.payload, results=())
+            call = FunctionCall(self._app, function, attempt, task.payload, results=())
             job.call = call
 
             if task.waits_for:  # the final task of a group gets the results of the group's other tasks
@@ -138,7 +138,7 @@ class Runner:
         if must_wait:
             job.assignment.ClearField("journal")
 
-    async def _take_child_and_execute(self, job: Job, call: Call, stream: WorkStream) -> Outcome:
+    async def _take_child_and_execute(self, job: Job, call: FunctionCall, stream: WorkStream) -> Outcome:
         child = await self._children.take(call.function)
         if isinstance(child, Failure):  # no child process could load the function
             return child
@@ -147,7 +147,7 @@ class Runner:
         finally:
             self._children.give_back(child, call.attempt)
 
-    async def _execute(self, job: Job, call: Call, stream: WorkStream, child: Child | None = None) -> Outcome:
+    async def _execute(self, job: Job, call: FunctionCall, stream: WorkStream, child: Child | None = None) -> Outcome:
         """Have the cluster record the start if the task requires that, and call the function under its timeout."""
         if job.must_confirm_start and not await stream.start(job.assignment, job.limits):
             return NOT_STARTED
@@ -177,7 +177,7 @@ class Runner:
             if timer is not None:
                 timer.cancel()
 
-    async def _run_in_child(self, job: Job, call: Call, child: Child) -> Outcome:
+    async def _run_in_child(self, job: Job, call: FunctionCall, child: Child) -> Outcome:
         """Run the function in a child process. After a timeout, it gets KILL_SECONDS to clean up."""
         is_workflow = job.task.is_workflow
         calling = asyncio.create_task(child.run(call, job.note_outage, self._stopping if is_workflow else None))

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextvars import copy_context
 from typing import final
 
-from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.outcome import Outcome
 from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.change import Attempt
@@ -30,7 +30,7 @@ class ThreadCalls:
         self.running: set[Attempt] = set()  # includes those that are abandoned
         self.abandoned = abandoned  # shared with the runner
 
-    async def run(self, job: Job, call: Call, cancel_seconds: float) -> Outcome:
+    async def run(self, job: Job, call: FunctionCall, cancel_seconds: float) -> Outcome:
         """Run the function. If it is abandoned, its limit expires `cancel_seconds` after its deadline."""
         attempt = call.attempt
         if job.task.run_timeout_ms:
@@ -66,7 +66,7 @@ class ThreadCalls:
 class _ThreadCall:
     """Takes one call to a thread, and its outcome back to the event loop. The methods run in the order shown."""
 
-    def __init__(self, calls: ThreadCalls, call: Call) -> None:
+    def __init__(self, calls: ThreadCalls, call: FunctionCall) -> None:
         self.loop = asyncio.get_running_loop()
         self.future: asyncio.Future[Outcome] = self.loop.create_future()
         self._calls = calls

@@ -120,15 +120,15 @@ async def told(target: str, own: Certificates, pairs: dict[str, Pair]) -> list[s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("front", ["native", pytest.param("grpcio", marks=pytest.mark.long)])
-async def test_locks_and_elections_run_as_the_certificate_user_like_etcd(tmp_path: Path, front: str) -> None:
+@pytest.mark.parametrize("implementation", ["native", pytest.param("grpcio", marks=pytest.mark.long)])
+async def test_locks_and_elections_run_as_the_certificate_user_like_etcd(tmp_path: Path, implementation: str) -> None:
     folder = tmp_path / "certificates"
     folder.mkdir()
     own = Certificates(folder)
     pairs = {name: own.authority.sign(name) for name in CALLERS}
     with (
         Cluster(1, tmp_path / "etcd", tls=own, program=[str(ETCD)]) as etcd,
-        Cluster(1, tmp_path / "ours", tls=own, flags=transport_flags(front)) as ours,
+        Cluster(1, tmp_path / "ours", tls=own, flags=transport_flags(implementation)) as ours,
     ):
         said = [await told(cluster.members[0].target, own, pairs) for cluster in (etcd, ours)]
     assert said[0] == said[1], "\n" + "\n".join(difflib.unified_diff(*said, "etcd", "ours", lineterm="", n=1))

@@ -81,10 +81,10 @@ def test_local_cluster_works_on_imitated_macos(tmp_path):
 @pytest.mark.long
 @pytest.mark.skipif(not (CONDA / ".ready").exists(), reason="run by `make evidence JOBS=extra-windows`")
 @pytest.mark.parametrize(  # grpcio with TLS aborts under Wine
-    ("front", "has_tls"), [("native", False), ("native", True), ("grpcio", False)]
+    ("implementation", "has_tls"), [("native", False), ("native", True), ("grpcio", False)]
 )
-def test_the_client_works_on_windows_python(tmp_path, front, has_tls):
+def test_the_client_works_on_windows_python(tmp_path, implementation, has_tls):
     variables = ["WINEDEBUG=-all", f"WINEPREFIX={CONDA}/wine", f"WINEPATH={CONDA}/Library/bin", f"PYTHONPATH={ROOT}"]
     python = ["env", *variables, "wine", str(CONDA / "python.exe")]
     tls = Certificates(tmp_path) if has_tls else None
-    assert "works on win32" in run_program(python, tmp_path, tls, KVSTORE_RPC=front)
+    assert "works on win32" in run_program(python, tmp_path, tls, KVSTORE_RPC=implementation)

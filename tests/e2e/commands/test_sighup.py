@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from kvstore.pb import rpc_pb2
-from kvstore.rpc import FRONTS
+from kvstore.rpc import IMPLEMENTATIONS
 from tests.support.certificates import Certificates, serial_of
 from tests.support.cluster import Cluster, Member, transport_flags
 from tests.support.waiting import wait_for
@@ -30,10 +30,10 @@ def hang_up(member: Member) -> dict[str, Any]:
     return wait_for(lambda: reloads(member)[before:], member.log)[0]
 
 
-@pytest.mark.parametrize("front", [*FRONTS, "relayed"])
-def test_sighup_reloads_certificates(front: str, make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+@pytest.mark.parametrize("implementation", [*IMPLEMENTATIONS, "relayed"])
+def test_sighup_reloads_certificates(implementation: str, make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     own = Certificates(tmp_path)
-    with make_cluster(1, tls=own, flags=transport_flags(front)) as cluster:
+    with make_cluster(1, tls=own, flags=transport_flags(implementation)) as cluster:
         member = cluster.members[0]
 
         def serial() -> int:

@@ -37,13 +37,15 @@ def _run(*command: str) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize("front", ["native", "grpcio"])
-async def test_clients_connect_through_a_unix_socket(tmp_path_factory: pytest.TempPathFactory, front: str) -> None:
+@pytest.mark.parametrize("implementation", ["native", "grpcio"])
+async def test_clients_connect_through_a_unix_socket(
+    tmp_path_factory: pytest.TempPathFactory, implementation: str
+) -> None:
     folder = tmp_path_factory.mktemp("unix")
     path = folder / "s"
     pages = folder / "http"
     url = f"unix://{path}"
-    cluster = Cluster(1, folder, flags=[f"--rpc={front}", f"--listen-client-http-urls=unix://{pages}"])
+    cluster = Cluster(1, folder, flags=[f"--rpc={implementation}", f"--listen-client-http-urls=unix://{pages}"])
     [member] = cluster.members
     member.arguments += [f"--listen-client-urls={member.client_url},{url}", f"--advertise-client-urls={url}"]
     member.wrapper = FOR_THE_GROUP

@@ -19,7 +19,7 @@ from kvstore.client.calls.endpoints import Endpoint
 from kvstore.client.errors import InvalidRequest, PermissionDenied
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
-from kvstore.rpc import FRONTS, ChannelTls
+from kvstore.rpc import IMPLEMENTATIONS, ChannelTls
 from kvstore.rpc.tls import client_context
 from tests.e2e.command_line import tool
 from tests.e2e.security.users import ANN, ROOT, VALUE, root, set_up
@@ -180,7 +180,7 @@ async def test_client_logs_in_again_each_time_its_jwt_becomes_stale(
     assert roles == []
 
 
-@pytest.mark.parametrize("rpc", FRONTS)
+@pytest.mark.parametrize("rpc", IMPLEMENTATIONS)
 async def test_client_certificate_authenticates_its_user(make_cluster: MakeCluster, tmp_path: Path, rpc: str) -> None:
     folder = tmp_path / "certificates"
     folder.mkdir()

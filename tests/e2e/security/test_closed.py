@@ -237,11 +237,15 @@ def test_only_an_insecure_cluster_is_open(site: Site, way: str) -> None:
         assert (achieved, seen) == (([], []), [])
 
 
-@pytest.mark.parametrize("front", ["--rpc=native", "--relays=1", "--rpc=grpcio"])
-def test_tls_alone_serves_other_machines_only_with_a_login(site: Site, front: str) -> None:
-    http_port = 2381 if front == "--rpc=grpcio" else 2379
+@pytest.mark.parametrize("implementation", ["--rpc=native", "--relays=1", "--rpc=grpcio"])
+def test_tls_alone_serves_other_machines_only_with_a_login(site: Site, implementation: str) -> None:
+    http_port = 2381 if implementation == "--rpc=grpcio" else 2379
     unix = f"unix://{site.folder}/socket"
-    flags = [f"--listen-client-urls=https://0.0.0.0:2379,{unix}", "--advertise-client-urls=https://HOST:2379", front]
+    flags = [
+        f"--listen-client-urls=https://0.0.0.0:2379,{unix}",
+        "--advertise-client-urls=https://HOST:2379",
+        implementation,
+    ]
     if http_port != 2379:
         flags.append(f"--listen-client-http-urls=https://0.0.0.0:{http_port}")
     wait_for_line(site.serve("m1", *flags, *certificate(site.pair), "--listen-metrics-urls=https://HOST:2382"))

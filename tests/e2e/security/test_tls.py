@@ -18,7 +18,7 @@ import pytest
 from cryptography import x509
 
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from kvstore.rpc import FRONTS
+from kvstore.rpc import IMPLEMENTATIONS
 from kvstore.rpc.tls import client_context
 from tests.e2e.command_line import tool
 from tests.support.certificates import Certificates, Pair, serial_of, tls_flags
@@ -27,11 +27,11 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
 
 TOOLS = ["etcdctl", "kvctl"]
-ALL_FRONTS = [*FRONTS, "relayed"]
+ALL_IMPLEMENTATIONS = [*IMPLEMENTATIONS, "relayed"]
 
 
-@pytest.fixture(params=ALL_FRONTS)
-def front(request: pytest.FixtureRequest) -> str:
+@pytest.fixture(params=ALL_IMPLEMENTATIONS)
+def implementation(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
@@ -62,9 +62,9 @@ def get(url: str, certificates: Certificates, who: str | Pair | None = "client")
 
 
 def test_tls_cluster_serves_clients_with_a_valid_certificate(
-    front: str, make_cluster: Callable[..., Cluster], certificates: Certificates
+    implementation: str, make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
-    with make_cluster(3, tls=certificates, flags=transport_flags(front)) as cluster:
+    with make_cluster(3, tls=certificates, flags=transport_flags(implementation)) as cluster:
         endpoints = f"--endpoints={','.join(cluster.endpoints)}"
         for name in TOOLS:
             assert tool(name, endpoints, *show(certificates), "put", name, "v").stdout == "OK\n"
@@ -88,28 +88,28 @@ def test_tls_cluster_serves_clients_with_a_valid_certificate(
         assert wait_for(lambda: cluster.kv(leader).Range(request, timeout=5).kvs, "the restarted member has the key")
 
 
-def fronts(*usual: str) -> list[Any]:
+def implementations(*usual: str) -> list[Any]:
     """Return every transport as a test parameter. Those that are not in `usual` are marked `long`."""
-    return [pytest.param(one, marks=[] if one in usual else [pytest.mark.long]) for one in ALL_FRONTS]
+    return [pytest.param(one, marks=[] if one in usual else [pytest.mark.long]) for one in ALL_IMPLEMENTATIONS]
 
 
 @pytest.mark.parametrize(
-    ("front", "given"),
+    ("implementation", "given"),
     [
-        pytest.param(*front.values, given, marks=front.marks, id=f"{front.values[0]}-{name}")
+        pytest.param(*implementation.values, given, marks=implementation.marks, id=f"{implementation.values[0]}-{name}")
         for name, given, usual in [
             ("plain", [], ["native"]),
-            ("without a certificate", ["ca"], ALL_FRONTS),
-            ("certificate of another authority", ["ca", "other"], ALL_FRONTS),
+            ("without a certificate", ["ca"], ALL_IMPLEMENTATIONS),
+            ("certificate of another authority", ["ca", "other"], ALL_IMPLEMENTATIONS),
             ("believes another authority", ["other_ca", "client"], ["native"]),
         ]
-        for front in fronts(*usual)
+        for implementation in implementations(*usual)
     ],
 )
 def test_client_with_missing_or_wrong_tls_credentials_is_rejected(
-    front: str, one_secure: Callable[[str], Member], certificates: Certificates, given: list[str]
+    implementation: str, one_secure: Callable[[str], Member], certificates: Certificates, given: list[str]
 ) -> None:
-    member = one_secure(front)
+    member = one_secure(implementation)
     flags = []
     for name in given:
         if name.endswith("ca"):
@@ -134,13 +134,15 @@ def one_secure(
     """A factory that returns a running TLS member for a given transport. The tests of this file share the members."""
     clusters: dict[str, Cluster] = {}
 
-    def make(front: str) -> Member:
-        if front not in clusters:
-            cluster = Cluster(1, tmp_path_factory.mktemp(front), tls=certificates, flags=transport_flags(front))
+    def make(implementation: str) -> Member:
+        if implementation not in clusters:
+            cluster = Cluster(
+                1, tmp_path_factory.mktemp(implementation), tls=certificates, flags=transport_flags(implementation)
+            )
             request.addfinalizer(cluster.stop)
             cluster.start()
-            clusters[front] = cluster
-        return clusters[front].members[0]
+            clusters[implementation] = cluster
+        return clusters[implementation].members[0]
 
     return make
 
@@ -151,11 +153,11 @@ def peers(member: Member) -> set[str]:
     return {line["peer"] for line in lines if line["msg"] == "peer connected"}
 
 
-@pytest.mark.parametrize("front", fronts(*FRONTS))
+@pytest.mark.parametrize("implementation", implementations(*IMPLEMENTATIONS))
 def test_a_member_with_a_certificate_of_another_ca_is_rejected(
-    front: str, make_cluster: Callable[..., Cluster], certificates: Certificates
+    implementation: str, make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
-    cluster = make_cluster(3, tls=certificates, flags=transport_flags(front))
+    cluster = make_cluster(3, tls=certificates, flags=transport_flags(implementation))
     stranger = cluster.members[2]
     theirs = tls_flags(certificates, certificates.server)
     # The stranger trusts the other members' CA, but they must not trust its certificate.
@@ -209,13 +211,13 @@ def test_unusable_tls_files_are_reported_before_the_data_directory_is_created(
     assert not member.data_dir.exists()
 
 
-@pytest.mark.parametrize("front", fronts(*FRONTS))
+@pytest.mark.parametrize("implementation", implementations(*IMPLEMENTATIONS))
 def test_separate_http_port_also_requires_a_client_certificate(
-    front: str, make_cluster: Callable[..., Cluster], own: Certificates
+    implementation: str, make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
     own_port, metrics = free_ports(2)
     flags = [
-        *transport_flags(front),
+        *transport_flags(implementation),
         f"--listen-client-http-urls=https://127.0.0.1:{own_port}",
         f"--listen-metrics-urls=http://127.0.0.1:{metrics}",
     ]
@@ -258,11 +260,11 @@ def test_metrics_port_requires_the_client_certificate_to_match_the_callers_addre
 
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
 def test_grpc_port_also_serves_http_except_with_grpcio(
-    front: str, make_cluster: Callable[..., Cluster], certificates: Certificates, secure: bool
+    implementation: str, make_cluster: Callable[..., Cluster], certificates: Certificates, secure: bool
 ) -> None:
-    with make_cluster(1, tls=certificates if secure else None, flags=transport_flags(front)) as cluster:
+    with make_cluster(1, tls=certificates if secure else None, flags=transport_flags(implementation)) as cluster:
         member = cluster.members[0]
-        if front == "grpcio":
+        if implementation == "grpcio":
             assert "set --listen-client-http-urls to serve it" in member.log()
             with pytest.raises((OSError, http.client.HTTPException)):
                 get(f"{member.client_url}/health", certificates)
@@ -290,9 +292,9 @@ def test_kvctl_accepts_any_server_certificate_with_insecure_skip_tls_verify(
 
 
 def test_renewed_certificate_is_served_without_a_restart(
-    front: str, make_cluster: Callable[..., Cluster], own: Certificates
+    implementation: str, make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
-    with make_cluster(1, tls=own, flags=transport_flags(front)) as cluster:
+    with make_cluster(1, tls=own, flags=transport_flags(implementation)) as cluster:
         member = cluster.members[0]
 
         def serial() -> int:
@@ -308,9 +310,9 @@ def test_renewed_certificate_is_served_without_a_restart(
 
 
 def test_the_ca_is_replaced_without_a_restart(
-    front: str, make_cluster: Callable[..., Cluster], own: Certificates
+    implementation: str, make_cluster: Callable[..., Cluster], own: Certificates
 ) -> None:
-    with make_cluster(3, tls=own, flags=transport_flags(front)) as cluster:
+    with make_cluster(3, tls=own, flags=transport_flags(implementation)) as cluster:
         cluster.wait_leader()
         own.other_authority.sign("server")
         own.ca.write_bytes(own.other_ca.read_bytes())

@@ -14,13 +14,13 @@ from kvstore.client import SyncClient, errors
 from kvstore.client.calls import hedge
 from kvstore.client.sync import direct_gets
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.rpc import ChannelTls, default_front
+from kvstore.rpc import ChannelTls, default_implementation
 from kvstore.rpc.client.direct import DirectConnection
 from tests.kvstore.client.fake import FakeMember, Script, answer, die, hang
 from tests.kvstore.client.keyed_member import Member, fail
 from tests.support.certificates import Certificates
 
-pytestmark = pytest.mark.skipif(default_front() != "native", reason="grpcio has no direct connections")
+pytestmark = pytest.mark.skipif(default_implementation() != "native", reason="grpcio has no direct connections")
 
 
 @pytest.fixture(autouse=True)

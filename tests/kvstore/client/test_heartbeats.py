@@ -6,22 +6,22 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.calls import resumption
-from kvstore.client.calls.sick import silence
+from kvstore.client.calls.failover import silence
 from kvstore.client.tasks.work import WorkStream
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.rpc import FRONTS
+from kvstore.rpc import IMPLEMENTATIONS
 from kvstore.rpc.server import gate
 from tests.kvstore.store.services.member import RunningMember
 from tests.support.relay import Relay
 from tests.support.waiting import until
 
 
-@pytest.fixture(params=FRONTS)
+@pytest.fixture(params=IMPLEMENTATIONS)
 async def relay(request, tmp_path, monkeypatch):
     monkeypatch.setattr(gate, "HEARTBEAT_SECONDS", 0.02)
     monkeypatch.setattr(resumption, "HEARTBEAT_SECONDS", 0.02)
     async with (
-        RunningMember(tmp_path / "state", front=request.param) as member,
+        RunningMember(tmp_path / "state", implementation=request.param) as member,
         Relay(member.url.removeprefix("http://")) as relay,
     ):
         yield relay

@@ -15,7 +15,7 @@ from tests.support.waiting import until
 TTL = 600
 
 
-@pytest.fixture(params=rpc.FRONTS)
+@pytest.fixture(params=rpc.IMPLEMENTATIONS)
 async def relay(request, tmp_path, monkeypatch):
     async with Live(tmp_path, 1) as live, Relay(live.running[0].url.removeprefix("http://")) as relay:
         monkeypatch.setattr(rpc, "_chosen", [request.param])

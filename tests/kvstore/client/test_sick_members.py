@@ -10,11 +10,11 @@ import pytest
 
 from kvstore.client import Client, errors
 from kvstore.client.calls import hedge
-from kvstore.client.calls.attempts import Call
+from kvstore.client.calls.attempts import RetriedCall
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.calls.sick.budget import HEDGED_CALLS_MAX
-from kvstore.client.calls.sick.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
-from kvstore.client.calls.sick.silence import EARLY_GIVE_UPS_MAX, POLL_SECONDS, SilenceTimer
+from kvstore.client.calls.failover.budget import HEDGED_CALLS_MAX
+from kvstore.client.calls.failover.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
+from kvstore.client.calls.failover.silence import EARLY_GIVE_UPS_MAX, POLL_SECONDS, SilenceTimer
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import Unavailable
 from kvstore.common.idempotency import RETENTION_MS
@@ -70,7 +70,7 @@ class Balancer(FakeMember, rpc_pb2_grpc.AuthServicer):
 
 @pytest.mark.parametrize("call", CALLS)
 async def test_call_leaves_a_slow_member_and_skips_an_unreachable_one(call, monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.sick.diversions.CONNECT_SECONDS", 60)
+    monkeypatch.setattr("kvstore.client.calls.failover.diversions.CONNECT_SECONDS", 60)
     [unused] = free_ports(1)
     async with (
         FakeMember(slow) as first,
@@ -106,7 +106,7 @@ async def test_call_that_ends_at_a_learner_reports_the_outage_of_the_voters(monk
     outage = refuse(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
     refusal = refuse(grpc.StatusCode.FAILED_PRECONDITION, NOT_SUPPORTED_FOR_LEARNER.message)
     async with FakeMember(outage) as voter, FakeMember(refusal) as learner:
-        monkeypatch.setattr(Call, "_seconds_left", property(lambda _: 0 if learner.arrived else 3600))
+        monkeypatch.setattr(RetriedCall, "_seconds_left", property(lambda _: 0 if learner.arrived else 3600))
         async with Client([voter.url, learner.url], **PATIENT) as client:
             with pytest.raises(Unavailable):
                 await client.get("key", prefix=True)
@@ -115,7 +115,7 @@ async def test_call_that_ends_at_a_learner_reports_the_outage_of_the_voters(monk
 
 @pytest.mark.parametrize(("call", "user"), [("put", ""), ("range", ""), ("submit", ""), ("get", "root")])
 async def test_calls_pass_a_hung_member_behind_a_load_balancer(call, user, monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.sick.hangs.MEMORY_SECONDS", 3600)
+    monkeypatch.setattr("kvstore.client.calls.failover.hangs.MEMORY_SECONDS", 3600)
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
     async with Balancer(HUNG, 1, 2) as balancer, Client(balancer.url, user=user, password=user, **PATIENT) as client:
         await CALLS[call](client)
@@ -133,7 +133,7 @@ async def test_refusal_of_a_pair_is_certain_only_if_both_copies_get_it(is_other_
     denied = refuse(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
     scripts = iter([denied, hang if is_other_silent else denied])
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 3600)
-    monkeypatch.setattr("kvstore.client.calls.sick.balancer.PAIR_SECONDS", 0.01 if is_other_silent else 60)
+    monkeypatch.setattr("kvstore.client.calls.failover.balancer.PAIR_SECONDS", 0.01 if is_other_silent else 60)
     async with Member(respond) as proxy, Client(proxy.url, **PATIENT) as client:
         client._pool.preferred.balancer.is_present = True
         client._pool.preferred.balancer.has_hung_member = lambda: True
@@ -143,7 +143,7 @@ async def test_refusal_of_a_pair_is_certain_only_if_both_copies_get_it(is_other_
 
 
 async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.sick.balancer.PROBES", 20)
+    monkeypatch.setattr("kvstore.client.calls.failover.balancer.PROBES", 20)
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
     async with Balancer(HUNG, *[1] * 100) as member, Client(member.url, **PATIENT) as client:
         reading = asyncio.create_task(client.get("key"))
@@ -154,7 +154,7 @@ async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
 
 async def test_call_is_not_hedged_through_a_load_balancer_if_all_members_are_slow(monkeypatch):
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
-    monkeypatch.setattr("kvstore.client.calls.sick.hangs.ROUND_SECONDS", 3600)
+    monkeypatch.setattr("kvstore.client.calls.failover.hangs.ROUND_SECONDS", 3600)
     async with Balancer(HUNG) as proxy, Client(proxy.url, **PATIENT) as client:
         balancer = client._pool.preferred.balancer
         balancer.is_present = True

@@ -38,7 +38,7 @@ from kvstore.pb.peer_pb2 import JoinRequest
 from kvstore.pb.rpc_pb2_grpc import KVStub, LeaseStub
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.rpc import FRONTS
+from kvstore.rpc import IMPLEMENTATIONS
 from kvstore.settings.audit import AuditRule, AuditSettings
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
@@ -66,13 +66,13 @@ def events(path: Path) -> list[dict[str, Any]]:
 
 @asynccontextmanager
 async def audited(
-    folder: Path, settings: AuditSettings, front: str | None = None, auth: AuthSettings = AUTH
+    folder: Path, settings: AuditSettings, implementation: str | None = None, auth: AuthSettings = AUTH
 ) -> AsyncIterator[Simple]:
     """Run a member with an audit stream, which is complete when the block ends."""
     stream = AuditStream(settings, "m1")
     record.STREAM.set(stream)
     try:
-        async with RunningMember(folder / "state", front=front, auth=auth) as member:
+        async with RunningMember(folder / "state", implementation=implementation, auth=auth) as member:
             channel = make_channel(member.url)
             yield Simple(channel, member.server)
             await channel.close()
@@ -102,15 +102,15 @@ def test_no_text_of_any_request_is_described_unless_it_is_a_name() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("front", FRONTS)
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 async def test_every_rpc_is_recorded_when_allowed_and_when_denied(
-    tmp_path: Path, front: str, logged: list[Any]
+    tmp_path: Path, implementation: str, logged: list[Any]
 ) -> None:
     """test_rbac.py ensures that every RPC has a case."""
     cases = list({case.method: case for case in reversed(rbac.CASES)}.values())
     expected = set()
     tokens = set()
-    async with audited(tmp_path, AuditSettings(tmp_path / "audit", EVERYTHING), front) as proofs:
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit", EVERYTHING), implementation) as proofs:
         await rbac.set_up(proofs.as_root, PASSWORD)
         side = rbac.Side(proofs.as_root)
         for case in cases:

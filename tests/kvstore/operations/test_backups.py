@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, SyncClient, errors
-from kvstore.common import levels, room
+from kvstore.common import headroom, levels
 from kvstore.errors import KvError
 from kvstore.kvctl.main import build
 from kvstore.operations.backup.complete import codec
@@ -148,7 +148,7 @@ async def test_frozen_copy_of_a_stalled_backup_is_released(
         assert len(frozen_copies(member)) == 2
         with monkeypatch.context() as patch:
             if "disk" in cause:
-                patch.setattr(room, "free_disk_bytes", lambda _: 1 << 20)
+                patch.setattr(headroom, "free_disk_bytes", lambda _: 1 << 20)
             else:
                 patch.setattr(backups, "STALL_SECONDS", 0)
             await until(lambda: not member.server.backups._running)

@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvstore.client import Client, errors, txn
-from kvstore.common import room
+from kvstore.common import headroom
 from kvstore.operations.erasure import eraser as erasure
 from kvstore.operations.erasure import leftovers, local_erasure
 from tests.kvstore.operations.erasing_support import SECRET, files_with, finished, rows_with
@@ -116,7 +116,7 @@ async def test_erasure_waits_for_disk_space_open_reads_and_frozen_copies(
         frozen = await server.snapshots.take()
         view = server.store.view()
         with monkeypatch.context() as patch:
-            patch.setattr(room, "free_disk_bytes", lambda _: 1000)
+            patch.setattr(headroom, "free_disk_bytes", lambda _: 1000)
             with pytest.raises(errors.ClientError, match=r"not enough disk space to erase history.*on member m1"):
                 await client.erase_history("s/", prefix=True)
             # Simulates a disk that fills up after the check

@@ -9,7 +9,7 @@ import structlog
 
 from tests.kvstore.rpc.ends import Ends
 from tests.kvstore.rpc.pairs import GRPCIO, LOOPS, NATIVE, PAIRS, Pair, is_default
-from tests.kvstore.rpc.services import Front
+from tests.kvstore.rpc.services import Served
 from tests.support.certificates import Certificates
 
 
@@ -56,21 +56,21 @@ async def ends(pair: Pair, certificates: Certificates) -> AsyncIterator[Ends]:
 
 
 @pytest.fixture
-async def raw(certificates: Certificates) -> AsyncIterator[Callable[..., Awaitable[Front]]]:
+async def raw(certificates: Certificates) -> AsyncIterator[Callable[..., Awaitable[Served]]]:
     """Yield a factory of native servers for the raw peers of raw.py. Each server must still respond after the test."""
     pair = Pair(NATIVE, GRPCIO, tls=False)
-    made: list[Front] = []
+    made: list[Served] = []
     ends = Ends(pair, certificates)
 
-    async def make(**options: Any) -> Front:
-        front = Front(ends, **options)
-        await ends.start_rpc(front.server)
-        front.channel = ends.rpc_channel()
-        front.port = ends.port
-        made.append(front)
-        return front
+    async def make(**options: Any) -> Served:
+        served = Served(ends, **options)
+        await ends.start_rpc(served.server)
+        served.channel = ends.rpc_channel()
+        served.port = ends.port
+        made.append(served)
+        return served
 
     yield make
-    for front in made:
-        assert await front.ask(b"alive", wait_for_ready=True) == b"alive"
+    for served in made:
+        assert await served.ask(b"alive", wait_for_ready=True) == b"alive"
     await ends.close()

@@ -33,8 +33,8 @@ class Pair:
         return f"{self.server}-{self.client}-{'tls' if self.tls else 'plain'}"
 
 
-FRONTS = (NATIVE, GRPCIO)
-PAIRS = [Pair(server, client, tls) for server, client, tls in product(FRONTS, FRONTS, (False, True))]
+IMPLEMENTATIONS = (NATIVE, GRPCIO)
+PAIRS = [Pair(server, client, tls) for server, client, tls in product(IMPLEMENTATIONS, IMPLEMENTATIONS, (False, True))]
 
 
 def is_default(pair: Pair, loop: str, also_tls: bool) -> bool:

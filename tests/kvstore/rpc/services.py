@@ -20,13 +20,13 @@ LIMIT = 100_000 + 512 * 1024  # the maximum message size with the server options
 class EchoStream:
     """Echoes each message, except for a few special messages that trigger errors or a flood."""
 
-    def __init__(self, front: "Front", stream: Stream) -> None:
+    def __init__(self, served: "Served", stream: Stream) -> None:
         self.stream = stream
         self.got: list[bytes] = []
         self.drained_count = 0
         self.half_closed_count = 0
         self.is_closed = asyncio.Event()
-        front.opened.append(self)
+        served.opened.append(self)
 
     def received(self, messages: list[bytes]) -> None:
         self.got.extend(messages)
@@ -89,7 +89,7 @@ class Lease(rpc_pb2_grpc.LeaseServicer):
             yield rpc_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=request.ID + 1)
 
 
-class Front:
+class Served:
     """A server with one method of each kind, and a channel to it."""
 
     def __init__(self, ends: Ends, **options: Any) -> None:

@@ -64,7 +64,7 @@ async def test_listen_fails_if_any_address_is_in_use(localhost: Any) -> None:
 @pytest.mark.parametrize("kind", ["gRPC", "HTTP/1.1"])
 async def test_grpc_and_http1_listeners_skip_addresses_that_are_not_local(localhost: Any, kind: str) -> None:
     localhost(ELSEWHERE, HERE)
-    listener: Any = Http1Listener(Http1Handover(None)) if kind == "HTTP/1.1" else make_server(front="native")
+    listener: Any = Http1Listener(Http1Handover(None)) if kind == "HTTP/1.1" else make_server(implementation="native")
     [url] = await listener.start(["http://localhost:0"])
     _, writer = await asyncio.open_connection(HERE, int(url.rpartition(":")[2]))
     writer.close()

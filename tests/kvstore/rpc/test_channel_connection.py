@@ -16,7 +16,7 @@ from kvstore.rpc.client import nghttp2
 from kvstore.rpc.client.channel import Channel
 from kvstore.rpc.client.session import ClientSession
 from kvstore.rpc.wire import framing
-from kvstore.rpc.wire.session import Session
+from kvstore.rpc.wire.session import Http2Session
 from tests.kvstore.rpc.failed_calls import FAST, failure
 from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent, unary_response
 from tests.support.certificates import Certificates
@@ -70,7 +70,7 @@ async def test_dial_cancelled_while_connecting_leaves_no_session(monkeypatch: py
     made: list[ClientSession] = []
 
     def connection_made(session: ClientSession, transport: asyncio.BaseTransport) -> None:
-        Session.connection_made(session, transport)
+        Http2Session.connection_made(session, transport)
         made.append(session)
         dialing = channel._connector._connect_task
         assert dialing is not None

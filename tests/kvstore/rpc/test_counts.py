@@ -11,7 +11,7 @@ import pytest
 from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
-from kvstore.rpc import FRONTS, ServerOptions, make_server
+from kvstore.rpc import IMPLEMENTATIONS, ServerOptions, make_server
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.local import Origin
 
@@ -53,9 +53,9 @@ class Maintenance(rpc_pb2_grpc.MaintenanceServicer):
 
 
 class Served:
-    def __init__(self, front: str, **options: Any) -> None:
-        self.front = front
-        self.server = make_server(ServerOptions(**options), front)
+    def __init__(self, implementation: str, **options: Any) -> None:
+        self.implementation = implementation
+        self.server = make_server(ServerOptions(**options), implementation)
         self.held: list[Call] = []
         self.server.add_calls(PUT, self.put)
         self.server.add_stream(WATCH, Watch)
@@ -77,7 +77,7 @@ class Served:
         return found.kind, found.started, found.received_messages, found.sent_messages, codes
 
 
-@pytest.fixture(params=FRONTS)
+@pytest.fixture(params=IMPLEMENTATIONS)
 async def served(request: pytest.FixtureRequest) -> AsyncIterator[Any]:
     served = Served(request.param)
     [url] = await served.server.start(["http://127.0.0.1:0"])
@@ -128,7 +128,7 @@ async def test_streams_and_their_messages_are_counted(served: Any) -> None:
     await watch.read()
     watch.cancel()
     # With grpcio, a client that has cancelled looks like one that has finished sending.
-    ends = {"OUT_OF_RANGE": 2} if served.front == "grpcio" else {"OUT_OF_RANGE": 1, "CANCELLED": 1}
+    ends = {"OUT_OF_RANGE": 2} if served.implementation == "grpcio" else {"OUT_OF_RANGE": 1, "CANCELLED": 1}
     await until(served, WATCH, ("bidi_stream", 2, 2, 4, ends))
 
 
@@ -190,11 +190,11 @@ async def test_calls_are_counted_by_client_api_version(monkeypatch: pytest.Monke
     await served.server.stop(0)
 
 
-@pytest.mark.parametrize("front", FRONTS)
-async def test_unary_call_durations_are_measured_only_if_enabled(front: str) -> None:
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
+async def test_unary_call_durations_are_measured_only_if_enabled(implementation: str) -> None:
     """Each call is measured once, including calls that fail and calls from inside the process."""
-    assert Served(front).server.counts.durations == {}
-    served = Served(front, measure_calls=True)
+    assert Served(implementation).server.counts.durations == {}
+    served = Served(implementation, measure_calls=True)
     [url] = await served.server.start(["http://127.0.0.1:0"])
     async with grpc.aio.insecure_channel(url.removeprefix("http://")) as channel:
         await channel.unary_unary(PUT)(b"x", metadata=[("a", "b")])

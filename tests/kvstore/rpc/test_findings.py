@@ -32,11 +32,11 @@ from tests.kvstore.rpc.raw import (
     headers,
     message,
 )
-from tests.kvstore.rpc.services import Front
+from tests.kvstore.rpc.services import Served
 from tests.support.certificates import Certificates
 from tests.support.waiting import until
 
-Raw = Callable[..., Awaitable[Front]]
+Raw = Callable[..., Awaitable[Served]]
 SNAPSHOT = [(name, b"/etcdserverpb.Maintenance/Snapshot" if name == b":path" else value) for name, value in REQUEST]
 WINDOW_SIZE = 4  # SETTINGS_INITIAL_WINDOW_SIZE
 
@@ -120,10 +120,10 @@ async def test_cancelled_unary_calls_release_their_flow_control_credit(own_ends:
 
 async def test_events_of_already_closed_streams_raise_no_errors(raw: Raw, capfd: pytest.CaptureFixture[str]) -> None:
     """A single socket read delivers the calls, their resets and the end of the connection."""
-    front = await raw()
+    served = await raw()
     cancel = CANCEL.to_bytes(4, "big")
     for end in (b"", frame(GOAWAY, 0, 0, bytes(8)), frame(PING, 0, 1, bytes(8)), b"\xff" * 9):
-        async with await Socket.open(front.port) as peer:
+        async with await Socket.open(served.port) as peer:
             burst = []
             for stream_id in range(1, 201, 2):
                 burst.append(call(stream_id, (b"x", b"fail", b"boom", b"hold")[stream_id // 2 % 4]))
@@ -134,8 +134,8 @@ async def test_events_of_already_closed_streams_raise_no_errors(raw: Raw, capfd:
             peer.send_end()
             while await peer.read() is not None:
                 continue
-    await until(lambda: all(handler.is_closed.is_set() for handler in front.opened))
-    for held in front.held:
+    await until(lambda: all(handler.is_closed.is_set() for handler in served.opened))
+    for held in served.held:
         held.reply(b"late")
     said = "".join(capfd.readouterr())
     assert "StreamUnavailableError" not in said
@@ -144,8 +144,8 @@ async def test_events_of_already_closed_streams_raise_no_errors(raw: Raw, capfd:
 
 async def test_reset_does_not_overtake_the_status(raw: Raw) -> None:
     """If the server finishes a stream first, the reset must follow its messages and trailers."""
-    front = await raw()
-    async with await Client.open(front.port) as client:
+    served = await raw()
+    async with await Client.open(served.port) as client:
         for _ in range(20):
             stream_id = client.ask(b"error", CHAT, end=False)
             await client.until(lambda stream_id=stream_id: client.of(ngh2.StreamClosed, stream_id))
@@ -157,16 +157,16 @@ async def test_reset_does_not_overtake_the_status(raw: Raw) -> None:
 @pytest.mark.parametrize("pairs", [CHAT, SNAPSHOT], ids=["a stream of ours", "generated code"])
 async def test_finished_stream_waits_for_a_slow_reader(raw: Raw, pairs: list[tuple[bytes, bytes]]) -> None:
     """As in etcd, the stream waits however long the client takes to read."""
-    front = await raw()
+    served = await raw()
     config = ngh2.Configuration(auto_window_update=False)
-    async with await Client.open(front.port, {WINDOW_SIZE: 60}, config) as client:
+    async with await Client.open(served.port, {WINDOW_SIZE: 60}, config) as client:
         client.connection.set_local_window_size(1_000_000)
         stream_id = client.ask(b"error" if pairs is CHAT else b"", pairs)
         await client.until(lambda: len(client.body(stream_id)) == 60)
         if pairs is SNAPSHOT:  # read everything except the end of the fifth and last message
             client.connection.set_local_window_size(210_000, stream_id=stream_id)
             await client.until(lambda: len(client.body(stream_id)) == 210_000)
-        shared = front.server._shared  # type: ignore[attr-defined]
+        shared = served.server._shared  # type: ignore[attr-defined]
         [stream] = [stream for session in shared.sessions for stream in session.streams.values()]
         await until(lambda: stream.is_ended if pairs is SNAPSHOT else stream._is_finished)
         for waiting in list(shared.deadlines._buckets.values()):  # expire all timers, as if an hour had passed
@@ -178,8 +178,8 @@ async def test_finished_stream_waits_for_a_slow_reader(raw: Raw, pairs: list[tup
 
 
 async def test_status_without_messages_is_sent_despite_a_zero_window(raw: Raw) -> None:
-    front = await raw()
-    async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
+    served = await raw()
+    async with await Client.open(served.port, {WINDOW_SIZE: 0}) as client:
         for body, pairs, status in ((b"fail", REQUEST, b"11"), (b"refuse", CHAT, b"11"), (b"odd", REQUEST, b"14")):
             stream_id = client.ask(body, pairs)
             await client.until(lambda stream_id=stream_id: client.has_ended(stream_id))
@@ -193,9 +193,9 @@ async def test_status_without_messages_is_sent_despite_a_zero_window(raw: Raw) -
 
 async def test_oversized_header_list_fails_only_its_own_call(raw: Raw) -> None:
     """A call with 320 KB of metadata fails with RESOURCE_EXHAUSTED. The other calls on its connection continue."""
-    front = await raw()
+    served = await raw()
     config = ngh2.Configuration(max_send_header_block_length=1 << 20)
-    async with await Client.open(front.port, config=config) as client:
+    async with await Client.open(served.port, config=config) as client:
         chat = client.ask(b"one", CHAT, end=False)
         large = client.ask(b"x", [*REQUEST, *[(b"x-%d" % number, b"y" * 8000) for number in range(40)]])
         await client.until(lambda: client.has_ended(large))
@@ -207,8 +207,8 @@ async def test_oversized_header_list_fails_only_its_own_call(raw: Raw) -> None:
 
 async def test_burst_of_cancellations_does_not_close_the_connection(raw: Raw) -> None:
     """The client cancels 3000 calls. libnghttp2's own limit would close the connection at the 1001st."""
-    front = await raw()
-    async with await Client.open(front.port) as client:
+    served = await raw()
+    async with await Client.open(served.port) as client:
         for _ in range(3000):
             client.connection.reset_stream(client.ask(b"x", CHAT, end=False), CANCEL)
             client.flush()
@@ -219,15 +219,15 @@ async def test_burst_of_cancellations_does_not_close_the_connection(raw: Raw) ->
 
 
 async def test_ping_flood_closes_the_connection(raw: Raw) -> None:
-    front = await raw()
-    async with await Socket.open(front.port) as peer:
+    served = await raw()
+    async with await Socket.open(served.port) as peer:
         peer.send(*[frame(PING, 0, 0, number.to_bytes(8, "big")) for number in range(200)])
         found = await peer.until(lambda found: found.kind == GOAWAY)
         assert int.from_bytes(found.payload[4:8], "big") == ENHANCE_YOUR_CALM
         assert found.payload[8:] == b"too_many_pings"
         while await peer.read() is not None:
             continue
-    async with await Socket.open(front.port) as peer:
+    async with await Socket.open(served.port) as peer:
         peer.send(frame(PING, 0, 0, bytes(8)) * 5000)  # more acknowledgements than libnghttp2 queues
         while await peer.read() is not None:
             continue
@@ -235,8 +235,8 @@ async def test_ping_flood_closes_the_connection(raw: Raw) -> None:
 
 async def test_ping_with_each_call_is_not_treated_as_a_flood(raw: Raw) -> None:
     """Clients send such pings to estimate the bandwidth."""
-    front = await raw()
-    async with await Socket.open(front.port) as peer:
+    served = await raw()
+    async with await Socket.open(served.port) as peer:
         for number in range(50):
             stream_id = 2 * number + 1
             peer.send(call(stream_id), frame(PING, 0, 0, bytes(8)))
@@ -246,11 +246,11 @@ async def test_ping_with_each_call_is_not_treated_as_a_flood(raw: Raw) -> None:
 
 async def test_ping_with_each_data_frame_is_not_treated_as_a_flood(raw: Raw) -> None:
     """grpc-go pings whenever data arrives and no ping is outstanding, even long after the response was queued."""
-    front = await raw(max_request_bytes=4 << 20)
-    async with await Socket.open(front.port) as peer:
+    served = await raw(max_request_bytes=4 << 20)
+    async with await Socket.open(served.port) as peer:
         size = 3 << 20
         body = 0
-        front.answers[b"large"] = b"x" * size
+        served.answers[b"large"] = b"x" * size
         peer.send(call(1, b"large"))
         is_pinging = has_ended = False
         while not has_ended:
@@ -271,8 +271,8 @@ async def test_ping_with_each_data_frame_is_not_treated_as_a_flood(raw: Raw) -> 
 
 
 async def test_flood_of_empty_data_frames_closes_the_connection(raw: Raw) -> None:
-    front = await raw()
-    async with await Socket.open(front.port) as peer:
+    served = await raw()
+    async with await Socket.open(served.port) as peer:
         peer.send(headers(1, CHAT))
         for _ in range(60):
             peer.send(frame(DATA, 0, 1) * 500)
@@ -280,9 +280,9 @@ async def test_flood_of_empty_data_frames_closes_the_connection(raw: Raw) -> Non
 
 
 async def test_message_larger_than_the_window_is_delivered(raw: Raw) -> None:
-    front = await raw(max_request_bytes=8 << 20, stream_window_bytes=65536, connection_window_bytes=65536)
-    assert len(await front.ask(b"x" * (8 << 20))) == 8 << 20
-    stream = front.chat()
+    served = await raw(max_request_bytes=8 << 20, stream_window_bytes=65536, connection_window_bytes=65536)
+    assert len(await served.ask(b"x" * (8 << 20))) == 8 << 20
+    stream = served.chat()
     await stream.write(b"y" * (4 << 20))
     assert len(await stream.read()) == 4 << 20
     stream.cancel()
@@ -290,19 +290,19 @@ async def test_message_larger_than_the_window_is_delivered(raw: Raw) -> None:
 
 async def test_unread_stream_is_reset_at_its_queue_limit(raw: Raw) -> None:
     """A stuck watcher costs at most `stream_queue_bytes_max`, and the other calls on its connection continue."""
-    front = await raw(stream_queue_bytes_max=1 << 20)
-    async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
+    served = await raw(stream_queue_bytes_max=1 << 20)
+    async with await Client.open(served.port, {WINDOW_SIZE: 0}) as client:
         stuck = client.ask(b"flood", CHAT, end=False)
         await client.until(lambda: client.of(ngh2.StreamClosed, stuck))
         assert [event.error_code for event in client.of(ngh2.StreamReset, stuck)] == [ENHANCE_YOUR_CALM]  # type: ignore[attr-defined]
-        await soon(front.opened[0].is_closed.wait())
+        await soon(served.opened[0].is_closed.wait())
         refused = client.ask(b"fail")
         await client.until(lambda: client.has_ended(refused))
 
 
 async def test_client_keeps_no_record_of_a_completed_stream(raw: Raw, own_ends: Ends) -> None:
-    front = await raw()
-    chat = method(own_ends.channel(port=front.port), "stream_stream", "Chat")()
+    served = await raw()
+    chat = method(own_ends.channel(port=served.port), "stream_stream", "Chat")()
     await chat.write(b"hello")
     session = chat._stream.session
     stream_id = chat._stream.stream_id
@@ -315,19 +315,19 @@ async def test_client_keeps_no_record_of_a_completed_stream(raw: Raw, own_ends: 
 
 async def test_unread_connection_is_closed_at_twice_its_queue_limit(raw: Raw) -> None:
     """The client requests 1500 responses of 64 KiB each and reads none of them."""
-    front = await raw(connection_queue_bytes_max=2 << 20)
-    async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
+    served = await raw(connection_queue_bytes_max=2 << 20)
+    async with await Client.open(served.port, {WINDOW_SIZE: 0}) as client:
         for _ in range(1500):
             client.ask(b"z" * 65000)
             client.flush()
         await client.until(lambda: client.is_closed)
-    answered = sum([len(batch) for batch in front.batches])
+    answered = sum([len(batch) for batch in served.batches])
     assert answered * 65000 < 48 << 20, "half of what was asked for"
 
 
 async def test_connection_with_a_full_queue_rejects_new_calls(raw: Raw) -> None:
-    front = await raw(connection_queue_bytes_max=1 << 20)
-    async with await Client.open(front.port, {WINDOW_SIZE: 0}) as client:
+    served = await raw(connection_queue_bytes_max=1 << 20)
+    async with await Client.open(served.port, {WINDOW_SIZE: 0}) as client:
         for _ in range(20):
             stream_id = client.ask(b"z" * 65000)
             await client.until(lambda stream_id=stream_id: client.head(stream_id))
@@ -355,41 +355,41 @@ async def test_oversized_request_metadata_fails_only_its_own_call(own_ends: Ends
 
 async def test_calls_from_one_socket_read_are_handled_as_one_batch(raw: Raw) -> None:
     """All calls are handled in one turn of the event loop, so their responses are sent back to back."""
-    front = await raw()
-    async with await Socket.open(front.port) as peer:
+    served = await raw()
+    async with await Socket.open(served.port) as peer:
         await peer.until(lambda found: found.flags & ACK == ACK)
         peer.send(*[call(2 * number + 1, b"%d" % number) for number in range(100)])
         for _ in range(100):
             await peer.until(lambda found: found.kind == DATA)
-    assert front.batches == [[b"%d" % number for number in range(100)]]
+    assert served.batches == [[b"%d" % number for number in range(100)]]
 
 
 async def test_connection_accepts_two_thousand_concurrent_streams(raw: Raw) -> None:
     """The streams are bidirectional and are opened all at once."""
-    front = await raw()
-    async with await Client.open(front.port, config=ngh2.Configuration(peer_max_concurrent_streams=1 << 30)) as client:
+    served = await raw()
+    async with await Client.open(served.port, config=ngh2.Configuration(peer_max_concurrent_streams=1 << 30)) as client:
         ids = [client.ask(b"%d" % number, CHAT, end=False) for number in range(2000)]
         await client.until(lambda: len(client.of(ngh2.DataReceived)) == 2000)
         bodies = {event.stream_id: event.data for event in client.of(ngh2.DataReceived)}  # type: ignore[attr-defined]
         assert bodies == {stream_id: message(b"%d" % number) for number, stream_id in enumerate(ids)}
-        assert len(front.opened) == 2000
-    await until(lambda: all(handler.is_closed.is_set() for handler in front.opened))
+        assert len(served.opened) == 2000
+    await until(lambda: all(handler.is_closed.is_set() for handler in served.opened))
 
 
 async def test_handler_of_a_reset_stream_is_closed_exactly_once(raw: Raw) -> None:
-    front = await raw()
-    async with await Client.open(front.port) as client:
+    served = await raw()
+    async with await Client.open(served.port) as client:
         stream_id = client.ask(b"x", CHAT, end=False)
         await client.until(lambda: client.body(stream_id))
         client.connection.reset_stream(stream_id, CANCEL)
         client.flush()
-        await soon(front.opened[0].is_closed.wait())  # closed() asserts that it is called only once
-        assert front.opened[0].half_closed_count == 0
+        await soon(served.opened[0].is_closed.wait())  # closed() asserts that it is called only once
+        assert served.opened[0].half_closed_count == 0
 
 
 async def test_unknown_encoding_fails_with_unimplemented(raw: Raw) -> None:
-    front = await raw()
-    async with await Client.open(front.port) as client:
+    served = await raw()
+    async with await Client.open(served.port) as client:
         stream_id = client.ask(b"x", [*REQUEST, (b"grpc-encoding", b"snappy")])
         await client.until(lambda: client.has_ended(stream_id))
         head = client.head(stream_id)
@@ -410,13 +410,13 @@ async def test_unknown_encoding_fails_with_unimplemented(raw: Raw) -> None:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 async def test_malformed_request_body_never_reaches_the_handler(raw: Raw, body: bytes, what: str) -> None:
-    front = await raw()
-    async with await Client.open(front.port) as client:
+    served = await raw()
+    async with await Client.open(served.port) as client:
         stream_id = client.connection.send_request(REQUEST)
         client.connection.send_data(stream_id, body, end_stream=True)
         await client.until(lambda: client.has_ended(stream_id))
         assert client.head(stream_id)[b"grpc-status"] in {b"13", b"12"}
-        assert front.batches == []
+        assert served.batches == []
 
 
 @pytest.mark.parametrize(
@@ -431,9 +431,9 @@ async def test_malformed_request_body_never_reaches_the_handler(raw: Raw, body: 
 async def test_non_grpc_request_gets_an_http_error_status(
     raw: Raw, name: bytes, value: bytes | None, status: bytes
 ) -> None:
-    front = await raw()
+    served = await raw()
     pairs = [(key, value if key == name else found) for key, found in REQUEST if key != name or value is not None]
-    async with await Client.open(front.port) as client:
+    async with await Client.open(served.port) as client:
         stream_id = client.connection.send_request([(key, found) for key, found in pairs if found], end_stream=True)
         await client.until(lambda: client.has_ended(stream_id))
         assert client.head(stream_id)[b":status"] == status
@@ -441,11 +441,11 @@ async def test_non_grpc_request_gets_an_http_error_status(
 
 async def test_client_api_version_with_invalid_utf8_is_rejected(raw: Raw) -> None:
     """Older releases of etcd crash on such a header."""
-    front = await raw()
-    async with await Client.open(front.port) as client:
+    served = await raw()
+    async with await Client.open(served.port) as client:
         for version, status in ((b"\xff\xfe", b"3"), ("\u00e9".encode(), b"0"), (b"3.5.1", b"0")):
             stream_id = client.ask(b"hello", [*REQUEST, (b"client-api-version", version)])
             await client.until(lambda stream_id=stream_id: client.has_ended(stream_id))  # type: ignore[misc]
             assert client.head(stream_id)[b"grpc-status"] == status
         assert client.head(1)[b"grpc-message"].decode() == INVALID_CLIENT_API_VERSION.message
-        assert len(front.batches) == 2
+        assert len(served.batches) == 2

@@ -14,10 +14,10 @@ import pytest
 from kvstore.rpc import ServerOptions
 from kvstore.rpc.server.base import Call
 from tests.kvstore.rpc.raw import CHAT, PREFACE, REQUEST, RST, SETTINGS, block, call, data, frame, headers, message
-from tests.kvstore.rpc.services import Front
+from tests.kvstore.rpc.services import Served
 from tests.support.waiting import until
 
-Raw = Callable[..., Awaitable[Front]]
+Raw = Callable[..., Awaitable[Served]]
 SESSIONS = [pytest.param(150, id="150"), pytest.param(4000, id="4000", marks=pytest.mark.long)]
 
 
@@ -67,11 +67,11 @@ def frames(rng: random.Random) -> Iterator[bytes]:
 async def test_server_survives_random_sessions_over_sockets(
     raw: Raw, count: int, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    front = await raw()
+    served = await raw()
     tasks = len(asyncio.all_tasks())
     for seed in range(count):
         rng = random.Random(seed)
-        _, writer = await asyncio.open_connection("127.0.0.1", front.port)
+        _, writer = await asyncio.open_connection("127.0.0.1", served.port)
         writer.write(session(rng))
         if rng.randrange(3) == 0:
             await writer.drain()
@@ -79,15 +79,15 @@ async def test_server_survives_random_sessions_over_sockets(
         else:
             writer.close()
         if seed % 50 == 0:
-            assert await front.ask(b"alive") == b"alive", f"after seed {seed}"
-    await until(lambda: all(handler.is_closed.is_set() for handler in front.opened))
-    server: Any = front.server
+            assert await served.ask(b"alive") == b"alive", f"after seed {seed}"
+    await until(lambda: all(handler.is_closed.is_set() for handler in served.opened))
+    server: Any = served.server
     await until(lambda: len(server._shared.sessions) == 1, "only the channel's connection is left")
     await until(lambda: len(asyncio.all_tasks()) <= tasks + 2)
     assert server._shared.calls_open == 0
     said = "".join(capfd.readouterr())
     assert said.count("Traceback") == said.count("RuntimeError: bug"), "only the handler's own"
-    print(f"{count} sessions on sockets, seeds 0 to {count - 1}, {len(front.opened)} streams")
+    print(f"{count} sessions on sockets, seeds 0 to {count - 1}, {len(served.opened)} streams")
 
 
 class Transport:
@@ -132,9 +132,9 @@ async def test_random_sessions_fed_directly_leak_no_state(count: int) -> None:
         for asked in calls:
             asked.reply(asked.request)
 
-    front = NativeServer(ServerOptions())
-    front.add_calls("/t.T/Echo", echo)
-    shared = front._shared
+    served = NativeServer(ServerOptions())
+    served.add_calls("/t.T/Echo", echo)
+    shared = served._shared
     executions = 0
     for seed in range(count):
         rng = random.Random(1_000_000 + seed)
@@ -155,7 +155,7 @@ async def test_random_sessions_fed_directly_leak_no_state(count: int) -> None:
         assert not shared.accepted, f"seed {seed}"
         assert shared.calls_open == 0, f"seed {seed}"
     print(f"{count} sessions in process, {executions} reads")
-    await front.stop(0)
+    await served.stop(0)
 
 
 class Broken(Transport):
@@ -171,8 +171,8 @@ async def test_a_transport_that_has_closed_itself_is_not_written_to(capfd: pytes
     from kvstore.rpc.server.acceptor import Acceptor
     from kvstore.rpc.server.native import NativeServer
 
-    front = NativeServer(ServerOptions())
-    shared = front._shared
+    served = NativeServer(ServerOptions())
+    shared = served._shared
     transport = Broken()
     transport.protocol = Acceptor(shared)
     transport.protocol.connection_made(transport)
@@ -181,4 +181,4 @@ async def test_a_transport_that_has_closed_itself_is_not_written_to(capfd: pytes
     shared.flusher.flush()
     transport.protocol.connection_lost(None)
     assert "Traceback" not in "".join(capfd.readouterr())
-    await front.stop(0)
+    await served.stop(0)

@@ -42,11 +42,11 @@ from tests.kvstore.rpc.raw import (
     headers,
     message,
 )
-from tests.kvstore.rpc.services import Front
+from tests.kvstore.rpc.services import Served
 
 
 @pytest.fixture
-async def front(raw: Callable[..., Awaitable[Front]]) -> Front:
+async def served(raw: Callable[..., Awaitable[Served]]) -> Served:
     return await raw()
 
 
@@ -175,9 +175,9 @@ IGNORED: dict[str, bytes] = {
 
 
 @pytest.mark.parametrize("name", OF_THE_CONNECTION)
-async def test_connection_error_closes_the_connection_with_goaway(front: Front, name: str) -> None:
+async def test_connection_error_closes_the_connection_with_goaway(served: Served, name: str) -> None:
     frames, codes = OF_THE_CONNECTION[name]
-    async with await Socket.open(front.port) as peer:
+    async with await Socket.open(served.port) as peer:
         peer.send(frames)
         kind, code = await peer.verdict()
         while kind == "reset":  # a stream may be reset before the GOAWAY
@@ -189,9 +189,9 @@ async def test_connection_error_closes_the_connection_with_goaway(front: Front, 
 
 
 @pytest.mark.parametrize("name", OF_A_STREAM)
-async def test_stream_error_resets_only_the_stream(front: Front, name: str) -> None:
+async def test_stream_error_resets_only_the_stream(served: Served, name: str) -> None:
     frames, codes = OF_A_STREAM[name]
-    async with await Socket.open(front.port) as peer:
+    async with await Socket.open(served.port) as peer:
         peer.send(frames)
         kind, code = await peer.verdict()
         assert kind == "reset"
@@ -200,8 +200,8 @@ async def test_stream_error_resets_only_the_stream(front: Front, name: str) -> N
 
 
 @pytest.mark.parametrize("name", IGNORED)
-async def test_unusual_but_legal_frames_cause_no_error(front: Front, name: str) -> None:
-    async with await Socket.open(front.port) as peer:
+async def test_unusual_but_legal_frames_cause_no_error(served: Served, name: str) -> None:
+    async with await Socket.open(served.port) as peer:
         peer.send(IGNORED[name])
         assert await peer.verdict() == ("fine", 0)
         await answers(peer, 7)
@@ -219,45 +219,45 @@ async def answers(peer: Socket, stream_id: int) -> None:
     [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rX", b"PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n", b"PRI * HTTP/3.0\r\n\r\n", bytes(24)],
     ids=repr,
 )
-async def test_invalid_preface_closes_the_connection(front: Front, hello: bytes) -> None:
-    async with await Socket.open(front.port, hello) as peer:
+async def test_invalid_preface_closes_the_connection(served: Served, hello: bytes) -> None:
+    async with await Socket.open(served.port, hello) as peer:
         peer.send_end()
         while await peer.read() is not None:
             continue
 
 
-async def test_another_protocol_gets_no_response(front: Front) -> None:
-    reader, writer = await asyncio.open_connection("127.0.0.1", front.port)
+async def test_another_protocol_gets_no_response(served: Served) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
     writer.write(b"HELLO THERE\r\n\r\n")
     assert await reader.read() == b""
     writer.close()
 
 
-async def test_preface_without_settings_is_a_protocol_error(front: Front) -> None:
-    async with await Socket.open(front.port, PREFACE + frame(PING, 0, 0, bytes(8))) as peer:
+async def test_preface_without_settings_is_a_protocol_error(served: Served) -> None:
+    async with await Socket.open(served.port, PREFACE + frame(PING, 0, 0, bytes(8))) as peer:
         assert await peer.verdict() == ("goaway", PROTOCOL)
 
 
-async def test_preface_is_accepted_one_byte_at_a_time(front: Front) -> None:
+async def test_preface_is_accepted_one_byte_at_a_time(served: Served) -> None:
     whole = PREFACE + frame(SETTINGS)
-    async with await Socket.open(front.port, b"") as peer:
+    async with await Socket.open(served.port, b"") as peer:
         for position in range(len(whole)):
             peer.send(whole[position : position + 1])
-            await front.ask(b"meanwhile")
+            await served.ask(b"meanwhile")
         await answers(peer, 1)
 
 
 @pytest.mark.parametrize(
     "end", [data(1, message(b"x")), frame(RST, 0, 1, b"\0\0\0\x08") + data(1, message(b"x"))], ids=["ended", "reset"]
 )
-async def test_data_on_a_closed_stream_gets_a_stream_closed_reset(front: Front, end: bytes) -> None:
-    async with await Socket.open(front.port) as peer:
+async def test_data_on_a_closed_stream_gets_a_stream_closed_reset(served: Served, end: bytes) -> None:
+    async with await Socket.open(served.port) as peer:
         peer.send(headers(1), end, data(1, message(b"x")))
         assert await peer.verdict() == ("reset", STREAM_CLOSED)
 
 
-async def test_data_in_transit_is_ignored_after_a_reset_by_the_server(front: Front) -> None:
-    async with await Socket.open(front.port) as peer:
+async def test_data_in_transit_is_ignored_after_a_reset_by_the_server(served: Served) -> None:
+    async with await Socket.open(served.port) as peer:
         peer.send(headers(1, without(b":path")))
         assert await peer.verdict() == ("reset", PROTOCOL)
         peer.send(data(1, message(b"x")))
@@ -265,8 +265,8 @@ async def test_data_in_transit_is_ignored_after_a_reset_by_the_server(front: Fro
 
 
 @pytest.mark.parametrize(("length", "ok"), [(0, True), (5, False)], ids=["empty", "of a PING's"])
-async def test_settings_are_acknowledged_unless_their_length_is_invalid(front: Front, length: int, ok: bool) -> None:
-    async with await Socket.open(front.port) as peer:
+async def test_settings_are_acknowledged_unless_their_length_is_invalid(served: Served, length: int, ok: bool) -> None:
+    async with await Socket.open(served.port) as peer:
         peer.send(frame(SETTINGS, 0, 0, bytes(length)))
         if ok:
             for _ in range(2):
@@ -275,8 +275,8 @@ async def test_settings_are_acknowledged_unless_their_length_is_invalid(front: F
             assert await peer.verdict() == ("goaway", FRAME_SIZE)
 
 
-async def test_ping_is_acknowledged_with_its_payload(front: Front) -> None:
-    async with await Socket.open(front.port) as peer:
+async def test_ping_is_acknowledged_with_its_payload(served: Served) -> None:
+    async with await Socket.open(served.port) as peer:
         peer.send(frame(PING, 0, 0, b"\x00\xffdigits"))
         found = await peer.until(lambda found: found.kind == PING)
         assert (found.flags, found.payload) == (ACK, b"\x00\xffdigits")

@@ -14,7 +14,7 @@ from kvstore.rpc.server.native import NativeServer
 from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire import framing
 from tests.kvstore.rpc.ends import Ends
-from tests.kvstore.rpc.services import Front
+from tests.kvstore.rpc.services import Served
 from tests.support.waiting import until
 
 BLOCK = encode(
@@ -126,8 +126,8 @@ async def test_peers_take_no_turns() -> None:
 @pytest.mark.also_tls
 @pytest.mark.parametrize("relays", [0, pytest.param(1, marks=pytest.mark.slow)])
 async def test_a_burst_of_mixed_sizes_arrives_intact_through_short_turns(ends: Ends, relays: int) -> None:
-    front = Front(ends, relays=relays, reading_turn_weight=4096)
-    await ends.start_rpc(front.server)
-    front.channel = ends.rpc_channel()
+    served = Served(ends, relays=relays, reading_turn_weight=4096)
+    await ends.start_rpc(served.server)
+    served.channel = ends.rpc_channel()
     requests = [number * repeats for number in BURST[:30] for repeats in (1, 100, 2000, 20_000)]
-    assert await asyncio.gather(*(front.ask(request, wait_for_ready=True) for request in requests)) == requests
+    assert await asyncio.gather(*(served.ask(request, wait_for_ready=True) for request in requests)) == requests

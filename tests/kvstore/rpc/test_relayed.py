@@ -10,15 +10,15 @@ from tests.support.waiting import until
 
 @pytest.mark.slow
 async def test_unread_response_stays_queued_in_the_member_rather_than_the_relay(raw):
-    front = await raw(relays=1)
-    front.answers[b"large"] = bytes(64 << 20)
-    async with await Socket.open(front.port) as peer:
+    served = await raw(relays=1)
+    served.answers[b"large"] = bytes(64 << 20)
+    async with await Socket.open(served.port) as peer:
         peer.send(frame(SETTINGS, 0, 0, struct.pack(">HI", 4, 1 << 30)), frame(WINDOW, 0, 0, b"\x40\0\0\0"))
         peer.send(call(1, b"large"))
-        await until(lambda: front.batches)
-        [session] = front.server._shared.sessions
+        await until(lambda: served.batches)
+        [session] = served.server._shared.sessions
         for _ in range(200):  # without backpressure, each call would flush another part of the large response
-            assert await front.ask(b"other") == b"other"
+            assert await served.ask(b"other") == b"other"
         assert session.outbox.queued_bytes > 32 << 20
         assert session.peer.startswith("ipv4:127.0.0.1:")
         size = 0

@@ -80,7 +80,7 @@ async def stall(
 
 
 async def stall_over_grpc(stack: AsyncExitStack, member: LiveMember, method: str, request: Any, count: int) -> None:
-    channel = await stack.enter_async_context(make_channel(member.url, front="native"))
+    channel = await stack.enter_async_context(make_channel(member.url, implementation="native"))
     is_bidirectional = method.endswith(("Watch", "KeepAlive", "Work"))
     call = (
         channel.stream_stream(method)(only(request))

@@ -1,7 +1,7 @@
 """Loads a mutant, applies it to a copy of the code, and searches for a seed that detects it.
 
 A mutant's `level` names the simulator that must detect it: "raft" (the default) for Raft alone, "member" for the whole
-product, "gossip", "backups", "restores" or "front_door". "apply" and "isolation" name tests in tests/sim/properties.
+product, "gossip", "backups", "restores" or "raft_member". "apply" and "isolation" name tests in tests/sim/properties.
 `arguments` go to the simulator, and save time by naming the workloads and faults that matter. At the level "test",
 they name the tests of which one must fail. "paper" stands for the tests of the core's rules in tests/raft/paper.
 """

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from kvstore.common.fsync import sync_directory
-from kvstore.common.room import require_disk
+from kvstore.common.headroom import require_disk
 from kvstore.errors import KvError
 from kvstore.operations.backup.complete.codec import BackupError
 

@@ -26,8 +26,8 @@ from typing import IO, Final, final
 
 import structlog
 
+from kvstore.common.headroom import DISK_RESERVE_BYTES, require_disk
 from kvstore.common.histogram import SNAPSHOT_FILES
-from kvstore.common.room import DISK_RESERVE_BYTES, require_disk
 from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.operations.backup.etcd.bbolt.writer import HEAD_BYTES, BboltWriter
 from kvstore.operations.backup.etcd.events import RowChunks

@@ -9,7 +9,7 @@ from typing import Final, final
 
 from kvstore.rpc.http2.connection import Connection
 from kvstore.rpc.wire.deadlines import Deadlines
-from kvstore.rpc.wire.session import Session
+from kvstore.rpc.wire.session import Http2Session
 
 PING_ACK_DELAY_SECONDS: Final = 0.2
 
@@ -22,9 +22,9 @@ class DelayedPingAck:
         self._connection = connection
         self._deadlines = deadlines
         # Set only while the timer runs, since a lasting reference to the session would form a cycle.
-        self._waiting_session: Session | None = None
+        self._waiting_session: Http2Session | None = None
 
-    def schedule(self, session: Session, now: float) -> None:
+    def schedule(self, session: Http2Session, now: float) -> None:
         """Start the timer, unless it is running."""
         if self._waiting_session is None:
             self._waiting_session = session

@@ -31,7 +31,7 @@ REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # written bytes are reporte
 class Client(asyncio.Protocol):
     """A client's connection, whose bytes are forwarded to the member and back."""
 
-    def __init__(self, member: "Member", port_index: int, admission: Admission | None) -> None:
+    def __init__(self, member: "MemberLink", port_index: int, admission: Admission | None) -> None:
         self.transport: asyncio.Transport
         self.is_reading = True  # the member has not paused reading
         self.liveness = TcpLiveness()
@@ -105,7 +105,7 @@ class Client(asyncio.Protocol):
 
 
 @final
-class Member(Link):
+class MemberLink(Link):
     """The relay's end of the link to its member."""
 
     def __init__(self) -> None:
@@ -160,7 +160,7 @@ class Member(Link):
             listener.close()
 
 
-def _listen(member: Member, config: RelayConfig, port_index: int, live_tls: LiveTls | None) -> Listener:
+def _listen(member: MemberLink, config: RelayConfig, port_index: int, live_tls: LiveTls | None) -> Listener:
     """Accept clients on one of the sockets inherited from the member. `live_tls` is None for a plaintext port."""
     descriptor, _ = config.ports[port_index]
     admission = None if live_tls is None else live_tls.admission
@@ -178,7 +178,7 @@ def _listen(member: Member, config: RelayConfig, port_index: int, live_tls: Live
 
 async def relay(config: RelayConfig) -> None:
     loop = asyncio.get_running_loop()
-    _, member = await loop.create_unix_connection(Member, sock=socket.socket(fileno=config.link))
+    _, member = await loop.create_unix_connection(MemberLink, sock=socket.socket(fileno=config.link))
 
     # A LiveTls holds the loaded TLS files. Ports with the same settings share one.
     live_tls_by_settings = {settings: LiveTls(settings) for _, settings in config.ports if settings is not None}

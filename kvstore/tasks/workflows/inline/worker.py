@@ -10,7 +10,7 @@ from typing import Any, cast
 from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.tasks import Attempt
-from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, Failure, Outcome, Success
 from kvstore.tasks.connections import in_inline_run
 from kvstore.tasks.workflows.inline.client import CrashPlan, InlineClient
@@ -97,7 +97,7 @@ class InlineWorker:
     async def _call(self, task: pb.Task) -> Outcome:
         function = self._app.functions[task.name]
         attempt = self._new_attempt(task)
-        call = Call(self._app, function, attempt, task.payload, results=())
+        call = FunctionCall(self._app, function, attempt, task.payload, results=())
 
         context = copy_context()
         context.run(in_inline_run.set, True)

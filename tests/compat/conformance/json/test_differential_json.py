@@ -44,13 +44,13 @@ def sides(
 
 
 @contextlib.contextmanager
-def serving(folder: Path, front: str) -> Iterator[str]:
+def serving(folder: Path, implementation: str) -> Iterator[str]:
     """Start a member with the given gRPC transport, and yield its HTTP URL."""
     folder.mkdir()
-    cluster = Cluster(1, folder, flags=[f"--rpc={front}"])
+    cluster = Cluster(1, folder, flags=[f"--rpc={implementation}"])
     member = cluster.members[0]
     url = member.client_url
-    if front == "grpcio":
+    if implementation == "grpcio":
         [port] = free_ports(1)
         url = f"http://127.0.0.1:{port}"
         member.arguments.append(f"--listen-client-http-urls={url}")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.common import room
+from kvstore.common import headroom
 from kvstore.operations.backup.complete import codec, disk
 from kvstore.operations.backup.complete.archive import KIND, Archive, Header, list_backups
 from kvstore.operations.backup.complete.bucket import Bucket, BucketError, open_file
@@ -160,9 +160,9 @@ def test_bucket_lists_backups_and_keeps_the_old_file_if_an_overwrite_fails(bucke
 
 def test_writing_stops_before_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def free_bytes(_: Path) -> int:
-        return room.DISK_RESERVE_BYTES + (3 << 20) - sum(path.stat().st_size for path in tmp_path.iterdir())
+        return headroom.DISK_RESERVE_BYTES + (3 << 20) - sum(path.stat().st_size for path in tmp_path.iterdir())
 
-    monkeypatch.setattr(room, "free_disk_bytes", free_bytes)
+    monkeypatch.setattr(headroom, "free_disk_bytes", free_bytes)
     with pytest.raises(BackupError, match="not enough disk space to write a backup"):
         Bucket(tmp_path).put("a.db", [bytes(1 << 20)] * 4)
     assert list(tmp_path.iterdir()) == []

@@ -25,7 +25,7 @@ from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.rpc import FRONTS
+from kvstore.rpc import IMPLEMENTATIONS
 from kvstore.tasks.change import Change
 from tests.kvstore.queues.services.topics import both_kinds, prune, publish, read
 from tests.kvstore.store.services.member import RunningMember
@@ -220,10 +220,10 @@ async def test_kvctl_prints_a_warning_of_the_client(member: RunningMember, capsy
     assert capsys.readouterr().err.startswith("warning: skipped: typo")
 
 
-@pytest.mark.parametrize("front", FRONTS)
-async def test_an_empty_idempotency_key_is_logged(tmp_path: Path, front: str) -> None:
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
+async def test_an_empty_idempotency_key_is_logged(tmp_path: Path, implementation: str) -> None:
     async with (
-        RunningMember(tmp_path / "state", front) as member,
+        RunningMember(tmp_path / "state", implementation) as member,
         grpc.aio.insecure_channel(member.url.removeprefix("http://")) as channel,
     ):
         calls = [(KVStub(channel).Put, PutRequest(key=b"a")), (AuthStub(channel).RoleAdd, None)]
@@ -269,7 +269,7 @@ async def test_grpcio_after_a_fork_is_logged_once(member: RunningMember, caplog:
     with mock.patch("kvstore.rpc._grpcio_pids", set()):
         for pid, expected in ((1, 0), (1, 0), (2, 1), (2, 1)):
             with mock.patch("kvstore.rpc.os", getpid=mock.Mock(return_value=pid)):
-                await make_channel(member.url, front="grpcio").close()
+                await make_channel(member.url, implementation="grpcio").close()
             assert caplog.text.count("not fork-safe") == expected
 
 

@@ -22,8 +22,8 @@ class NativeWorld(GrpcWorld):
         return GrpcTransport(
             PeerIdentity(CLUSTER, node_id, 1),
             self.urls(node_id),
-            server_factory=partial(make_peer_server, front="native", tls=self.server_tls),
-            channel_factory=partial(make_peer_channel, front="native", tls=self.channel_tls),
+            server_factory=partial(make_peer_server, implementation="native", tls=self.server_tls),
+            channel_factory=partial(make_peer_channel, implementation="native", tls=self.channel_tls),
         )
 
     def urls(self, node_id: NodeId) -> list[str]:

@@ -316,13 +316,13 @@ class RunningMember:
 
     level = levels.NEWEST  # a test of an upgrade lowers it, and then calls `raise_level`
 
-    def __init__(self, path: Path, front: str | None = None, **options: Any) -> None:
+    def __init__(self, path: Path, implementation: str | None = None, **options: Any) -> None:
         self.server = FakeServer(path, **options)
         self.url = ""
-        self._front = front
+        self._implementation = implementation
 
     async def __aenter__(self) -> "RunningMember":
-        self._rpc = make_server(front=self._front)
+        self._rpc = make_server(implementation=self._implementation)
         self.local = self._rpc.local
         self._services = register(self._rpc, self.server)  # type: ignore[arg-type]
         self._services.start()

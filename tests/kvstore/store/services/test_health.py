@@ -11,15 +11,15 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2
 
 from kvstore.pb import rpc_pb2_grpc
-from kvstore.rpc import FRONTS, make_server
+from kvstore.rpc import IMPLEMENTATIONS, make_server
 from kvstore.store.services import health, reflection
 
 SERVING = health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING)
 
 
-@pytest.fixture(params=FRONTS)
+@pytest.fixture(params=IMPLEMENTATIONS)
 async def served(request: pytest.FixtureRequest) -> AsyncIterator[Any]:
-    server = make_server(front=request.param)
+    server = make_server(implementation=request.param)
     server.add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, rpc_pb2_grpc.ClusterServicer())  # type: ignore[abstract]
     health.register(server)
     reflection.register(server)

@@ -65,7 +65,10 @@ class Peer:
 
 @pytest.fixture(params=["native", "grpcio"])
 async def peer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Peer]:
-    async with RunningMember(tmp_path / "state", front=request.param) as member, make_channel(member.url) as channel:
+    async with (
+        RunningMember(tmp_path / "state", implementation=request.param) as member,
+        make_channel(member.url) as channel,
+    ):
         yield Peer(member.server, channel)
 
 

@@ -24,7 +24,7 @@ from kvstore.errors import (
     KvError,
 )
 from kvstore.pb.rpc_pb2 import AuthDisableRequest
-from kvstore.rpc import FRONTS
+from kvstore.rpc import IMPLEMENTATIONS
 from kvstore.store.access import callers as callers_module
 from tests.compat.conformance.etcd import BIN, wait_healthy
 from tests.kvstore.store.services import rbac
@@ -178,9 +178,11 @@ def is_sample(case: Case, caller: Caller) -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("front", FRONTS)
-async def test_full_permission_matrix_matches_the_model(tmp_path: Path, channels: list[Any], front: str) -> None:
-    async with RunningMember(tmp_path / "state", front=front) as member:
+@pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
+async def test_full_permission_matrix_matches_the_model(
+    tmp_path: Path, channels: list[Any], implementation: str
+) -> None:
+    async with RunningMember(tmp_path / "state", implementation=implementation) as member:
         channels.append(make_channel(member.url))
         await walk(Simple(channels[0], member.server), CASES)
 

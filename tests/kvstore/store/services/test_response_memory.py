@@ -16,7 +16,7 @@ from kvstore.errors import KvError
 from kvstore.operations.gateway.json.rpc import Gateway
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import LeaseStub, WatchStub
-from kvstore.rpc import FRONTS, ServerOptions, make_server
+from kvstore.rpc import IMPLEMENTATIONS, ServerOptions, make_server
 from kvstore.rpc.server.local import Origin
 from kvstore.store.services.reads import long_reads
 from tests.kvstore.rpc import raw
@@ -30,7 +30,7 @@ VALUE = b"x" * 1_000_000
 ONE = pb.RangeRequest(key=b"k0")
 THREE = pb.RangeRequest(key=b"k0", range_end=b"k3")
 ALL = pb.RangeRequest(key=b"k", range_end=b"l")
-both_fronts = pytest.mark.parametrize("front", FRONTS)
+both_implementations = pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 
 
 class Member:
@@ -62,13 +62,13 @@ class Member:
 
 
 @pytest.fixture
-def front() -> str:
+def implementation() -> str:
     return "native"
 
 
 @pytest.fixture
-async def member(tmp_path: Path, front: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Member]:
-    running = fake.RunningMember(tmp_path / "state", front)
+async def member(tmp_path: Path, implementation: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Member]:
+    running = fake.RunningMember(tmp_path / "state", implementation)
     budget = running.server.store.responses
     budget.limit = LIMIT
     monkeypatch.setattr(fake, "make_server", partial(make_server, ServerOptions(responses=budget)))
@@ -82,7 +82,7 @@ async def member(tmp_path: Path, front: str, monkeypatch: pytest.MonkeyPatch) ->
     await until(lambda: budget.used == 0)
 
 
-@both_fronts
+@both_implementations
 async def test_read_larger_than_the_memory_budget_is_refused(member: Member) -> None:
     txn = pb.TxnRequest(success=[pb.RequestOp(request_range=ONE)] * 128)
     for call in (member.peer.kv.Range(ALL), member.peer.kv.Txn(txn)):
@@ -117,7 +117,7 @@ async def test_wait_for_response_memory_times_out(member: Member, monkeypatch: p
 
 
 @pytest.mark.slow
-@both_fronts
+@both_implementations
 async def test_one_client_that_does_not_read_leaves_room_for_the_others(member: Member) -> None:
     await member.stall("KV/Range", ONE, 100)
     await until(lambda: member.budget.refused >= 91)
@@ -162,7 +162,7 @@ async def test_a_sorted_stream_that_is_not_read_is_dropped(member: Member) -> No
     assert member.budget.dropped
 
 
-@both_fronts
+@both_implementations
 async def test_stalled_watchers_stay_within_the_budget_and_no_event_is_lost(member: Member) -> None:
     create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k0", watch_id=1))
     hub = member.running.server.hub

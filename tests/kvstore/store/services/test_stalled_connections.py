@@ -28,7 +28,7 @@ CALLS = {
 
 @pytest.fixture
 async def stalled(tmp_path: Path) -> AsyncIterator[RunningMember]:
-    async with RunningMember(tmp_path / "stalled", front="native") as member:
+    async with RunningMember(tmp_path / "stalled", implementation="native") as member:
         member.server.config.name = "m1"
         member.server.node.set_fitness(Fitness())
         member.server.node.set_fitness(Fitness(Condition.STALLED, "why"))

@@ -14,7 +14,7 @@ from kvstore.client.errors import StaleAttempt
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.tasks import App, Attempt, current
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.call import FunctionCall
 from kvstore.tasks.attempt.outcome import Success
 from kvstore.tasks.workflows.run import current_run
 from tests.sim.properties.workflows.programs import Broken, Interpreter
@@ -263,7 +263,7 @@ class Durable:
         attempt = self.attempt = Attempt("run", 1, lambda _: None, token=self.token, app=self)
         attempt._is_stopping = lambda: self.is_stopping
         attempt._run_cache = None if self.fault(("other worker", self.token)) else self.cache
-        outcome = await asyncio.create_task(Call(self.app, self.function, attempt, b"", ()).run_async())
+        outcome = await asyncio.create_task(FunctionCall(self.app, self.function, attempt, b"", ()).run_async())
         self.attempt = None
         if attempt.token != self.token:
             return None

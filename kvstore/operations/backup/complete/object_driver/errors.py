@@ -79,8 +79,8 @@ def _setup_error(message: ErrorMessage) -> BucketError | None:
     if bad_value:
         # The message has the value but not its variable, so look for the variables with that value.
         variables = [name for name in os.environ if name.startswith("AWS_")]
-        suspects = [name for name in variables if os.environ[name] in bad_value.groups()]
-        return BucketError(f"{text}; check {' and '.join(suspects) or 'the environment variables'}")
+        candidates = [name for name in variables if os.environ[name] in bad_value.groups()]
+        return BucketError(f"{text}; check {' and '.join(candidates) or 'the environment variables'}")
 
     for pattern, advice in _ADVICE.items():
         if re.search(pattern, text):

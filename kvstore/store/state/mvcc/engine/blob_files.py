@@ -28,22 +28,22 @@ def _masked(crc: int) -> int:
 
 def corrupt_blob(folder: Path, row: bytes) -> str:
     """Return the file and offset of the corrupt value of `row`, or of the next row; "" if the values are intact."""
-    # The lowest key at or after `row` that has been found so far. It has no meaning while `suspects` is empty.
+    # The lowest key at or after `row` that has been found so far. It has no meaning while `candidates` is empty.
     nearest_key = b""
-    suspects: list[tuple[Path, int]] = []  # after a compaction, several files may hold the same value
+    candidates: list[tuple[Path, int]] = []  # after a compaction, several files may hold the same value
     for path in sorted(folder.glob("*.blob")):
         for offset, key in _record_keys(path):
             if key is None:  # the record's header is corrupt
                 return f"{path} offset {offset}"
             if key < row:
                 continue
-            if not suspects or key < nearest_key:
+            if not candidates or key < nearest_key:
                 nearest_key = key
-                suspects = []
+                candidates = []
             if key == nearest_key:
-                suspects.append((path, offset))
+                candidates.append((path, offset))
 
-    for path, offset in suspects:
+    for path, offset in candidates:
         if not _is_intact(path, offset):
             return f"{path} offset {offset}"
     return ""

@@ -17,7 +17,7 @@ from kvstore.common.failpoints import fail_async
 from kvstore.pb.command_pb2 import HistoryHorizon
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.history.horizon import Horizon
-from kvstore.store.state.mvcc.history.job import Job
+from kvstore.store.state.mvcc.history.rewrite import Rewrite
 from kvstore.store.state.mvcc.live import delete_marks
 from kvstore.store.state.mvcc.store import MvccStore
 
@@ -74,7 +74,7 @@ class DeletionProgress:
         deleted_by_key = HistoryHorizon.FromString(self._store.get(schema.META_HORIZON) or b"")
         self.deleted = Horizon.decode(deleted_by_key, min_revision=deleted_for_all_keys)
 
-    async def write(self, job: Job, batch: WriteBatch, completes: Horizon | None = None) -> None:
+    async def write(self, job: Rewrite, batch: WriteBatch, completes: Horizon | None = None) -> None:
         """Write a batch together with the progress. Raises StateReplaced.
 
         completes: how far the rows of some keys are deleted once this batch is written.
@@ -92,7 +92,7 @@ class DeletionProgress:
         await fail_async("compactAfterBatch")
         await job.budget.pause_if_spent()
 
-    async def finish_pass(self, job: Job, work: Pass) -> None:
+    async def finish_pass(self, job: Rewrite, work: Pass) -> None:
         """Store that the pass is done, and delete the bookkeeping rows that precede every key's history."""
         await fail_async("compactBeforeFinish")
         batch = job.engine.batch()

@@ -14,7 +14,7 @@ Prefixes may have their own maximum ages, so F differs by key. A *pass* takes a 
 History is *pruned* once readers no longer see it, and *deleted* once its rows are gone. A `Horizon` has a revision for
 each key: `store.pruned` says how far it is pruned, and `DeletionProgress.deleted` how far it is deleted.
 
-A `Job` has the time slice, and raises StateReplaced if a snapshot replaces the store's state. The deletion then
+A `Rewrite` has the time slice, and raises StateReplaced if a snapshot replaces the store's state. The deletion then
 restarts from that snapshot's progress.
 """
 
@@ -29,9 +29,9 @@ from kvstore.store.state.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.store.state.mvcc.engine import Engine
 from kvstore.store.state.mvcc.history.deletion_progress import DeletionProgress, Pass, plan_passes
 from kvstore.store.state.mvcc.history.horizon import Horizon
-from kvstore.store.state.mvcc.history.job import Job, StateReplaced
 from kvstore.store.state.mvcc.history.record_pruner import RecordPruner
 from kvstore.store.state.mvcc.history.reindexing import rebuild_versions
+from kvstore.store.state.mvcc.history.rewrite import Rewrite, StateReplaced
 from kvstore.store.state.mvcc.history.version_pruner import VersionPruner
 from kvstore.store.state.mvcc.scans import Scan
 from kvstore.store.state.mvcc.store import MvccStore
@@ -106,7 +106,7 @@ class Compactor:
     async def _run_passes(self) -> None:
         """Delete what is pruned now, beginning with the keys that are furthest behind."""
         store = self._store
-        job = Job(store)
+        job = Rewrite(store)
         records = RecordPruner(store, job, self._progress, records_per_step=_EVENTS_PER_STEP)
         for pass_ in plan_passes(self._progress.deleted, store.pruned):
             # Below this level, the records are part of the hash that members compare, so all members must keep them.
@@ -125,7 +125,7 @@ class Compactor:
 class _ChangePruner:
     """Deletes the events and versions of one pass."""
 
-    def __init__(self, store: MvccStore, job: Job, progress: DeletionProgress, pass_: Pass) -> None:
+    def __init__(self, store: MvccStore, job: Rewrite, progress: DeletionProgress, pass_: Pass) -> None:
         self._store = store
         self._job = job
         self._progress = progress

@@ -17,8 +17,8 @@ from kvstore.pb.command_pb2 import EntryRecord
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.history.deletion_progress import DeletionProgress
 from kvstore.store.state.mvcc.history.horizon import Horizon
-from kvstore.store.state.mvcc.history.job import Job
 from kvstore.store.state.mvcc.history.records.lookup import is_from_restore
+from kvstore.store.state.mvcc.history.rewrite import Rewrite
 from kvstore.store.state.mvcc.history.size import retained_change_sizes
 from kvstore.store.state.mvcc.meta_rows import REVISION_FIRST_CHANGE
 from kvstore.store.state.mvcc.store import MvccStore
@@ -28,7 +28,7 @@ _Rows = list[tuple[bytes, bytes]]  # (row key, encoded record), in the order of 
 
 @final
 class RecordPruner:
-    def __init__(self, store: MvccStore, job: Job, progress: DeletionProgress, records_per_step: int) -> None:
+    def __init__(self, store: MvccStore, job: Rewrite, progress: DeletionProgress, records_per_step: int) -> None:
         self._store = store
         self._job = job
         self._progress = progress

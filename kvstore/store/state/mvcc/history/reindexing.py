@@ -12,7 +12,7 @@ from typing import Final
 
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import event_key, is_delete
-from kvstore.store.state.mvcc.history.job import Job
+from kvstore.store.state.mvcc.history.rewrite import Rewrite
 from kvstore.store.state.mvcc.live import MARK_BYTES, SizeMark, put_mark
 from kvstore.store.state.mvcc.store import MvccStore
 
@@ -21,7 +21,7 @@ _REBUILD_FINISHED: Final = 0  # the value of the row META_COMPACTED once `versio
 
 async def rebuild_versions(store: MvccStore, events_per_batch: int) -> None:
     """Write the missing rows of `versions`. Raises StateReplaced."""
-    job = Job(store)
+    job = Rewrite(store)
     end_row = schema.event_from(store.versions_missing_until + 1)
     written_bytes = store.live.base_written  # counted down from the total at the compact revision
 

@@ -150,7 +150,7 @@ def test_sessions_keep_only_the_results_that_callers_may_still_need(raft_cluster
 
 
 async def test_backlog_is_resent_only_if_it_makes_no_progress():
-    box = outbox.Outbox(node_id=1, session=1)
+    box = outbox.CommandOutbox(node_id=1, session=1)
     calls = [box.add(b"j1", b"") for _ in range(3)]
     assert box.take(1000, leading=False)
     for call in calls[:2]:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.sim.front_door.world import run
 from tests.sim.mutants.mutant import hunt, load_all
+from tests.sim.raft_member.world import run
 from tests.support.seed import tiered
 
 
@@ -15,6 +15,6 @@ def test_seed_has_no_violation(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mutant", [one for one in load_all() if one.level == "front_door"], ids=lambda one: one.name)
+@pytest.mark.parametrize("mutant", [one for one in load_all() if one.level == "raft_member"], ids=lambda one: one.name)
 def test_mutant_is_detected(mutant):
     assert hunt(mutant, 60).seed

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar, final
 
-from kvstore.client.calls.sick.hangs import PROBE_SECONDS, HangDetector, Query
+from kvstore.client.calls.failover.hangs import PROBE_SECONDS, HangDetector, Query
 from kvstore.client.calls.statuses import error_of, rpc_error
 from kvstore.errors import KvError, Reason, reason_of
 
@@ -65,8 +65,8 @@ class Balancer:
     def probe(self, interval: float = 0.0) -> None:
         """Send a round of probes in the background, unless the last round was less than `interval` seconds ago."""
         if self.may_be_present:
-            # Any of the probes may reach a hung member (`suspects`), and none goes to another endpoint (`witnesses`).
-            self._detector.probe(suspects=[self._take_sample] * PROBES, witnesses=[], interval=interval)
+            # Any of the probes may reach a hung member (`targets`), and none goes to another endpoint (`witnesses`).
+            self._detector.probe(targets=[self._take_sample] * PROBES, witnesses=[], interval=interval)
 
     async def _take_sample(self) -> None:
         self.sample(await self._query())

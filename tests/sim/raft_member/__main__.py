@@ -2,9 +2,9 @@
 
 import sys
 
-from tests.sim.front_door.world import MARKS, run
 from tests.sim.raft.campaign import Totals
+from tests.sim.raft_member.world import MARKS, run
 from tests.sim.seed_range import main
 
 if __name__ == "__main__":
-    sys.exit(main("front_door", __doc__, run, Totals(MARKS, {"reads": ""})))
+    sys.exit(main("raft_member", __doc__, run, Totals(MARKS, {"reads": ""})))

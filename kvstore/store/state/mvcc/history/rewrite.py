@@ -13,7 +13,7 @@ class StateReplaced(Exception):
 
 
 @final
-class Job:
+class Rewrite:
     """Ties a background job to the database on which it began."""
 
     def __init__(self, store: MvccStore) -> None:

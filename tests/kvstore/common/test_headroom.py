@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.common import room
+from kvstore.common import headroom
 from kvstore.common.memory_limits import available_bytes
 from kvstore.errors import Code, KvError
 from kvstore.member.exits import explain
@@ -22,13 +22,13 @@ MIB = 1 << 20
 
 
 def test_refusal_states_the_needed_and_free_amounts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    room.require_disk("copy", tmp_path / "not" / "yet", 1, reserve=0)
-    monkeypatch.setattr(room, "free_disk_bytes", lambda _: 100 * MIB)
-    room.require_disk("copy", tmp_path, 36 * MIB)
+    headroom.require_disk("copy", tmp_path / "not" / "yet", 1, reserve=0)
+    monkeypatch.setattr(headroom, "free_disk_bytes", lambda _: 100 * MIB)
+    headroom.require_disk("copy", tmp_path, 36 * MIB)
     with pytest.raises(KvError, match=r"space to copy: it needs 101 MiB, .* 100 MiB are free at .*; free up 1 MiB"):
-        room.require_disk("copy", tmp_path, 36 * MIB + 1)
+        headroom.require_disk("copy", tmp_path, 36 * MIB + 1)
     with pytest.raises(KvError, match="not enough memory to copy") as error:
-        room.require_memory("copy", 1 << 60)
+        headroom.require_memory("copy", 1 << 60)
     assert error.value.code is Code.RESOURCE_EXHAUSTED
 
 
@@ -52,7 +52,7 @@ async def test_member_with_a_nearly_full_disk_refuses_maintenance_but_accepts_wr
         [member] = live.running
         await member.kv.Put(pb.PutRequest(key=b"key", value=os.urandom(MIB)))
         await member.server.store.flush()
-        monkeypatch.setattr(room, "free_disk_bytes", lambda _: room.DISK_RESERVE_BYTES + MIB // 2)
+        monkeypatch.setattr(headroom, "free_disk_bytes", lambda _: headroom.DISK_RESERVE_BYTES + MIB // 2)
         with pytest.raises(KvError, match="not enough disk space to defragment"):
             await member.server.defragmenter.run()
         with pytest.raises(KvError, match="not enough disk space to repair this member"):

@@ -35,16 +35,16 @@ class HangDetector:
     def hangs(self) -> bool:
         return self._hangs_until is not None and _now() < self._hangs_until
 
-    def probe(self, suspects: list[Query], witnesses: list[Query], interval: float) -> None:
+    def probe(self, targets: list[Query], witnesses: list[Query], interval: float) -> None:
         """Begin a round in the background, at most once in `interval` seconds and in ROUND_SECONDS.
 
-        suspects: queries to the endpoint that may hang.
+        targets: queries to the endpoint that may hang.
         witnesses: queries to other endpoints, which can only show that the cluster works.
         """
         now = _now()
         if now >= self._probed_at + max(interval, ROUND_SECONDS):
             self._probed_at = now
-            task = asyncio.create_task(self._run_round(suspects, witnesses))
+            task = asyncio.create_task(self._run_round(targets, witnesses))
             task.add_done_callback(self._rounds.discard)
             self._rounds.add(task)
 
@@ -52,10 +52,10 @@ class HangDetector:
         for task in self._rounds:
             task.cancel()
 
-    async def _run_round(self, suspects: list[Query], witnesses: list[Query]) -> None:
+    async def _run_round(self, targets: list[Query], witnesses: list[Query]) -> None:
         began = _now()
         has_response = asyncio.Event()
-        queries = [asyncio.create_task(_send(query, has_response)) for query in suspects + witnesses]
+        queries = [asyncio.create_task(_send(query, has_response)) for query in targets + witnesses]
         try:
             async with timeouts.timeout(PROBE_SECONDS):
                 await has_response.wait()
@@ -63,8 +63,8 @@ class HangDetector:
             return  # no response is quick, so the whole cluster is slow
         else:
             seconds = max(PROBE_SECONDS, FACTOR * (_now() - began))
-            suspect_queries = queries[: len(suspects)]
-            _, unanswered = await asyncio.wait(suspect_queries, timeout=seconds)
+            target_queries = queries[: len(targets)]
+            _, unanswered = await asyncio.wait(target_queries, timeout=seconds)
             if unanswered:
                 self._hangs_until = _now() + MEMORY_SECONDS
         finally:

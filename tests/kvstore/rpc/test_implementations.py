@@ -27,7 +27,7 @@ async def test_calls_of_one_loop_turn_are_handled_as_one_batch() -> None:
         for call in calls:
             call.reply(call.request)
 
-    gate = Gate(make_server(front="grpcio"), "/t.T/M")
+    gate = Gate(make_server(implementation="grpcio"), "/t.T/M")
     collector = CallCollector(echo, gate, MethodCounts("/t.T/M"), UnreadResponses(ResponseBudget()))
     messages = [b"%d" % i for i in range(200)]
     assert await asyncio.gather(*[collector.serve(m, None) for m in messages]) == messages
@@ -70,16 +70,16 @@ def test_idle_connections_may_ping_every_five_seconds() -> None:
 async def test_argument_overrides_the_implementation_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "_chosen", [])
     monkeypatch.setenv("KVSTORE_RPC", "native")
-    assert rpc.default_front() == "native"
-    rpc.choose_front("grpcio")
-    assert isinstance(make_server(front="native"), NativeServer)
-    async with rpc.make_channel("127.0.0.1:1", front="native") as channel:
+    assert rpc.default_implementation() == "native"
+    rpc.choose_implementation("grpcio")
+    assert isinstance(make_server(implementation="native"), NativeServer)
+    async with rpc.make_channel("127.0.0.1:1", implementation="native") as channel:
         assert isinstance(channel, Channel)
 
 
 def test_an_unknown_implementation_is_refused() -> None:
     with pytest.raises(ValueError, match="must be one of native, grpcio"):
-        rpc.choose_front("grpc")
+        rpc.choose_implementation("grpc")
 
 
 UNARY_CALL = """
@@ -87,7 +87,7 @@ import asyncio, sys
 from kvstore.rpc import make_channel
 
 async def main():
-    async with make_channel(sys.argv[1], front="native") as channel:
+    async with make_channel(sys.argv[1], implementation="native") as channel:
         assert (await channel.try_to_connect()).name == "READY"
         assert await channel.unary_unary("/t.T/M")(b"hello", timeout=60) == b"hello"
 
