@@ -6,6 +6,8 @@ from contextlib import AbstractContextManager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import IO
 
+from kvstore.kvctl.failures import usage
+
 
 def is_stdout(path: Path) -> bool:
     return str(path) == "-"
@@ -14,7 +16,19 @@ def is_stdout(path: Path) -> bool:
 def open_output(
     path: Path, open_file: Callable[[Path], AbstractContextManager[IO[bytes]]]
 ) -> AbstractContextManager[IO[bytes]]:
-    return nullcontext(sys.stdout.buffer) if is_stdout(path) else open_file(path)
+    """Open stdout, or else a file with `open_file`. That replaces the path, so a pipe or a device is refused."""
+    if is_stdout(path):
+        return nullcontext(sys.stdout.buffer)
+    if _is_stream(path):
+        raise usage(f"cannot write to {path}: give the name of a regular file, or - for standard output")
+    return open_file(path)
+
+
+def _is_stream(path: Path) -> bool:
+    # /dev/stdout looks like a regular file if the output is redirected, so detect it as a link into an fd/ directory.
+    if path.is_symlink() and path.readlink().parent.name == "fd":
+        return True
+    return path.exists() and not path.is_file() and not path.is_dir()
 
 
 def printing_beside(path: Path) -> AbstractContextManager[object]:

@@ -354,7 +354,7 @@ async def watch(
     key: FirstKey,
     range_end: RangeEnd = None,
     command: Annotated[
-        list[str] | None, typer.Argument(metavar="[-- COMMAND...]", help="A command to run after each change.")
+        list[str] | None, typer.Argument(metavar="-- COMMAND", help="A command to run after each change.")
     ] = None,
     range_end_option: RangeEndOption = None,
     prefix: Prefix = False,

@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import random
 from pathlib import Path
 
@@ -73,6 +74,12 @@ async def test_suffix_chooses_the_format(app: App, kvctl: Kvctl, tmp_path: Path)
     assert (tmp_path / "folder.json/db/port").read_text() == (tmp_path / "json/db/port").read_text() == "5432"
     refused = await kvctl("export", "--prefix=c/", str(tmp_path / "a.toml"))
     assert (refused.code, (tmp_path / "a.toml").exists()) == (2, False)
+
+
+async def test_export_does_not_replace_a_pipe(kvctl: Kvctl, tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    outcome = await kvctl("export", "--prefix=", str(pipe), "--format=json")
+    assert (outcome.code, pipe.is_fifo()) == (2, True)
 
 
 async def test_document_skips_the_bytes_that_it_cannot_hold(app: App, kvctl: Kvctl, tmp_path: Path) -> None:

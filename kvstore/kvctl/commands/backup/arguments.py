@@ -23,21 +23,12 @@ Stale: TypeAlias = Annotated[
 
 
 def check_output(path: Path, key_file: Path | None = None) -> None:
-    """Refuse an output path that must not be replaced, such as the key file or /dev/stdout."""
+    """Refuse to write to a terminal, over the key file, or into a directory that is missing."""
     if is_stdout(path):
         if sys.stdout.isatty():
             raise usage("standard output is a terminal; redirect it, or give the name of a file")
         return
     if key_file is not None and path.exists() and path.samefile(key_file):
         raise usage(f"{path} is the key file; give the backup another name")
-    if _is_stream(path):
-        raise usage(f"cannot write to {path}: give the name of a regular file, or - for standard output")
     if not path.parent.is_dir():
         raise Failure(f"cannot create {path}: {path.parent} is not a directory")
-
-
-def _is_stream(path: Path) -> bool:
-    # /dev/stdout looks like a regular file if the output is redirected, so detect it as a link into an fd/ directory.
-    if path.is_symlink() and path.readlink().parent.name == "fd":
-        return True
-    return path.exists() and not path.is_file() and not path.is_dir()
