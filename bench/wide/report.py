@@ -2,6 +2,7 @@
 
 import statistics
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Final
 
 from bench.report import Result, markdown
@@ -36,9 +37,11 @@ class Run:
     def of(cls, results: list[Result]) -> "Run":
         return cls({Row(**result["row"]): result["systems"] for result in results})
 
-    @property
+    @cached_property
     def systems(self) -> list[str]:
-        return list(dict.fromkeys(name for systems in self.figures.values() for name in systems))
+        """The first is the one that the others are compared with: etcd, or else the first build."""
+        names = dict.fromkeys(name for systems in sorted(self.figures.values(), key=len)[::-1] for name in systems)
+        return sorted(names, key=lambda name: name != ETCD)
 
     @property
     def builds(self) -> list[str]:
@@ -52,8 +55,8 @@ class Run:
         return statistics.median(turns) if turns else None
 
     def ratio(self, row: Row, build: str) -> float | None:
-        """Return the median, over the turns, of etcd's time divided by the build's."""
-        theirs, ours = (self._figure(row, system).get("seconds") for system in (ETCD, build))
+        """Return the median, over the turns, of the first system's time divided by the build's."""
+        theirs, ours = (self._figure(row, system).get("seconds") for system in (self.systems[0], build))
         return statistics.median(a / b for a, b in zip(theirs, ours, strict=True)) if theirs and ours else None
 
     def growth(self, row: Row, system: str) -> float | None:
@@ -91,12 +94,12 @@ class Run:
         return f"{row.name:36} {times or 'skipped'}"
 
     def table(self) -> str:
-        """Return all rows. A cell with several figures has one for each system, or for each build."""
+        """Return all rows. A cell with several figures has one for each system."""
         rows = [
             [
                 row.name,
                 *[self._time_cell(row, name) for name in self.systems],
-                " / ".join(self._ratio_cell(row, build) for build in self.builds),
+                *[self._ratio_cell(row, build) for build in self.systems[1:]],
                 *[
                     " / ".join(duration(self._figure(row, name).get(part)) for name in self.systems)
                     for part in ("members", "client")
@@ -105,12 +108,13 @@ class Run:
             ]
             for row in sorted(self.figures, key=lambda row: (row.family, row.size))
         ]
-        return markdown(["row", *self.systems, "ratio", "members' CPU", "client's CPU", "growth"], rows)
+        ratios = [f"{self.systems[0]} / {build}" for build in self.systems[1:]]
+        return markdown(["row", *self.systems, *ratios, "members' CPU", "client's CPU", "growth"], rows)
 
     def summary(self) -> str:
         """Return the median, the wins and the worst rows, as the manual shows them."""
         ratios = {build: ratios for build in self.builds if (ratios := self.ratios(build))}
-        if not ratios:
+        if not ratios or ETCD not in self.systems:
             return ""
         totals = [self._totals(build) for build in ratios]
         head = ["build", "median", "wins", "below 0.5", "below 0.5, but for a process's start"]

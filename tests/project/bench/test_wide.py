@@ -14,6 +14,7 @@ from bench.wide import clients, data, runner
 from bench.wide.commands import Commands
 from bench.wide.report import Run
 from bench.wide.rows import KEYS, ROWS, START, Row, chosen
+from bench.wide.sides import System
 
 RANGE = Row("go", "range", "prefix of {} keys", 100)
 EXPORT = Row("kvctl", "export", "export of {} keys", 1000)
@@ -99,3 +100,13 @@ async def test_a_failing_system_has_no_time_and_one_without_the_feature_is_left_
         "right": {"seconds": [0.4, 0.5, 0.7], "members": 0.1, "client": 0.2},
         "wrong": {"refused": "a wrong value"},
     }
+
+
+@pytest.mark.slow
+async def test_rows_of_kvctl_and_both_clients_run_on_real_members() -> None:
+    rows = chosen("^(client-watch|sync-lock|kvctl-put)$", 1000)
+    results = []
+    await runner.run([System.build("plain")], rows, runner.Plan(keys=1000, turns=1, seconds=0), results.append)
+    run = Run.of(results)
+    assert run.refusals() == []
+    assert [row for row in rows if run.seconds(row, "plain")] == rows
