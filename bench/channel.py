@@ -1,20 +1,19 @@
-"""A gRPC connection of the load generator for large requests and for streams.
-
-It needs more CPU than `bench.h2`, which can only make small unary calls. nghttp2 does the flow control.
-"""
+"""The gRPC connection of the load generator, which takes less CPU time than a general client. nghttp2 does HTTP/2."""
 
 import asyncio
 import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
-from bench.h2 import MESSAGE_HEADER, STATUS_UNAVAILABLE, STATUS_UNKNOWN, Done, status_of
 from kvstore.rpc.client import nghttp2
 
 WINDOW_BYTES: Final = 4 << 20  # how much the peer may send ahead, on a stream and on the connection
 CANCEL: Final = 8  # HTTP/2's error code
 HEADER_BYTES_MAX: Final = 1 << 16
+MESSAGE_HEADER: Final = 5  # bytes in front of each message: a flag and the length
+STATUS_UNKNOWN, STATUS_UNAVAILABLE = 2, 14  # gRPC's codes
 
+Done = Callable[[int, bytes], None]  # status, response
 Received = Callable[[bytes], None]
 Ended = Callable[[int], None]
 
@@ -213,7 +212,8 @@ class Channel(asyncio.Protocol):
                 stream.data(event.data)
         elif isinstance(event, nghttp2.ResponseReceived | nghttp2.TrailersReceived):
             if (stream := self._streams.get(event.stream_id)) is not None:
-                stream.status = status_of(event.headers, stream.status)
+                statuses = (int(value) for name, value in event.headers if name == b"grpc-status")
+                stream.status = next(statuses, stream.status)
         elif isinstance(event, nghttp2.StreamClosed):
             if (stream := self._streams.pop(event.stream_id, None)) is not None:
                 stream.ended(STATUS_UNKNOWN if stream.status is None else stream.status)

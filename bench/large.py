@@ -114,7 +114,7 @@ def workloads(keys: Keys, count: int, size: int) -> list[tuple[str, Operation, i
 
 
 async def rates(scene: Scene, title: str, operation: Operation, clients: int) -> Figures:
-    numbers = await closed(scene, operation, connections=clients, large=True)
+    numbers = await closed(scene, operation, connections=clients)
     return {
         f"{title}: per second": numbers["rate"],
         f"{title}: p99, ms": numbers["p99_ms"],

@@ -14,9 +14,9 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
-from bench import channel, h2
+from bench.channel import Channel, dial
 from bench.cpu import cpu_seconds
 from bench.histogram import Histogram
 
@@ -25,14 +25,6 @@ DRAIN_SECONDS: Final = 60.0  # after this long without a response, the calls in 
 FAILURES_MAX: Final = 100  # the loop stops after this many failures, since the row is refused anyway
 OPEN_LOOP_TICK: Final = 0.001
 DIALS_AT_ONCE: Final = 100
-
-
-class Connection(Protocol):
-    """A connection of bench.h2 or of bench.channel."""
-
-    def call(self, path: str, message: bytes, done: h2.Done) -> None: ...
-
-    async def close(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +73,7 @@ class Window:
 class Load:
     """Sends operations over connections. Make a new one for each run."""
 
-    def __init__(self, connections: list[Connection], pick: Callable[[], Operation], pids: list[int]) -> None:
+    def __init__(self, connections: list[Channel], pick: Callable[[], Operation], pids: list[int]) -> None:
         self._connections = connections
         self._pick = pick
         self._pids = pids
@@ -196,7 +188,7 @@ class _Slot:
 
     __slots__ = ("_began", "_connection", "_load", "_once", "_operation")
 
-    def __init__(self, load: Load, connection: Connection, *, once: bool = False) -> None:
+    def __init__(self, load: Load, connection: Channel, *, once: bool = False) -> None:
         self._load = load
         self._connection = connection
         self._once = once
@@ -219,20 +211,17 @@ class _Slot:
             self.send()
 
 
-async def connect(
-    urls: list[str], count: int, context: ssl.SSLContext | None = None, *, large: bool = False
-) -> list[Connection]:
-    """Opens `count` connections to these URLs in turn. With `large`, requests may have any size."""
+async def connect(urls: list[str], count: int, context: ssl.SSLContext | None = None) -> list[Channel]:
+    """Opens `count` connections to these URLs in turn."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < count + 1000:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, count + 1000), hard))
-    found: list[Connection] = []
+    found: list[Channel] = []
     for start in range(0, count, DIALS_AT_ONCE):
         numbers = range(start, min(count, start + DIALS_AT_ONCE))
-        dial = channel.dial if large else h2.dial
         found += await asyncio.gather(*[dial(urls[number % len(urls)], context) for number in numbers])
     return found
 
 
-async def disconnect(connections: list[Connection]) -> None:
+async def disconnect(connections: list[Channel]) -> None:
     await asyncio.gather(*[connection.close() for connection in connections])

@@ -77,14 +77,13 @@ async def seed(scene: Scene, count: int) -> None:
     await _driven(scene, scene.keys.put(), lambda load: load.counted(1000, count), connections=100)
 
 
-async def closed(scene: Scene, operation: Operation, *, connections: int, large: bool = False) -> Numbers:
+async def closed(scene: Scene, operation: Operation, *, connections: int) -> Numbers:
     """Run a closed loop with one call in flight on every connection."""
     return await _driven(
         scene,
         operation,
         lambda load: load.closed(connections, scene.effort.seconds, scene.effort.warm_up),
         connections=connections,
-        large=large,
     )
 
 
@@ -93,10 +92,9 @@ async def _driven(
     operation: Operation,
     run: Callable[[Load], Awaitable[Measured]],
     connections: int,
-    large: bool = False,
 ) -> Numbers:
     before = await scene.state()
-    opened = await connect([scene.leader_url], connections, scene.members.context, large=large)
+    opened = await connect([scene.leader_url], connections, scene.members.context)
     try:
         measured = await run(Load(opened, lambda: operation, scene.members.pids))
     finally:

@@ -64,18 +64,6 @@ class Keys:
         head = field(1, self.key(0)).removesuffix(self.key(0))
         return Operation(RANGE, lambda: head + self.known(), right=_has_value)
 
-    def range(self, count: int) -> Operation:
-        """Reads `count` consecutive keys with their values."""
-        starts = itertools.count()
-        floor = count * (VALUE_BYTES + len(self.key(0)))  # the minimum size of a response
-        last = b"\x20" + varint(count)  # the response's last field, `count`
-
-        def message() -> bytes:
-            start = next(starts) * STRIDE % max(1, self.count - UNSURE - count)
-            return field(1, self.key(start)) + field(2, self.key(start + count))
-
-        return Operation(RANGE, message, right=lambda response: len(response) > floor and response.endswith(last))
-
 
 def _has_value(response: bytes) -> bool:
     return len(response) > VALUE_BYTES

@@ -174,7 +174,7 @@ class Clients:
             raise RefusedError(wrong[0])
 
     async def stop(self) -> None:
-        await disconnect(list(self._channels))
+        await disconnect(self._channels)
 
 
 async def soak(members: Members, backups: Path, options: argparse.Namespace, keep: Callable[[Sample], None]) -> None:

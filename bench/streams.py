@@ -104,7 +104,7 @@ async def keep_alives(scene: Scene) -> Numbers:
         for keeper in keepers:
             await keeper.stop()
     finally:
-        await disconnect(list(channels))
+        await disconnect(channels)
     for lease in leases:
         await ask(scene.leader, REVOKE, pb.LeaseRevokeRequest(ID=lease).SerializeToString())
     wrong = [keeper.wrong for keeper in keepers if keeper.wrong]

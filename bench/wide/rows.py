@@ -82,6 +82,7 @@ ROWS: Final = [
     Row("go", "get", "get at a past revision", variant="past", callers=50),
     Row("go", "range", "prefix of {} keys", 100),
     Row("go", "range", "prefix of {} keys", KEYS),
+    Row("go", "range", "prefix of {} keys", 1000, callers=10),
     Row("go", "range", "prefix of {} keys, past revision", 100, "past"),
     Row("go", "range", "prefix of {} keys, past revision", KEYS, "past"),
     Row("go", "range", "prefix of {} keys, keys only", KEYS, "keys"),

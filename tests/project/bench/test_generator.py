@@ -2,24 +2,21 @@
 
 import asyncio
 import itertools
-import ssl
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any
+from collections.abc import AsyncIterator
 
 import grpc
 import grpc.aio
 import pytest
 
-from bench import channel, h2
+from bench import channel
 from bench.clusters import client_context
-from bench.load import FAILURES_MAX, Connection, Load, Operation, connect, disconnect
+from bench.load import FAILURES_MAX, Load, Operation, connect, disconnect
 from tests.project.bench.fakes import FakeMember, serving
 from tests.support.certificates import Certificates
 
 MIB = 1 << 20
 PUT = "/etcdserverpb.KV/Put"
-Dial = Callable[[str, ssl.SSLContext | None], Coroutine[Any, Any, Connection]]
 
 
 @pytest.fixture
@@ -33,56 +30,55 @@ async def url(member: FakeMember) -> AsyncIterator[str]:
         yield found
 
 
-async def ask(connection: Connection, path: str, message: bytes) -> tuple[int, bytes]:
+async def ask(connection: channel.Channel, path: str, message: bytes) -> tuple[int, bytes]:
     answer: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
     connection.call(path, message, lambda status, response: answer.set_result((status, response)))
     return await answer
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dial", [h2.dial, channel.dial], ids=["h2", "nghttp2"])
 class TestUnary:
-    async def test_responses_are_matched_to_their_calls(self, url: str, dial: Dial) -> None:
-        connection = await dial(url, None)
+    async def test_responses_are_matched_to_their_calls(self, url: str) -> None:
+        connection = await channel.dial(url, None)
         found = await asyncio.gather(*[ask(connection, "/test/Echo", b"%d" % number) for number in range(200)])
         assert found == [(0, b"%d" % number) for number in range(200)]
         await connection.close()
 
     @pytest.mark.parametrize("details", ["etcdserver: leader changed", "", "long " * 800 + ".", "é\n%"])
     async def test_status_code_is_parsed_whatever_the_status_message(
-        self, url: str, dial: Dial, member: FakeMember, details: str
+        self, url: str, member: FakeMember, details: str
     ) -> None:
         member.fail_each = 1
         member.details = details
-        connection = await dial(url, None)
+        connection = await channel.dial(url, None)
         assert (await ask(connection, PUT, b""))[0] == grpc.StatusCode.UNAVAILABLE.value[0]
         assert (await ask(connection, "/test/Nothing", b""))[0] == grpc.StatusCode.UNIMPLEMENTED.value[0]
         assert await ask(connection, "/test/Echo", b"still there") == (0, b"still there")
         await connection.close()
 
-    async def test_malformed_header_fails_the_call(self, url: str, dial: Dial, member: FakeMember) -> None:
+    async def test_malformed_header_fails_the_call(self, url: str, member: FakeMember) -> None:
         """HTTP/2 forbids a trailing space in a header value, and gRPC does not percent-encode that space."""
         member.fail_each = 1
         member.details = "the end "
-        connection = await dial(url, None)
-        assert (await ask(connection, PUT, b""))[0] == h2.STATUS_UNKNOWN
+        connection = await channel.dial(url, None)
+        assert (await ask(connection, PUT, b""))[0] == channel.STATUS_UNKNOWN
         await connection.close()
 
-    async def test_large_response_arrives_complete(self, url: str, dial: Dial) -> None:
-        connection = await dial(url, None)
+    async def test_large_response_arrives_complete(self, url: str) -> None:
+        connection = await channel.dial(url, None)
         assert await ask(connection, "/test/Large", b"3000000") == (0, b"x" * 3_000_000)
         await connection.close()
 
-    async def test_calls_fail_when_the_connection_is_lost(self, dial: Dial) -> None:
+    async def test_calls_fail_when_the_connection_is_lost(self) -> None:
         server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
-        connection = await dial(f"http://127.0.0.1:{port}", None)
-        assert (await ask(connection, "/test/Echo", b""))[0] == h2.STATUS_UNAVAILABLE
-        assert (await ask(connection, "/test/Echo", b""))[0] == h2.STATUS_UNAVAILABLE, "one that begins afterwards too"
+        connection = await channel.dial(f"http://127.0.0.1:{port}", None)
+        assert (await ask(connection, "/test/Echo", b""))[0] == channel.STATUS_UNAVAILABLE
+        assert (await ask(connection, "/test/Echo", b""))[0] == channel.STATUS_UNAVAILABLE, "a later call too"
         await connection.close()
         server.close()
 
-    async def test_call_succeeds_over_mutual_tls(self, dial: Dial, certificates: Certificates) -> None:
+    async def test_call_succeeds_over_mutual_tls(self, certificates: Certificates) -> None:
         pair = certificates.server
         files = [file.read_bytes() for file in (pair.key, pair.cert, certificates.ca)]
         server = grpc.aio.server()
@@ -90,7 +86,7 @@ class TestUnary:
         credentials = grpc.ssl_server_credentials([(files[0], files[1])], files[2], require_client_auth=True)
         port = server.add_secure_port("127.0.0.1:0", credentials)
         await server.start()
-        connection = await dial(f"https://127.0.0.1:{port}", client_context(certificates))
+        connection = await channel.dial(f"https://127.0.0.1:{port}", client_context(certificates))
         assert await ask(connection, "/test/Echo", b"secret") == (0, b"secret")
         await connection.close()
         await server.stop(None)
@@ -104,17 +100,6 @@ async def test_mebibyte_messages_pass_flow_control_in_both_directions(url: str) 
     back = await asyncio.gather(*[ask(opened, "/test/Echo", bytes([size % 251]) * size) for size in sizes])
     assert back == [(0, bytes([size % 251]) * size) for size in sizes]
     await opened.close()
-
-
-async def test_minimal_h2_client_rejects_requests_that_exceed_a_frame_or_the_window(url: str) -> None:
-    connection = await h2.dial(url)
-    with pytest.raises(AssertionError, match="one frame"):
-        connection.call("/test/Size", b"x" * h2.FRAME_MAX, lambda status, response: None)
-    for _ in range(4):
-        connection.call("/test/Size", b"x" * 15_000, lambda status, response: None)
-    with pytest.raises(AssertionError, match="window"):
-        connection.call("/test/Size", b"x" * 15_000, lambda status, response: None)
-    await connection.close()
 
 
 async def test_stream_larger_than_the_flow_control_window_arrives_complete(url: str) -> None:
@@ -203,9 +188,9 @@ async def test_open_loop_latency_includes_a_server_stall() -> None:
         """A connection that holds back its responses and then delivers all of them at once."""
 
         def __init__(self) -> None:
-            self.waiting: list[h2.Done] = []
+            self.waiting: list[channel.Done] = []
 
-        def call(self, path: str, message: bytes, done: h2.Done) -> None:
+        def call(self, path: str, message: bytes, done: channel.Done) -> None:
             self.waiting.append(done)
             if len(self.waiting) == 100:
                 for one in self.waiting:

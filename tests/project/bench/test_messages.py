@@ -36,23 +36,6 @@ def test_gets_read_only_keys_that_were_put() -> None:
     assert not get.right(pb.RangeResponse(header=pb.ResponseHeader(revision=9)).SerializeToString())
 
 
-def test_range_request_covers_consecutive_keys() -> None:
-    keys = Keys()
-    put = keys.put()
-    for _ in range(5000):
-        put.message()
-    some = keys.range(1000)
-    for _ in range(100):
-        request = pb.RangeRequest.FromString(some.message())
-        first, end = (int(key.removeprefix(keys.prefix)) for key in (request.key, request.range_end))
-        assert end - first == 1000
-        assert end <= keys.count
-    full = [kv_pb2.KeyValue(key=keys.key(number), value=b"v" * VALUE_BYTES, version=1) for number in range(1000)]
-    assert some.right(pb.RangeResponse(kvs=full, count=1000).SerializeToString())
-    assert not some.right(pb.RangeResponse(kvs=full[:999], count=999).SerializeToString())
-    assert not some.right(pb.RangeResponse(kvs=full[:100], count=1000, more=True).SerializeToString())
-
-
 @pytest.mark.parametrize("count", [0, 1, 7, 1000])
 def test_events_in_a_watch_response_are_counted(count: int) -> None:
     header = pb.ResponseHeader(cluster_id=2**64 - 1, revision=2**40)

@@ -28,8 +28,8 @@ async def test_each_measurement_runs_against_a_real_member() -> None:
         assert (await measure.idle(scene))["rss_mb"] > 1
         await measure.seed(scene, EFFORT.seed)
         assert (await measure.restart(scene))["restart_s"] > 0
-        assert (await measure.closed(scene, scene.keys.range(100), connections=4))["done"] > 0
-        assert (await measure.closed(scene, scene.keys.put(1 << 20), connections=2, large=True))["done"] > 0
+        assert (await measure.closed(scene, scene.keys.get(), connections=4))["done"] > 0
+        assert (await measure.closed(scene, scene.keys.put(1 << 20), connections=2))["done"] > 0
         assert (await streams.keep_alives(longer))["done"] > 0
 
 
@@ -62,7 +62,7 @@ def test_an_interrupt_leaves_no_process_and_keeps_the_results(tmp_path: Path, si
     code = "import sys, pathlib; from bench import __main__ as m, report; p = pathlib.Path(sys.argv.pop(1));"
     code += "report.RESULTS = p; sys.exit(m.main())"
     command = [sys.executable, "-c", code, str(tmp_path / "results")]
-    arguments = ["--row", "rss-idle,range-1000", "--only", "kvstore", "--seconds", "60"]
+    arguments = ["--row", "rss-idle,lease-keepalive", "--only", "kvstore", "--seconds", "60"]
     with subprocess.Popen(command + arguments, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as running:
         assert running.stdout is not None
         for line in running.stdout:

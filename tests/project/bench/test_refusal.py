@@ -116,7 +116,7 @@ async def test_round_that_runs_alone_has_the_order_of_its_number(monkeypatch: py
 
 @pytest.mark.slow
 async def test_refused_round_is_recorded_and_the_run_continues(monkeypatch: pytest.MonkeyPatch) -> None:
-    fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each=30)})
+    fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each=SHORT.seed + 1)})
     results = await played(2, turns=2)
     assert sorted((one["system"], "refused" in one) for one in results) == [("etcd", False)] * 4 + [("plain", True)] * 2
     assert report.line(results, chosen("put-50")[0], "plain").ours.failure == "refused"
@@ -131,7 +131,7 @@ async def test_cluster_startup_failure_is_recorded_as_a_result(monkeypatch: pyte
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("each", "code"), [(0, 0), (30, 1)])
+@pytest.mark.parametrize(("each", "code"), [(0, 0), (SHORT.seed + 1, 1)])
 def test_exit_code_is_1_only_if_a_row_is_refused(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str], each: int, code: int
 ) -> None:
