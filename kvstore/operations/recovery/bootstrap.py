@@ -3,22 +3,20 @@
 A member cannot tell its first start from a start after the loss of its disk. So it checks the backup destination and
 queries its peers:
 
-    the destination is empty              it bootstraps
+    the destination is empty              it bootstraps; with a folder, once its peers see no backups either
     a peer knows it as started before     it has lost its disk alone, and must be replaced
     a peer has bootstrapped this cluster  it is late and bootstraps too, with a warning if the backups are not theirs
     otherwise                             it warns, refuses or restores (unattended_restore.py)
 
 A *timeline* is the folder to which one cluster ships its log.
 
-With `refuse` or `restore`, the member exits if the destination cannot be listed, or if the folder of a file:// URL does
-not exist. In a folder without an identity it logs the warning `found no backup destination`, unless `kvctl backup init`
-has prepared the folder.
+With `refuse` or `restore`, the member exits if the destination cannot be listed, or is a folder that does not exist. An
+empty folder may be one machine's own, or a mount point. So the member then waits until no initial member sees backups.
 """
 
 import asyncio
 import secrets
 from collections.abc import Iterable
-from functools import partial
 from typing import Final, NamedTuple
 
 import structlog
@@ -30,7 +28,6 @@ from kvstore.common.redaction import redact_urls
 from kvstore.operations.backup.complete.archive import job_files
 from kvstore.operations.backup.complete.bucket import Bucket
 from kvstore.operations.backup.complete.codec import BackupError
-from kvstore.operations.backup.complete.identity import newest as newest_marker
 from kvstore.operations.backup.complete.timeline import FOLDER, Timeline, timeline_names
 from kvstore.operations.recovery.unattended_restore import NO_CLUSTER, RECOVERY_GUIDE, restore_unattended
 from kvstore.pb.peer_pb2 import MemberView
@@ -39,6 +36,7 @@ from kvstore.store.data.identity import first_members
 from kvstore.store.data.layout import BootstrapError
 from kvstore.store.joining.auto_join import POLL_SECONDS, ServerFactory, serve_identity
 from kvstore.store.joining.auto_join import look as query_views
+from kvstore.store.joining.bootstrap import own_founder
 from kvstore.store.membership.leader_calls import ChannelFactory
 from kvstore.store.membership.rejections import lost_data
 from kvstore.store.state.cluster.members import cluster_id
@@ -70,7 +68,12 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
     root = Bucket(location)
     backups = await _list_backups(root, config)
     if not backups.locations:
-        await _check_mounted(root, config)
+        # With `refuse`, each promise of --bootstrap-expect has already said that its member sees no backups.
+        is_settled = config.bootstrap_expect and config.backup_on_bootstrap == "refuse"
+        if root.folder and config.backup_on_bootstrap != "warn" and not is_settled and _peer_urls(config):
+            founder = own_founder(config) if config.bootstrap_expect else None
+            async with serve_identity(config, server_factory, secrets.token_hex(16), founder, sees_no_backups=True):
+                await _wait_until_none_sees_backups(config, channel_factory)
         return
 
     views = await query_views(_peer_urls(config), channel_factory)
@@ -132,10 +135,9 @@ def _report_ignored(backups: list[str]) -> None:
 async def _list_backups(root: Bucket, config: ServerConfig) -> _Backups:
     """List the destination. A failure raises BootstrapError, except with --backup-on-bootstrap=warn."""
     only_warns = config.backup_on_bootstrap == "warn"
-    must_exist = bool(config.backup_url) and not only_warns
     try:
         async with timeouts.timeout(WARN_SECONDS if only_warns else None):
-            return await in_daemon_thread(lambda: _find_backups(root, must_exist))
+            return await in_daemon_thread(lambda: _find_backups(root, must_exist=not only_warns))
     except (BackupError, OSError) as error:  # TimeoutError is an OSError too
         problem = f"cannot tell whether {root.location} holds the backups of an earlier cluster"
         if not only_warns:
@@ -158,21 +160,36 @@ def _has_files(timeline: Timeline) -> bool:
     return bool(timeline.bases() or timeline.parts())
 
 
-async def _check_mounted(root: Bucket, config: ServerConfig) -> None:
-    """Report a folder that has never been a destination, since it may be the mount point of a missing share."""
-    if config.backup_on_bootstrap == "warn" or root.folder is None:
-        return
-    identity_marker = await in_daemon_thread(partial(newest_marker, root.folder))
-    if not identity_marker:
-        log.warning(
-            "found no backup destination in this folder, so this member bootstraps an EMPTY cluster",
-            folder=root.location,
-            what_to_do="unless the cluster is new, stop all members, mount the share, "
-            f"and restore it ({RECOVERY_GUIDE})",
-        )
-
-
 # The peers
+
+
+async def _wait_until_none_sees_backups(config: ServerConfig, channel_factory: ChannelFactory) -> None:
+    """Wait until each initial member sees no backups or has bootstrapped, or their cluster runs. Raises BootstrapError.
+
+    A member that refuses has exited, and cannot be told from one that has yet to start.
+    """
+    logged = list[str]()
+    while True:
+        views = await query_views(_peer_urls(config), channel_factory)
+        _check_disk_not_lost(views.values(), config)
+        for url, view in views.items():
+            if view.cluster_id != NO_CLUSTER and not _is_bootstrapped_empty(view.cluster_id, config):
+                raise BootstrapError(
+                    f"this member has neither data nor backups, but {url} belongs to a restored or another cluster; "
+                    f"restore this member too ({RECOVERY_GUIDE}), or correct --initial-cluster"
+                )
+        cleared = {url for url, view in views.items() if view.sees_no_backups or view.cluster_id != NO_CLUSTER}
+        missing = [",".join(peer) for peer in _urls_by_peer(config) if cleared.isdisjoint(peer)]
+        if not missing or any(view.index for view in views.values()):
+            return
+        if missing != logged:
+            log.info(
+                "waiting to bootstrap, since these members may have the backups of an earlier cluster",
+                members=missing,
+                what_to_do="start them and read their logs, or start with --backup-on-bootstrap=warn to go on empty",
+            )
+            logged = missing
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory) -> int:

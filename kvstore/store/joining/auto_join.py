@@ -103,12 +103,18 @@ def _own_address(url: str) -> str:
 
 @asynccontextmanager
 async def serve_identity(
-    config: ServerConfig, server_factory: ServerFactory, ticket: str, founder: Founder | None = None
+    config: ServerConfig,
+    server_factory: ServerFactory,
+    ticket: str,
+    founder: Founder | None = None,
+    *,
+    sees_no_backups: bool = False,
 ) -> AsyncIterator[None]:
     """Serve the Members RPC on the peer port, so that others can verify that this process is at its address."""
 
     async def answer(method: str, request: bytes, metadata: peer_calls.Metadata) -> bytes:
-        return MemberView(ticket=ticket, founder=founder, feature_level=levels.NEWEST).SerializeToString()
+        view = MemberView(ticket=ticket, founder=founder, feature_level=levels.NEWEST, sees_no_backups=sees_no_backups)
+        return view.SerializeToString()
 
     server = server_factory(SERVER_OPTIONS)
     peer_calls.serve(server, SERVICE, (MEMBERS,), answer)

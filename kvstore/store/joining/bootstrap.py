@@ -66,12 +66,7 @@ async def agree_on_members(
     """
     # The addresses in --join include this member's own. The ticket lets it recognise its own response.
     ticket = secrets.token_hex(16)
-    own = Founder(
-        name=config.name,
-        addresses=sorted(config.join),
-        token=config.initial_cluster_token,
-        promise=_read_promise(config.data_dir),
-    )
+    own = own_founder(config)
     if own.promise and own.name not in dict(members_of(own.promise)):
         raise JoinRefused(f"this member has promised to bootstrap {own.promise}, where it has a different --name")
 
@@ -98,6 +93,16 @@ async def agree_on_members(
                 logged_reason = step.text
                 log.info("waiting to bootstrap the cluster", reason=logged_reason)
             await asyncio.sleep(POLL_SECONDS)
+
+
+def own_founder(config: ServerConfig) -> Founder:
+    """Return what this member tells the others, who may need it until the cluster exists."""
+    return Founder(
+        name=config.name,
+        addresses=sorted(config.join),
+        token=config.initial_cluster_token,
+        promise=_read_promise(config.data_dir),
+    )
 
 
 def next_step(own: Founder, ticket: str, views: Mapping[str, MemberView], *, may_restore: bool = False) -> Step:

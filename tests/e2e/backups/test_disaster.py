@@ -176,6 +176,7 @@ def test_each_members_backup_folder_restores_all_keys(make_cluster: Callable[...
     cluster = make_cluster(3, flags=[*FLAGS, "--snapshot-count=10"])
     folders = [tmp_path / member.name for member in cluster.members]
     for member, folder in zip(cluster.members, folders, strict=True):
+        folder.mkdir()
         member.arguments.append(f"--backup-dir={folder}")
     cluster.start()
     wait_for(lambda: all(map(restorable, folders)), "each has a base backup")

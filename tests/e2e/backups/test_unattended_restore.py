@@ -57,6 +57,7 @@ def test_late_initial_member_starts_but_a_member_that_lost_its_disk_does_not(
     cluster = make_cluster(3, flags=[f"--backup-url={folder.as_uri()}", f"--backup-on-bootstrap={action}"])
     *early, late = cluster.members
     for member in early:
+        member.arguments.append("--backup-on-bootstrap=warn")  # otherwise they wait for the late one
         member.start()
     with SyncClient([member.client_url for member in early], timeout=30) as client:
         put_shipped(client, folder, "kept")
@@ -87,6 +88,29 @@ def test_member_that_alone_has_backups_keeps_the_others_from_bootstrapping(
     assert (keeper.wait_exit(), "is a backup of an earlier cluster" in keeper.log()) == (1, True)
     assert not (keeper.data_dir / PROMISE_FILE).exists()
     assert "bootstrapping cluster" not in other.log()
+
+
+def test_majority_without_backups_waits_until_the_last_initial_member_has_none(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    cluster = make_cluster(3)
+    *others, keeper = cluster.members
+    for member in cluster.members:
+        (tmp_path / f"backups-{member.name}").mkdir()
+        member.arguments.append(f"--backup-dir={tmp_path}/backups-{member.name}")
+    (backup := tmp_path / f"backups-{keeper.name}" / "kvstore-20260901T080000Z-7.db").touch()
+    for member in cluster.members:
+        member.start()
+    assert (keeper.wait_exit(), "is a backup of an earlier cluster" in keeper.log()) == (1, True)
+    wait_for(
+        lambda: all("waiting to bootstrap" in one.log() or "ready to" in one.log() for one in others), "they decide"
+    )
+    assert not any((member.data_dir / "member.json").exists() for member in others)
+
+    backup.unlink()
+    keeper.start()
+    for member in cluster.members:
+        member.wait_ready()
 
 
 @pytest.mark.long

@@ -443,6 +443,7 @@ def test_the_start_after_a_crash_records_a_gap_even_in_a_rotated_file(tmp_path: 
 
 
 def test_backup_and_restore_are_logged_without_the_stream(tmp_path: Path, logged: list[Any]) -> None:
+    (tmp_path / "backups").mkdir()
     with Member(tmp_path / "old", backup_dir=str(tmp_path / "backups")) as member, SyncClient(member.address) as client:
         client.put("key", SECRET)
         client.tasks.submit([Task(queue="other", payload=BACKUP_QUEUE.encode())])

@@ -703,6 +703,7 @@ def test_metrics_view_shows_cpu_and_memory(browser: Browser) -> None:
 
 
 def test_members_view_shows_how_far_the_shipped_log_can_be_restored(chromium: Browser, tmp_path: Path) -> None:
+    (tmp_path / "backups").mkdir()
     with embedded.Member(backup_dir=str(tmp_path / "backups")) as member, pytest.MonkeyPatch.context() as patch:
         chromium.open(f"http://{member.address}/ui/")
         chromium.wait_text("The shipped log can be restored up to 20")

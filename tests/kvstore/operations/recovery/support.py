@@ -60,6 +60,8 @@ def restore(scratch: Path, source: Path | str, *options: str) -> Outcome:
 
 @contextmanager
 def running(data_dir: Path, **settings: str) -> Iterator[SyncClient]:
+    if "backup_dir" in settings and not data_dir.exists():  # a new cluster needs its folder
+        Path(settings["backup_dir"]).mkdir(parents=True, exist_ok=True)
     with Member(data_dir, bcrypt_cost="4", **settings) as member, SyncClient(member.address) as client:
         yield client
     wait_for_last_writes()

@@ -114,17 +114,18 @@ def test_folder_can_change_at_a_low_feature_level(
 ) -> None:
     monkeypatch.setattr(destinations, "levels", SimpleNamespace(TASK_INDEX=99))
     for name in "ab":
+        (folder / name).mkdir(parents=True)
         with Member(tmp_path / "data", backup_dir=str(folder / name)) as member, SyncClient(member.address) as client:
             put_shipped(client, folder / name, name)
             assert status(member)[0] == 0
 
 
-def test_refuse_mode_logs_that_it_found_no_destination(folder: Path, tmp_path: Path) -> None:
-    for name, is_logged in (("first", True), ("prepared", False)):
-        if not is_logged:
-            initialize(folder / name)
-        with capture_logs() as logs, Member(backup_dir=str(folder / name), backup_on_bootstrap="refuse"):
-            assert any("found no backup destination" in one["event"] for one in logs) == is_logged
+def test_new_cluster_refuses_a_missing_folder_and_takes_an_empty_one_without_a_warning(folder: Path) -> None:
+    with pytest.raises(Exception, match="the folder does not exist; mount it"), Member(backup_dir=str(folder)):
+        pass
+    folder.mkdir()
+    with capture_logs() as logs, Member(backup_dir=str(folder)):
+        assert not [line for line in logs if "EMPTY" in line["event"]]
 
 
 def test_heartbeat_that_cannot_be_overwritten_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,14 +219,16 @@ def test_cluster_leaves_a_timeline_to_which_a_cloned_machine_has_shipped(
 
 
 @pytest.mark.long
-def test_second_try_of_a_restore_warns_that_its_revision_is_too_low(folder: Path, tmp_path: Path) -> None:
+def test_second_try_of_a_restore_begins_above_the_first_despite_a_small_bump(folder: Path, tmp_path: Path) -> None:
     with running(tmp_path / "data", backup_dir=str(folder)) as client:
         put_shipped(client, folder, "a")
     bump = ("--bump-revision=1000", "--mark-compacted", f"--timeline={timelines(folder)[0].name}")
     first = restore(tmp_path, folder, *bump)
     with running(first.data_dir, backup_dir=str(folder)) as client:
         put_shipped(client, folder, "b", 2)
-    assert ["give --bump-revision" in one.said for one in (first, restore(tmp_path, folder, *bump))] == [False, True]
+        reached = client.get("b").header.revision
+    with running(restore(tmp_path, folder, *bump).data_dir) as client:
+        assert client.get("a").header.revision > reached
 
 
 def test_later_restores_of_a_copy_remember_when_it_left_its_original() -> None:
@@ -262,6 +265,7 @@ def test_time_beyond_the_log_is_restored_only_if_the_cluster_was_idle(folder: Pa
     ["log/*/base/*.db", *[pytest.param(one, marks=pytest.mark.long) for one in ("log/*/parts/*.log", "kvstore-*.db")]],
 )
 def test_what_verify_finds_is_reported_and_healed(folder: Path, tmp_path: Path, pattern: str) -> None:
+    folder.mkdir()
     with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
         assert kvctl("job", "run", "backup", f"--endpoints={member.address}")[0] == 0
         for key in "ab":

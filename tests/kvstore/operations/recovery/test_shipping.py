@@ -108,6 +108,7 @@ def test_restore_can_stop_at_a_revision_in_the_middle_of_an_entry(tmp_path: Path
             await asyncio.gather(*[client.put(f"k{number}", "v") for number in range(30)])
 
     folder = tmp_path / "backups"
+    folder.mkdir()
     with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
         put_shipped(client, folder, "first")
         asyncio.run(put_many(member.address))
@@ -206,6 +207,7 @@ def test_shipping_recovers_after_an_outage_of_the_destination(
     monkeypatch.setattr(Bucket, "put", put)
     if is_long:
         monkeypatch.setattr(shipper, "HELD_BYTES_MAX", 1000)
+    folder.mkdir()
     with Member(backup_dir=str(folder), **QUICK_COMPACTION) as member, SyncClient(member.address) as client:
         put_shipped(client, folder, "before")
         is_up.clear()
@@ -281,6 +283,7 @@ def test_pruning_keeps_base_backups_according_to_retention_and_free_space(
 
 def test_shipping_pauses_before_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "backups"
+    folder.mkdir()
     with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
         put_shipped(client, folder, "a")
         with monkeypatch.context() as patch:
@@ -295,6 +298,7 @@ def test_shipping_pauses_before_the_disk_is_full(tmp_path: Path, monkeypatch: py
 def test_log_retention_needs_a_unit_and_zero_disables_shipping(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="7 has no unit"):
         resolve({"backup-log-retention": "7"}, {})
+    (tmp_path / "b").mkdir()
     with Member(backup_dir=str(tmp_path / "b"), backup_log_retention="0") as member, SyncClient(member.address) as one:
         one.put("a", "v")
         assert metric(member, "lag_seconds") == 0
@@ -340,6 +344,7 @@ def test_no_log_parts_are_shipped_while_the_base_backup_does_not_fit_on_disk(
     monkeypatch.setattr(Engine, "size_bytes", lambda _: 1 << 60)
     monkeypatch.setattr(pruning, "reserve_bytes", lambda *_: 0)
     monkeypatch.setattr(pruning.shipped_log, "reserve_bytes", lambda *_: 0)
+    folder.mkdir()
     with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
         wait_for(lambda: metric(member, "failures_total") > 0, "the base backup is refused")
         client.put("a", "v")

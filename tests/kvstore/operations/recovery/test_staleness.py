@@ -207,6 +207,7 @@ def test_backup_verify_checks_every_file_of_a_destination(tmp_path: Path) -> Non
 
 def test_verify_fails_if_the_log_ends_before_the_heartbeat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "backups"
+    folder.mkdir()
     with Member(backup_dir=folder) as member, SyncClient(member.address) as client:
         for key in "abc":
             put_shipped(client, str(folder), key)
