@@ -33,6 +33,10 @@ class RpcProxy:
     def common_name(self) -> str:
         return self._caller.common_name  # type: ignore[no-any-return]
 
+    @property
+    def is_inner(self) -> bool:
+        return self._caller.is_inner  # type: ignore[no-any-return]
+
     def text(self, name: str) -> str:
         return self._caller.text(name)  # type: ignore[no-any-return]
 

@@ -62,6 +62,11 @@ class Rpc(Protocol):
         """The common name of the verified client certificate, or "" if there is none."""
         return ""
 
+    @property
+    def is_inner(self) -> bool:
+        """Whether the member itself makes this call while it serves another one. No client can claim that."""
+        return False
+
     def slow_down(self) -> None:
         """Temporarily throttle reads from the caller's connection, if the RPC implementation supports it."""
         return
@@ -134,6 +139,10 @@ class WatchedCall(Call):
     @property
     def common_name(self) -> str:
         return self._call.common_name
+
+    @property
+    def is_inner(self) -> bool:
+        return self._call.is_inner
 
     @property
     def time_remaining(self) -> float | None:

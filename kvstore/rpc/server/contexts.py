@@ -53,6 +53,10 @@ class ContextCaller:
     def peer(self) -> str:
         return str(self._context.peer())
 
+    @property
+    def is_inner(self) -> bool:
+        return bool(getattr(self._context, "is_inner", False))  # only the context of an in-process call has it
+
     def slow_down(self) -> None:
         if hasattr(self._context, "slow_down"):  # only the native server supports this
             self._context.slow_down()

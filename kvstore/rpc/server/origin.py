@@ -58,6 +58,10 @@ class RpcFromOrigin(Rpc):
     def common_name(self) -> str:
         return self._origin.common_name
 
+    @property
+    def is_inner(self) -> bool:
+        return self._origin.is_inner
+
 
 @final
 class LocalCall(RpcFromOrigin, Call):
@@ -94,6 +98,7 @@ class LocalContext:
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
         self._deadline = Deadline(origin)
+        self.is_inner = origin.is_inner
 
     def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
         return tuple(self._origin.metadata.items())

@@ -36,6 +36,9 @@ _GOLDEN_RATIO: Final = 0.6180339887  # spreads the delays, since its multiples m
 class Sender(Caller, Protocol):
     """A caller with its connection."""
 
+    @property
+    def is_inner(self) -> bool: ...
+
     def slow_down(self) -> None: ...
 
     def hang_up(self) -> None: ...

@@ -49,7 +49,6 @@ from raft.fitness.rule import Condition, Fitness
 
 # Keys of a caller's metadata.
 REQUIRE_LEADER: Final = "hasleader"
-SELF_CALL: Final = "kvstore-stays"  # marks a member's calls to itself, which have nowhere else to go
 GO_CLIENT: Final = "client-api-version"  # etcd's Go client sends this with each call
 
 RANGE: Final = "/etcdserverpb.KV/Range"
@@ -135,8 +134,8 @@ class FitnessDiversion:
             return GO_DIVERTED
         return KvError(Code.UNAVAILABLE, f"{DIVERTED}{self._server.config.name} is {problem}")
 
-    def _is_always_served(self, method: str, caller: Caller, request: bytes) -> bool:
-        if method in OPERATOR_METHODS or caller.text(SELF_CALL):
+    def _is_always_served(self, method: str, caller: Sender, request: bytes) -> bool:
+        if method in OPERATOR_METHODS or caller.is_inner:  # a member's calls to itself have nowhere else to go
             return True
         if _accepts_stale_data(method, request):
             return True
@@ -183,9 +182,9 @@ class FitnessDiversion:
                 stream.close(error)
 
 
-def _is_served_if_isolated(method: str, caller: Caller) -> bool:
+def _is_served_if_isolated(method: str, caller: Sender) -> bool:
     # A call that waits for a lock fails here, and must withdraw its key. That key would block the other contenders.
-    return method in SERVED_IF_ISOLATED or (method == TXN and bool(caller.text(SELF_CALL)))
+    return method in SERVED_IF_ISOLATED or (method == TXN and caller.is_inner)
 
 
 def _is_served_below_floor(method: str, request: bytes) -> bool:

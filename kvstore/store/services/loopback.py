@@ -31,7 +31,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalCall, LocalMethods, Origin
 from kvstore.store.access import LOGGED_OUT, Auth
-from kvstore.store.services.diversion import REQUIRE_LEADER, SELF_CALL
+from kvstore.store.services.diversion import REQUIRE_LEADER
 
 
 def unknown(error: KvError) -> KvError:
@@ -50,9 +50,6 @@ def origin_of(context: Any) -> Origin:
     metadata = {str(key).lower(): value for key, value in context.invocation_metadata() or ()}
     metadata.pop(REQUIRE_LEADER, None)
     metadata.pop(IDEMPOTENCY_KEY, None)  # one idempotency key cannot cover several inner requests
-    # Inner calls must be served even while this member sends its clients elsewhere. Otherwise a failed Lock call could
-    # not delete its key, and that key would block the other contenders.
-    metadata[SELF_CALL] = "true"
     return Origin(metadata, context.peer(), common_name=ContextCaller(context).common_name, is_inner=True)
 
 

@@ -124,6 +124,10 @@ class _Put:
     def common_name(self) -> str:
         return self._batch.call.common_name
 
+    @property
+    def is_inner(self) -> bool:
+        return self._batch.call.is_inner
+
     def slow_down(self) -> None:
         self._batch.call.slow_down()
 

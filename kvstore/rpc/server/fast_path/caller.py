@@ -37,6 +37,10 @@ class FastPathRpc(ServerStream):
     def common_name(self) -> str:
         return self._session.common_name if self._session is not None else ""
 
+    @property
+    def is_inner(self) -> bool:
+        return False
+
     def slow_down(self) -> None:
         """Throttle reads from the caller's connection for a while."""
         if self._session is not None:

@@ -222,7 +222,7 @@ async def test_inner_calls_carry_the_metadata_of_the_caller(peer: Peer) -> None:
 
 def test_inner_calls_drop_the_hasleader_metadata() -> None:
     """Losing the leader closes only the streams that a client opened, and must not abort a wait for a lock."""
-    assert origin_of(Outer()) == Origin({"token": "t", "kvstore-stays": "true"}, "p", common_name="ann", is_inner=True)
+    assert origin_of(Outer()) == Origin({"token": "t"}, "p", common_name="ann", is_inner=True)
 
 
 async def test_observe_continues_after_a_compaction(inner: tuple[FakeServer, InnerClient]) -> None:
