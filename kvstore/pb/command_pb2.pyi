@@ -1078,19 +1078,23 @@ class FullTopic(_message.Message):
 
     PREFIX_FIELD_NUMBER: _builtins.int
     SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    DELAYS_ACKS_FIELD_NUMBER: _builtins.int
     prefix: _builtins.bytes
     """Empty: all topics of `subscription`."""
     subscription: _builtins.str
     """The one that has the oldest unread message, if the topic is backlogged."""
+    delays_acks: _builtins.bool
+    """Acknowledgements that publish are refused too. Such topics are listed largest first."""
     def __init__(
         self,
         *,
         prefix: _builtins.bytes = ...,
         subscription: _builtins.str = ...,
+        delays_acks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix", "subscription", b"subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delays_acks", b"delays_acks", "prefix", b"prefix", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

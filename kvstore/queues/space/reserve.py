@@ -180,12 +180,18 @@ class Reserve:
         return bool(tag) and self._replica.receipts.has_receipt(tag, proposal.user)
 
     def _full_topic(self, demand: Demand) -> Cause | None:
-        """Return why a message is refused for its topic's unread ones. The subscription at fault may still drain it."""
+        """Return why a message is refused for its topic's unread ones.
+
+        An acknowledgement is refused only for a backlog that is larger than its own. So the largest one can always be
+        drained, and subscriptions that publish to each other's topics cannot all wait.
+        """
         topics = sorted(filter(None, {topic_prefix(key) for key in demand.messages}))
         for full in self._replica.store.history.backlogged if topics else ():
             queue = SUBSCRIPTION_QUEUE + full.subscription
+            if demand.subscription and (queue == demand.subscription or not full.delays_acks):
+                return None
             subscription = self._replica.tasks.ledger.subscriptions.get(queue)
-            if subscription is None or queue == demand.subscription:
+            if subscription is None:
                 continue
             for topic in topics:
                 if full.prefix in (topic, b"") and may_read(subscription, topic):

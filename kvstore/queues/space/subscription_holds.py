@@ -38,6 +38,7 @@ log = structlog.get_logger(__name__)
 # The search for unread changes looks this many revisions past the pruning point. Its result then stays valid for
 # several prunings, so an idle subscription needs fewer log entries.
 LOOKAHEAD: Final = 100_000
+UNDER_WAY_SHARE: Final = 1.25  # acknowledgements may publish to full topics until this share of the limit is held
 TOPICS_MAX: Final = 1000  # the most topics that are listed as full, or whose strays are pruned at once
 _ALL_KEYS: Final = b"\0"  # as both `key` and `range_end`
 
@@ -124,7 +125,8 @@ class SubscriptionHolds:
         can_refuse = self._replica.store.feature_level >= levels.NO_EVICTION
         full_topics = []
         floors: dict[str, int] = {}  # by subscription: it loses the changes before this revision
-        for number, excess in cut_largest_first(sizes, self.held_bytes - bytes_max).items():
+        excesses = cut_largest_first(sizes, self.held_bytes - bytes_max)
+        for number, excess in sorted(excesses.items(), key=lambda item: -item[1]):
             backlog = backlogs[number]
             if backlog.topic and can_refuse:
                 full_topics.append(FullTopic(prefix=backlog.topic, subscription=backlog.holds[0].subscription.name))
@@ -132,13 +134,18 @@ class SubscriptionHolds:
             floor = backlog.revision_after(excess)
             for _, subscription in backlog.holds:
                 floors[subscription.name] = max(floor, floors.get(subscription.name, 0))
-        await self._refuse_publishers(full_topics)
+        await self._refuse_publishers(full_topics, delays_acks=self.held_bytes > UNDER_WAY_SHARE * bytes_max)
         return [Hold(max(hold.revision, floors.get(hold.subscription.name, 0)), hold.subscription) for hold in holds]
 
-    async def _refuse_publishers(self, topics: list[FullTopic]) -> None:
+    async def _refuse_publishers(self, topics: list[FullTopic], *, delays_acks: bool = False) -> None:
+        """`topics` has the largest backlog first."""
         if len(topics) > TOPICS_MAX:  # name their subscriptions instead
-            topics = [FullTopic(subscription=name) for name in {topic.subscription for topic in topics}]
-        topics = sorted(topics, key=lambda topic: (topic.prefix, topic.subscription))[:TOPICS_MAX]
+            topics = [FullTopic(subscription=name) for name in dict.fromkeys(topic.subscription for topic in topics)]
+            del topics[TOPICS_MAX:]
+        for topic in topics:
+            topic.delays_acks = delays_acks
+        if not delays_acks:  # the order is unused then, and a fixed one saves log entries
+            topics.sort(key=lambda topic: (topic.prefix, topic.subscription))
         if topics == list(self._replica.store.history.backlogged):
             return
         command = HistoryCommand(backlogged=FullTopics(topics=topics))

@@ -90,7 +90,7 @@ async def test_deleting_the_subscription_admits_publishers_at_once(member, clien
 
 
 @both_kinds
-async def test_an_acknowledgement_that_publishes_waits_unless_its_subscription_is_at_fault(member, client, kind):
+async def test_far_above_the_limit_only_the_subscription_at_fault_may_publish(member, client, kind):
     await abandon(member, client, kind)
     await client.publish("clicks", "")
     writes = [txn.message("orders", "8")]
@@ -102,6 +102,38 @@ async def test_an_acknowledgement_that_publishes_waits_unless_its_subscription_i
         assert not done.done()
         await client.tasks.delete_subscription("mail")
         assert await done
+
+
+@both_kinds
+async def test_an_acknowledgement_that_publishes_goes_further_than_a_publisher(member, client, kind):
+    await abandon(member, client, kind)
+    await client.set_unread_retention(member.server.history.held_bytes - SIZE)
+    await prune(member, client)
+    with pytest.raises(errors.NoSpace):
+        await client.publish("orders", "")
+    await client.publish("clicks", "")
+    async with getattr(client, kind)("stats", topic="clicks") as messages:
+        await acknowledge_unrefused(member, messages, "orders")
+
+
+async def acknowledge_unrefused(member, messages, topic):
+    refusals = member.server.reserve.refusals
+    done = asyncio.create_task(messages.done(await anext(aiter(messages)), [txn.message(topic, "")]))
+    await until(lambda: done.done() or member.server.reserve.refusals > refusals)
+    assert not done.cancel()
+    assert await done
+
+
+@both_kinds
+@pytest.mark.parametrize("views", [7, 9])
+async def test_of_two_subscriptions_that_feed_each_other_the_one_further_behind_goes_on(member, client, kind, views):
+    await client.set_subscription("stats", topic="views", ordered=kind == "subscribe")
+    await publish_large(client, range(views), "views")
+    await abandon(member, client, kind)
+    assert len(member.server.store.history.backlogged) == 2
+    name, source, target = ("stats", "views", "orders") if views > 8 else ("mail", "orders", "views")
+    async with getattr(client, kind)(name, topic=source) as messages:
+        await acknowledge_unrefused(member, messages, target)
 
 
 async def test_too_many_full_topics_are_refused_by_their_subscription(member, client, monkeypatch):
