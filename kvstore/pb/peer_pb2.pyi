@@ -1443,7 +1443,7 @@ class CheckRequest(_message.Message):
     revision: _builtins.int
     """The revision to compare at. If it is 0 or compacted, the current revision is used."""
     with_tasks: _builtins.bool
-    """Also compare all tasks, TTLs and quotas, which takes a log entry."""
+    """Also compare all tasks, TTLs, quotas, users and leases, which takes a log entry."""
     def __init__(
         self,
         *,
@@ -1521,7 +1521,7 @@ class CheckedMember(_message.Message):
     error: _builtins.str
     """Why the member could not be compared. Empty: it was compared."""
     tasks_hash: _builtins.int
-    """With `with_tasks`: the hash of the tasks, TTLs and quotas, if it has responded."""
+    """With `with_tasks`: the hash of those rows, if it has responded."""
     @_builtins.property
     def member(self) -> _rpc_pb2.Member:
         """The member's id, name and URLs."""

@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 
+from kvstore.auth.table import deleted_row, role_row, user_row
 from kvstore.client import Client
 from kvstore.common import levels
 from kvstore.errors import KvError
@@ -18,6 +19,7 @@ from kvstore.pb.v3lock_pb2 import LockRequest
 from kvstore.store.data.repair import NO_MAJORITY, mark
 from kvstore.store.membership.leader_calls import OPEN_STATE
 from kvstore.store.state.mvcc import range_hash
+from kvstore.store.state.mvcc.schema import AUTH, lease_row
 from raft.testing.loop import SECOND
 from tests.sim.member.link import Link
 from tests.sim.member.member import Member
@@ -247,6 +249,22 @@ def test_dispute_stays_open_if_snapshots_have_replaced_one_side() -> None:
         assert alarmed(wrong) == {NOBODY}
 
     simulate(script, segment_bytes=512, settings=SHORT_LOG)
+
+
+@pytest.mark.parametrize(
+    "row", [AUTH + user_row("ann"), AUTH + role_row("staff"), AUTH + deleted_row("bob"), lease_row(7)]
+)
+def test_wrong_user_role_deleted_user_or_lease_is_found(row: bytes) -> None:
+    async def script(world: World) -> None:
+        leader, wrong, _ = await start(world.members)
+        await diverge(world)
+        batch = wrong.server.store.engine.batch()
+        batch.put(row, bytes(16))
+        wrong.server.store.write(batch)
+        await until(lambda: rounds(world))
+        assert alarmed(leader) == {wrong.id}
+
+    simulate(script)
 
 
 def test_call_that_waits_for_a_lock_at_a_wrong_member_leaves_the_queue() -> None:

@@ -141,7 +141,7 @@ async def check(
     if _NO_MEMBER in alarmed:
         raise Failure(f"the keys agree, but the last periodic check found no majority: {_CHOOSE}")
     if session.is_for_people:
-        say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, TTLs and quotas")
+        say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, users and leases")
 
 
 async def _repair_one_from(client: "Client", name: str, reports: dict[int, _MemberReport]) -> None:

@@ -1,4 +1,4 @@
-"""Hashes the rows of TTLs, tasks and quotas for corruption checks, since HashKV covers only keys.
+"""Hashes tasks, TTLs, quotas, users, roles and leases for corruption checks, since HashKV covers only keys.
 
 Tasks have no revisions, so a revision cannot name the moment at which all members hash. Instead the comparing member
 proposes a *mark*, a log entry with a random id, and each member hashes its state immediately after that entry.
@@ -28,11 +28,15 @@ RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of it
 _CHUNK: Final = 128
 _MARK: Final = Struct(">Q")
 _HASH: Final = Struct(">I")
+_KINDS: Final = (schema.TASK, schema.RECEIPT, schema.QUOTA, schema.TTL, schema.DEADLINE)
 
 
-async def hash_tasks(view: ReadView, checksum: int = 0) -> int:
+async def hash_tasks(view: ReadView, level: int = levels.FLOOR) -> int:
+    """Return the hash that all members compute at this feature level."""
+    covers_all = level >= levels.WRONG_COPIES
+    checksum = crc32(schema.pack_u64(view.current_revision)) if covers_all else 0
     budget = view.background_budget()
-    for kind in (schema.TASK, schema.RECEIPT, schema.QUOTA, schema.TTL, schema.DEADLINE):
+    for kind in (*_KINDS, schema.AUTH, schema.LEASE) if covers_all else _KINDS:
         scan = view.scan(kind, schema.after(kind))
         while rows := scan.rows(_CHUNK):
             for row, content in rows:
@@ -59,9 +63,7 @@ class TaskHashes:
         if self._peers.is_suspect:  # it is replaying its log, or a read may end the process as it did before
             return
         view = self._replica.store.view()
-        covers_revision = self._replica.store.feature_level >= levels.WRONG_COPIES
-        seed = crc32(schema.pack_u64(view.current_revision)) if covers_revision else 0
-        hashing = asyncio.get_running_loop().create_task(hash_tasks(view, seed))
+        hashing = asyncio.get_running_loop().create_task(hash_tasks(view, self._replica.store.feature_level))
         hashing.add_done_callback(lambda _: view.close())  # runs even if the task is cancelled before it starts
         self._hashing = {mark: hashing}
 

@@ -14,6 +14,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from kvstore.auth.settings import AuthSettings
 from kvstore.member.opening import OpenedServer
 from kvstore.member.server import KvServer
 from kvstore.member.serving import ServingMember
@@ -117,7 +118,8 @@ class Member:
             initial_cluster_state="new" if joins is None else "existing",
             heartbeat_interval=options.heartbeat_ms,
             election_timeout=options.election_ms,
-            **{"max_learners": 2, **options.settings},
+            # With a cluster key, the names of deleted users are part of the state.
+            **{"max_learners": 2, "auth": AuthSettings(cluster_keys=(b"key",)), **options.settings},
         )
 
     # Process lifecycle
