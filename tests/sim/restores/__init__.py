@@ -13,6 +13,7 @@ killed around the jump, and one of three may have a wrong clock. Some seeds begi
 - No fencing token of a lock, an election or a task repeats, and each is above all those of earlier clusters.
 - No lease gets the id of an earlier one.
 - No subscriber commits a change that its cluster has lost.
+- No unread change vanishes: from its first commit on, the subscriber skips none that its cluster has.
 - The programs work with every recovered cluster, without a restart.
 
 The test does not cover a majority of wrong clocks, or snapshots in etcd's format.

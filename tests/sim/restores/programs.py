@@ -8,7 +8,7 @@ from itertools import count
 from typing import Final, final
 
 from kvstore.client import Client, txn
-from kvstore.client.errors import ClientError, UnrelatedCluster
+from kvstore.client.errors import ClientError, MessagesPruned, UnrelatedCluster
 from kvstore.pb.tasks_pb2 import Task
 from raft.testing.loop import Process
 from tests.sim.member.environment import Environment
@@ -27,6 +27,7 @@ class Programs:
         self.issued: dict[str, dict[int, str]] = {kind: {} for kind in KINDS}  # each number, and what got it
         self._to_pass: Counter[str] = Counter()  # the highest token of the clusters that are lost
         self._task_to_pass: dict[str, int] = {}  # the same, as of each task's submission
+        self._has_committed = asyncio.Event()
 
     def start(self) -> None:
         for step in (self._lock, self._elect, self._grant, self._submit, self._work, self._send, self._subscribe):
@@ -36,6 +37,11 @@ class Programs:
         for kind, numbers in self.issued.items():
             self._to_pass[kind] = max(numbers, default=0)
 
+    async def next_commit(self) -> None:
+        """Wait until the subscriber has committed another change, and checked those before it."""
+        self._has_committed.clear()
+        await self._has_committed.wait()
+
     async def _repeat(self, step: Callable[[Client], Awaitable[None]]) -> None:
         client = Client(_ADDRESSES, timeout=5)
         while True:
@@ -43,6 +49,8 @@ class Programs:
                 await step(client)
             except UnrelatedCluster as error:
                 self._env.complain(f"a client refuses a recovered cluster\n{error}")
+            except MessagesPruned as error:
+                self._env.complain(f"a subscriber has a gap\n{error}")
             except ClientError:
                 pass
             await asyncio.sleep(self._rng.log_uniform(0.2, 3))
@@ -94,6 +102,17 @@ class Programs:
                 key = change.event.kv.key
                 if await changes.done(change, [txn.put(b"done/" + key, "")]):
                     self._env.marks["change_committed"] += 1
-                    found = await client.txn([], [txn.get(b"done/" + key), txn.get(key)])
-                    if [len(result.kvs) for result in found.responses] == [1, 0]:
-                        self._env.complain(f"a subscriber has committed a change that is lost\n{key}")
+                    await self._check_commits(client)
+                    self._has_committed.set()
+
+    async def _check_commits(self, client: Client) -> None:
+        """The changes that this cluster has committed must be an unbroken run of those that it has."""
+        found = await client.txn([], [txn.get("sent/", prefix=True), txn.get("done/", prefix=True)])
+        sent = [kv.key for kv in sorted(found.responses[0].kvs, key=lambda kv: kv.create_revision)]
+        done = {kv.key.removeprefix(b"done/") for kv in found.responses[1].kvs}
+        if lost := done.difference(sent):
+            self._env.complain(f"a subscriber has committed a change that is lost\n{lost}")
+        elif done:
+            first = min(map(sent.index, done))  # earlier ones may be older than the subscription
+            if skipped := set(sent[first : first + len(done)]) - done:
+                self._env.complain(f"an unread change has vanished\n{skipped}")

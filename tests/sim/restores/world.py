@@ -9,16 +9,19 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final, NamedTuple, final
 from unittest.mock import patch
 
 from kvstore.cli.restorer import Restorer
 from kvstore.common import levels
 from kvstore.member.server import KvServer
+from kvstore.operations.recovery import replay
 from kvstore.operations.recovery.force import force_new_cluster
 from kvstore.store.data.directory import OpenMember
 from kvstore.store.data.layout import FORCED_FILE
 from kvstore.store.state.mvcc.engine import Engine
+from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
 from raft.testing.loop import SECOND
 from tests.sim.member import member as simulated
 from tests.sim.member.clocks import wrong_offset
@@ -34,6 +37,8 @@ MARKS: Final = (
     *("forced", "restored_alone", "restored_three", "restored_late", "second_try", "older_than_a_recovery"),
     *("killed_before_jump", "killed_after_jump", "wrong_clock", "stayed_at_level_11", "change_committed"),
 )
+# A forced start replays its log on the simulated loop, where the real clock must not decide when it pauses.
+_TIMELESS_STORES: Final = SimpleNamespace(open=lambda folder: MvccStore.open(folder, StoreOptions(clock=lambda: 0)))
 _MEMORY: Final = Path("/dev/shm")
 
 
@@ -104,6 +109,10 @@ class World(Environment):
             self.generation += 1
             await self._recover(self.rng.choice([self._copies[-1], self._copies[-2], self.rng.choice(self._copies)]))
             await self._serve()
+        try:
+            await asyncio.wait_for(self.programs.next_commit(), PATIENCE)
+        except TimeoutError:
+            raise Violation("the subscriber commits no more changes") from None
 
     def _new_members(self, size: int, first: int = 1) -> list[Member]:
         network = Network(self.options, self.loop, self.injected)
@@ -206,7 +215,7 @@ def run(seed: int, trace: list[str] | None = None) -> Outcome:
         world = World(seed, Path(folder), trace)
         violation = ""
         try:
-            with patch.object(Engine, "flush", flush_and_merge):
+            with patch.object(Engine, "flush", flush_and_merge), patch.object(replay, "MvccStore", _TIMELESS_STORES):
                 world.run(world.main())
         except Violation as error:
             violation = str(error)
