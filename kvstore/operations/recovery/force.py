@@ -143,7 +143,10 @@ async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCo
         if is_leftover_flag and former_members == [own] and not copy.unapplied_entries:
             return None
         if own.id in isolated_members(store):
-            raise RestoreError("this member's data was found to be wrong, so prefer another survivor")
+            raise RestoreError(
+                "this member's data was found to be wrong, so prefer another survivor or a backup; if there is none, "
+                f"`kvstore restore --from {config.data_dir}` makes a new cluster of the data as it is"
+            )
         if len(former_members) > 1:
             _refuse_repeated_force(config.data_dir)
         notes = operator_notes(store)
