@@ -125,7 +125,6 @@ ROLE_NOT_GRANTED: Final = _error(Code.FAILED_PRECONDITION, "role is not granted 
 PERMISSION_NOT_GRANTED: Final = _error(Code.FAILED_PRECONDITION, "permission is not granted to the role")
 AUTH_NOT_ENABLED: Final = _error(Code.FAILED_PRECONDITION, "authentication is not enabled")
 
-NOT_CAPABLE: Final = _error(Code.FAILED_PRECONDITION, "not capable")
 CLUSTER_VERSION_UNAVAILABLE: Final = _error(Code.FAILED_PRECONDITION, "cluster version not found during downgrade")
 DOWNGRADE_IN_PROCESS: Final = _error(Code.FAILED_PRECONDITION, "cluster has a downgrade job in progress")
 NO_INFLIGHT_DOWNGRADE: Final = _error(Code.FAILED_PRECONDITION, "no inflight downgrade job")
