@@ -90,6 +90,9 @@ def test_wrong_leader_is_isolated_across_a_kill_keeps_voting_and_is_repaired() -
         assert b"is corrupt: its data differs" in await read(wrong)
         with pytest.raises(KvError, match="is corrupt"):  # no header makes a client's call one of the member's own
             await Link(wrong.address).call("/etcdserverpb.KV/Txn", b"", 5, {"kvstore-stays": "true"})
+        for member, errors in ((wrong, 1), (good, 0)):
+            status = await Link(member.address).call("/etcdserverpb.Maintenance/Status", b"", 5)
+            assert len(pb.StatusResponse.FromString(status).errors) == errors
         assert (health_alarms(wrong.server), health_alarms(good.server)) == (["CORRUPT"], [])
         with pytest.raises(KvError, match="a corrupt member provides no snapshot"):
             await wrong.server.leader_calls.answer(OPEN_STATE, OpenStateRequest(index=1).SerializeToString())

@@ -118,7 +118,7 @@ def _write_status_fields(url: str, status: Status) -> None:
 
 
 async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
-    """Check that each endpoint serves a read and has no alarm. The exit code is 1 if any endpoint is unhealthy.
+    """Check that each endpoint serves a read and that no alarm affects it. The exit code is 1 if any is unhealthy.
 
     Example:
 
@@ -140,8 +140,10 @@ async def _probe(session: Session, url: str) -> _Probe:
     async with session.new_client((url,)) as client:
         try:
             await client.get("health")  # any linearizable read needs a quorum; the key need not exist
-            response = await client.alarms()
-            error = ", ".join(f"{alarm.type} of {alarm.member_id:x}" for alarm in response.alarms)
+            alarms = (await client.alarms()).alarms
+            # A CORRUPT alarm may stop only the member that it names. The status has those that affect this one.
+            affecting = " ".join((await client.status()).errors) if alarms else ""
+            error = ", ".join(f"{alarm.type} of {alarm.member_id:x}" for alarm in alarms if alarm.type in affecting)
         except PermissionDenied:
             pass  # a rejection is still a response, so the endpoint is healthy
         except ClientError as failure:

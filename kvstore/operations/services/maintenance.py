@@ -39,7 +39,7 @@ class MaintenanceService(MaintenanceServicer):
             raftIndex=raft.commit,
             raftTerm=raft.term,
             raftAppliedIndex=server.store.applied_index,
-            errors=[*leader_errors, *map(text_of, server.alarms.active)],
+            errors=[*leader_errors, *map(text_of, server.alarms.affecting)],
             dbSizeInUse=size,
             isLearner=server.is_learner,
             storageVersion=server.versions.cluster,

@@ -1,6 +1,6 @@
 """Alarms: lists the active ones, and raises new ones.
 
-`active` reflects the entries that this member has applied. Status and the metrics show that list, and /health and
+`active` reflects the entries that this member has applied. The metrics show that list, and Status, /health and
 /readyz the alarms that affect this member.
 """
 

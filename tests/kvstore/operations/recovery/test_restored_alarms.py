@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.common.reserved import COMPARISON
+from kvstore.embedded import Member
 from kvstore.operations.checks.comparison import NOBODY
 from kvstore.operations.debug.state import open_state
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
@@ -15,7 +16,7 @@ from kvstore.store.state.cluster.alarms import apply_alarm
 from kvstore.store.state.cluster.members import ClusterTable
 from kvstore.store.state.mvcc.group.write_group import WriteGroup
 from kvstore.store.state.mvcc.store import MvccStore, StoreOptions
-from tests.kvstore.operations.recovery.support import restore, running
+from tests.kvstore.operations.recovery.support import kvctl, restore, running
 
 
 def directory_with_alarm(path: Path, *, names_member: bool) -> Path:
@@ -48,7 +49,13 @@ def test_forced_cluster_has_no_dispute(tmp_path: Path) -> None:
         assert not client.alarms().alarms
 
 
+def test_endpoint_is_healthy_beside_an_alarm_that_does_not_affect_it(tmp_path: Path) -> None:
+    with Member(directory_with_alarm(tmp_path / "old", names_member=False), corrupt_check_time="0") as member:
+        assert "CORRUPT" in kvctl("alarm", "list", f"--endpoints={member.address}")[1]
+        assert kvctl("endpoint", "health", f"--endpoints={member.address}")[0] == 0
+
+
 def test_wrong_member_cannot_be_forced(tmp_path: Path) -> None:
     old = directory_with_alarm(tmp_path / "old", names_member=True)
-    with pytest.raises(BootstrapError, match="prefer another survivor"), running(old, force_new_cluster="true"):
+    with pytest.raises(BootstrapError, match=f"restore --from {old}`"), running(old, force_new_cluster="true"):
         pass
