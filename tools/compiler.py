@@ -46,7 +46,7 @@ MODULES: Final = {
     "kvstore/queues/state/tasks": "lifecycle rows task_store tasks timer_rows",
     "kvstore/queues/state/tasks/admission": "quotas",
     "kvstore/queues/state/tasks/commands": "appends attempts backoff cancellation configuration duplicates failures "
-    "follow_ups receipts retries signals submission timeouts timers workers",
+    "follow_ups receipts retries signals submission timers workers",
     "kvstore/queues/state/tasks/ledger": "assignment bulk deliveries index keys lines ordering queue_state refusals "
     "state usage workers",
     "kvstore/queues/state/tasks/tables": "consumer_groups finished journals",
@@ -70,11 +70,11 @@ MODULES: Final = {
     "kvstore/store/state/apply": "batch_applier request_applier shortcuts",
     "kvstore/store/state/mvcc": "deletes encoding engine_reader events latest live meta_rows reader receipts scans "
     "schema store store_options ttls view",
-    "kvstore/store/state/mvcc/group": "deletion_writer history_batch key_scan key_writer latest_changes reader "
+    "kvstore/store/state/mvcc/group": "deletion_writer history_batch key_writer latest_changes reader "
     "ttl_overlay ttl_records write_group",
     "kvstore/store/state/mvcc/history": "ttl_records",
     "kvstore/store/state/mvcc/history/records": "bounds by_time gaps lookup",
-    "kvstore/store/state/mvcc/reads": "count_cache counts creation_order index_source lookahead page_counts past "
+    "kvstore/store/state/mvcc/reads": "count_cache counts creation_order lookahead page_counts past "
     "positions range range_options range_result range_source rewinding search small_range sorting sources version_heap "
     "versions",
     "kvstore/store/state/mvcc/watch": "catch_up encoding hub index recent_events registry slice_reader stored_events "

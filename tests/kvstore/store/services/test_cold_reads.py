@@ -13,7 +13,7 @@ from rocksdict import DbClosedError
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.state.mvcc import schema
-from kvstore.store.state.mvcc.engine import Engine, StoreCorrupt, cold_reads, warming_switch
+from kvstore.store.state.mvcc.engine import Engine, StoreCorrupt, cold_reads
 from kvstore.store.state.mvcc.reads.meter import Meter
 from tests.kvstore.store.services.stubs import Peer
 from tests.support.waiting import until
@@ -40,7 +40,7 @@ class StuckDisk:
 @pytest.fixture
 async def disk(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StuckDisk]:
     """A stuck disk. The keys `small` and `large` are on disk, at revisions 2 and 3, and `warm` is in memory."""
-    monkeypatch.setattr(warming_switch, "_ACTIVE_SECONDS", math.inf)
+    monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
     await peer.put(b"small", SMALL)
     await peer.put(b"large", LARGE)
     await peer.server.store.flush()
@@ -216,7 +216,7 @@ async def test_slow_engine_reads_activate_the_reader_threads(engine, monkeypatch
     clock = itertools.count()
     monkeypatch.setattr("kvstore.store.state.mvcc.engine.database._now", lambda: next(clock))
     monkeypatch.setattr(cold_reads, "_usage_of_this_thread", lambda: cold_reads._DiskUsage(8 * next(clock), 0))
-    monkeypatch.setattr(warming_switch, "_ACTIVE_SECONDS", math.inf)
+    monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
     engine.cold._loop_usage = cold_reads._DiskUsage(0, 0)
     assert not engine.cold.is_active()
     read(engine)

@@ -16,14 +16,17 @@ outdated timer is recognised when it fires.
 from typing import Final
 
 from kvstore.common import levels
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.tasks_pb2 import FAILED, TasksDue
 from kvstore.queues.state.tasks import cluster_time, redirects, timer_rows
 from kvstore.queues.state.tasks.admission.ids import id_in_queue
 from kvstore.queues.state.tasks.admission.permissions import is_job_queue
-from kvstore.queues.state.tasks.commands import key_limits, staging, timeouts
+from kvstore.queues.state.tasks.commands import key_limits, staging
+from kvstore.queues.state.tasks.commands.backoff import retry_or_finish
 from kvstore.queues.state.tasks.commands.clearing import continue_clearing
 from kvstore.queues.state.tasks.commands.receipts import delete_receipt
+from kvstore.queues.state.tasks.ledger.deliveries import has_started, is_overdue, is_running, run_timeout_ms
 from kvstore.queues.state.tasks.lifecycle import Lifecycle
 from kvstore.queues.state.tasks.options import stays_as_dead_letter
 from kvstore.queues.state.tasks.reads import (
@@ -37,6 +40,9 @@ from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.tables import schedules
 from kvstore.queues.state.tasks.tables.journals import has_successor
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND, timer_number, timer_time
+from kvstore.queues.state.tasks.transitions.astray import take_astray
+from kvstore.queues.state.tasks.transitions.creation import new_delivery
+from kvstore.queues.state.tasks.transitions.group_members import due_failure
 from kvstore.queues.state.tasks.transitions.outcomes import rewrite_outcome
 from kvstore.queues.state.tasks.transitions.removal import begin_deleting_journal, delete_journal_batch
 from kvstore.queues.state.tasks.upgrade import level7_quotas
@@ -68,7 +74,7 @@ def fire(lifecycle: Lifecycle, write_group: WriteGroup, due: TasksDue) -> None:
         for row, value in early_timers(lifecycle.rows, due.early, work_limit):
             _fire_timer(lifecycle, write_group, row, value, due)
     for token in due.tokens:  # run timeouts have no rows, so the leader names the attempts
-        timeouts.enforce_run_timeout(lifecycle, token, now)
+        _enforce_run_timeout(lifecycle, token, now)
     for queue in due.queues:
         # A limit had blocked this queue. Marking it as edited makes the ledger try to assign its tasks again.
         lifecycle.ledger.edit_queue(queue)
@@ -84,11 +90,11 @@ def _fire_timer(lifecycle: Lifecycle, write_group: WriteGroup, row: bytes, value
     elif kind == timer_rows.DELETE:
         _delete_finished(lifecycle, name, timer_number(row), now)
     elif kind == timer_rows.START_TIMEOUT:
-        timeouts.enforce_start_timeout(lifecycle, name, timer_number(row), now)
+        _enforce_start_timeout(lifecycle, name, timer_number(row), now)
     elif kind == timer_rows.DEADLINE:
-        timeouts.enforce_deadline(lifecycle, name, now)
+        _enforce_deadline(lifecycle, name, now)
     elif kind == timer_rows.GROUP_FAILED:
-        timeouts.fail_group(lifecycle, name, now)
+        _fail_group(lifecycle, name, now)
     elif kind == schedules.TIMER:
         _run_schedule(lifecycle, write_group, row, name, due)
     elif kind == timer_rows.CLEAR:
@@ -195,3 +201,71 @@ def change_time(lifecycle: Lifecycle, write_group: WriteGroup, command: TimeComm
             schedule.next_ms = moved.next_ms
             lifecycle.schedules.set(schedule)
     return AppliedResult(write_group.latest_revision, b"")
+
+
+# The timers that fail a task or an attempt.
+#
+# start timeout   no worker has taken the task in time, so it is dead-lettered
+# run timeout     one attempt has taken too long, so the task is retried if it has retries left
+# deadline        all attempts together have taken too long, so the task is dead-lettered
+# group failure   a member of a group has failed, so the group's final task is dead-lettered
+
+
+def _enforce_start_timeout(lifecycle: Lifecycle, id_: str, fired_timer: int, now: int) -> None:
+    """Fail a task that has never started, unless the timer with this number is outdated."""
+    delivery = lifecycle.ledger.find(id_)
+    if delivery is None:
+        return
+    current_timer = delivery.task.late
+    if fired_timer == current_timer and not has_started(delivery):
+        lifecycle.ledger.withdraw(delivery)
+        lifecycle.finish(delivery, FAILED, now, error="no worker has taken it in time")
+
+
+def _enforce_run_timeout(lifecycle: Lifecycle, token: int, now: int) -> None:
+    """Fail the attempt with this fencing token if its run timeout has passed."""
+    delivery = lifecycle.ledger.running.get(token)
+    if delivery is None or not is_overdue(delivery, now):
+        return
+    lifecycle.ask_worker_to_stop(delivery)
+    timeout_seconds = run_timeout_ms(delivery) / 1000
+    error = f"the attempt took longer than {timeout_seconds:g} s"
+    retry_or_finish(lifecycle, lifecycle.ledger.unassign(token), error, now)
+
+
+def _enforce_deadline(lifecycle: Lifecycle, id_: str, now: int) -> None:
+    astray = take_astray(lifecycle, id_)
+    delivery = lifecycle.ledger.find(id_) if astray is None else astray
+    assert delivery is not None, f"the deadline of the task {id_} has outlived it"
+    delivery.task.deadline = b""  # the caller has already deleted the timer's row
+    error = _deadline_error(lifecycle, id_, delivery.task.error)
+
+    if is_running(delivery):
+        fencing_token = delivery.number
+        lifecycle.ask_worker_to_stop(delivery)
+        retry_or_finish(lifecycle, lifecycle.ledger.unassign(fencing_token), error, now, is_final=True)
+    else:
+        if astray is None:
+            lifecycle.ledger.withdraw(delivery)
+        lifecycle.finish(delivery, FAILED, now, error=error)
+
+
+def _deadline_error(lifecycle: Lifecycle, id_: str, last_error: str) -> str:
+    """Return the error of the last attempt, if any, followed by a line about the deadline."""
+    seconds = read_options(lifecycle.rows, id_).deadline_ms / 1000
+    error = f"the task was not done within its deadline of {seconds:g} s"
+    if last_error:
+        error = last_error.removesuffix("\n") + "\n" + error
+    if lifecycle.level < levels.TASK_INDEX:  # replaying an old log entry must store the same text as it did then
+        return error[-ERROR_LENGTH_MAX:]
+    return shorten(error, ERROR_LENGTH_MAX)
+
+
+def _fail_group(lifecycle: Lifecycle, timer_name: str, now: int) -> None:
+    failure = due_failure(lifecycle, timer_name)
+    if failure is None:
+        return
+    if lifecycle.has_room_for(failure.final_task):
+        lifecycle.finish(new_delivery(failure.final_task), FAILED, now, error=failure.error)
+    else:
+        lifecycle.cancel_for_lack_of_room(failure.final_task, now)

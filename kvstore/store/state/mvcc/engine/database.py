@@ -20,7 +20,7 @@ from pathlib import Path
 from struct import error as StructError
 from typing import Final, cast, final
 
-from rocksdict import Checkpoint, DbClosedError, RdictIter, ReadOptions, WriteBatch
+from rocksdict import AccessType, Checkpoint, DbClosedError, Rdict, RdictIter, ReadOptions, WriteBatch
 from rocksdict import WriteOptions as RocksWriteOptions
 
 from kvstore.common.failpoints import fail, fail_async
@@ -30,10 +30,9 @@ from kvstore.store.state.mvcc.engine.blob_files import corrupt_blob
 from kvstore.store.state.mvcc.engine.cache_size import CACHE_BYTES_MIN
 from kvstore.store.state.mvcc.engine.cold_reads import SLOW_READ_SECONDS, ColdReads
 from kvstore.store.state.mvcc.engine.disk_threads import MultiGet, WriteBack, new_thread_pool, read_rows
-from kvstore.store.state.mvcc.engine.errors import StoreError, read_error
-from kvstore.store.state.mvcc.engine.handles import close_database, open_database, uncached_handle
+from kvstore.store.state.mvcc.engine.errors import StoreError, StoreInUse, read_error
 from kvstore.store.state.mvcc.engine.merge_control import MergeHold, MergeMode
-from kvstore.store.state.mvcc.engine.options import BUFFERS_MAX, table_options
+from kvstore.store.state.mvcc.engine.options import BUFFERS_MAX, database_options, table_options
 from kvstore.store.state.mvcc.engine.table_file import TableFile, remove_table_file
 from kvstore.store.state.mvcc.engine.tombstones import Tombstones
 from kvstore.store.state.mvcc.scans import LARGE, Scan, ScanBack, large_kv
@@ -71,12 +70,12 @@ class Engine:
         self.path = path
         self.read_only = read_only
         self._on_unreadable = on_unreadable
-        self._db = open_database(path, read_only=read_only, cache_bytes=cache_bytes)
+        self._db = _open_database(path, read_only=read_only, cache_bytes=cache_bytes)
         self._property = self._db.property_int_value
         self._threads = new_thread_pool()
 
         self._db_get = self._db.get
-        self._uncached = uncached_handle(self._db)
+        self._uncached = _uncached_handle(self._db)
         self._reads = 0  # counts the calls of `latest_rows`
         self.cold = ColdReads(self._db)  # warms the caches in threads while reads wait for the disk
 
@@ -90,7 +89,7 @@ class Engine:
         self._merge_hold = MergeHold(self._db)
 
         # This must not refer to the engine, because `on_unused` calls it after the engine is gone.
-        self._close = partial(close_database, self._db, self._uncached, self.cold, self.tombstones)
+        self._close = partial(_close_database, self._db, self._uncached, self.cold, self.tombstones)
 
     def close(self) -> None:
         self._threads.shutdown()
@@ -344,3 +343,50 @@ class Engine:
 def open_read_only(path: Path) -> Engine:
     """Open a database without creating, locking or writing anything. Raises StoreError."""
     return Engine(path, read_only=True)
+
+
+def _open_database(path: Path, *, read_only: bool, cache_bytes: int) -> Rdict:
+    """Open or create a database. With read_only, nothing is created, locked or written. Raises StoreError."""
+    try:
+        if not read_only:
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        options = database_options(cache_bytes)
+        access = AccessType.read_only() if read_only else AccessType.read_write()
+        # Without options of its own, the column family would get those of the OPTIONS file, which lacks the filters.
+        db = Rdict(str(path), options, {"default": options}, access)
+    except Exception as error:  # rocksdict raises plain Exceptions
+        text = str(error)
+        if "lock hold by current process" in text or "Resource temporarily unavailable" in text:
+            raise StoreInUse(f"the store in {path} is in use by another process: stop it first") from error
+        raise read_error(path, text) from error
+
+    if not read_only:
+        remove_table_file(path)  # a crash may have left a file that was being ingested
+    return db
+
+
+def _uncached_handle(db: Rdict) -> Rdict:
+    """Return a handle whose reads bypass the cache. It is needed because a multi-get ignores per-call options."""
+    options = ReadOptions()
+    options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks it
+    handle = db.get_column_family("default")
+    handle.set_read_options(options)
+    return handle
+
+
+def _close_database(db: Rdict, uncached: Rdict, cold: ColdReads, tombstones: Tombstones) -> None:
+    """Close both handles, and stop the threads that use them. This blocks."""
+    cold.close()
+    try:
+        uncached.close()  # flushes the memtables
+    finally:
+        tombstones.close()  # may cancel RocksDB's background work, so the flush comes first
+        _close_flushed(db)
+
+
+def _close_flushed(db: Rdict) -> None:
+    try:
+        db.close()
+    except Exception as error:  # rocksdict flushes again, which RocksDB refuses once its work is cancelled
+        if not str(error).startswith("Shutdown in progress"):
+            raise
