@@ -1,6 +1,6 @@
 """Create gRPC servers and channels for clients and peers.
 
-There are two interchangeable implementations: `native` (the default) and `grpcio`. The
+There are two implementations: `native` (the default), and `grpcio`, whose server does less (see DESIGN.md). The
 variable KVSTORE_RPC selects one for a process, `kvstore serve --rpc` for a member, and the argument `implementation`
 for a single server or channel.
 """
