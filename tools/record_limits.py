@@ -17,6 +17,7 @@ from kvstore.operations.backup.etcd import save
 from kvstore.operations.recovery import backups
 from kvstore.operations.retention import history_pruning
 from kvstore.operations.services import downloads
+from kvstore.operations.services import history as history_service
 from kvstore.queues.services.tasks import checks as task_checks
 from kvstore.queues.services.tasks import lists as task_lists
 from kvstore.queues.services.tasks import new_tasks, write_requests
@@ -159,7 +160,7 @@ _LIMITS: Final[dict[str, list[float | str]]] = {
     "kept prefixes and topics | {}. Each may have {}": [kept.KEPT_MAX, kept.KEPT_PREFIX_BYTES_MAX],
     "their own retention age | {}. Each may have {}": [history_pruning.PREFIXES_MAX, history_pruning.PREFIX_BYTES_MAX],
     "request id | {} characters": [writes.REQUEST_ID_LENGTH_MAX],
-    "of an erasure | {} bytes": [history.ERASE_KEY_BYTES_MAX],
+    "of an erasure | {} bytes": [history_service.ERASE_KEY_BYTES_MAX],
     # Quotas
     "users with a quota | {} each": [quota_commands.QUOTAS_MAX],
     "the prefix of a quota | {} bytes": [quota_commands.PREFIX_BYTES_MAX],
@@ -211,7 +212,7 @@ _FIELDS: Final[dict[str, list[float | str]]] = {
     "{} bytes | `PrefixAge.prefix`": [history_pruning.PREFIX_BYTES_MAX],
     "{} bytes | `Subscription.key`": [definitions.KEY_BYTES_MAX],
     "{} in each, and {} new tasks": [transactions.TASKS_MAX, write_requests.FOLLOW_UP_TASKS_MAX],
-    "{} bytes | `Erasure.key`": [history.ERASE_KEY_BYTES_MAX],
+    "{} bytes | `Erasure.key`": [history_service.ERASE_KEY_BYTES_MAX],
     "{} | `TaskWorkRequest.queues`": [task_checks.QUEUES_MAX],
     "{} | `HistoryBudget.prefixes`": [history_pruning.PREFIXES_MAX],
     "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],

@@ -1,5 +1,6 @@
 """Write the table of docs/reference/metrics.md from a running member: `python -m tools.record_metrics`."""
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 from unittest.mock import patch
@@ -10,6 +11,8 @@ from prometheus_client.metrics_core import Metric
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.operations.gateway.metrics import Metrics
+from kvstore.operations.gateway.metrics.cluster import snapshot_metrics
+from kvstore.store.membership.peers import Peers
 from tools.pages import filled
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/metrics.md"
@@ -19,15 +22,19 @@ def families() -> list[Metric]:
     """Collect the metrics inside the member, because the text of /metrics omits the labels of empty ones."""
     found: list[Metric] = []
 
-    async def collect(metrics: Metrics, *_: object, **__: object) -> bytes:
+    def with_transfers(peers: Peers) -> Iterable[Metric]:
         for direction in ("send", "receive"):  # the snapshot counters have labels only after a transfer
-            with metrics._server.peers.traffic.transfer(direction, peer=1):
+            with peers.traffic.transfer(direction, peer=1):
                 pass
+        return snapshot_metrics(peers)
+
+    async def collect(metrics: Metrics, *_: object) -> bytes:
         found.extend(metrics._registry.collect())
         return b""
 
     with (
         patch.object(Metrics, "exposition", collect),
+        patch("kvstore.member.http.snapshot_metrics", with_transfers),
         Member(metrics="extensive") as member,
         SyncClient(member.address) as client,
     ):
@@ -38,9 +45,7 @@ def families() -> list[Metric]:
 
 def row(family: Metric) -> str:
     name = f"{family.name}_total" if family.type == "counter" else family.name
-    kind = (
-        "counter" if family.type == "unknown" else family.type
-    )  # see `short_counter` in kvstore/operations/gateway/metrics/families.py
+    kind = "counter" if family.type == "unknown" else family.type  # see `short_counter` in metrics/families.py
     labels = {
         *getattr(family, "_labelnames", ()),
         *[label for sample in family.samples for label in sample.labels if label != "le"],

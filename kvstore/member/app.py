@@ -124,7 +124,7 @@ async def _open_serve_and_close(
     member = ServingMember(config, opened, rpc_implementation, die)
     admin = await open_admin(config, opened.server, lag_monitor)
 
-    renewal = asyncio.create_task(certificates.renew(opened.server.agreed_time)) if certificates else None
+    renewal = asyncio.create_task(certificates.renew(opened.server.replica.agreed_time)) if certificates else None
     await member.serve(stopping, ready)
     if renewal is not None:
         renewal.cancel()

@@ -27,7 +27,7 @@ async def open_admin(config: ServerConfig, server: KvServer, lag: LoopLag | None
         return None
     from kvstore.operations.admin_socket import AdminSocket
 
-    admin = AdminSocket(config.admin_socket, server, lag)
+    admin = AdminSocket(config.admin_socket, server.replica, lag)
     await admin.start()
     return admin
 

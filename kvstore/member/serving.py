@@ -8,8 +8,10 @@ quorum.
 """
 
 import asyncio
+import importlib
 from collections.abc import Callable
-from typing import Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
@@ -27,6 +29,9 @@ from kvstore.settings.config import ServerConfig
 from kvstore.store.access.first_user import require_logins
 from kvstore.store.background import is_set_within
 from kvstore.store.state.mvcc.store import StoreError
+
+if TYPE_CHECKING:
+    from kvstore.operations.gateway.app import Handovers
 
 log = structlog.get_logger("kvstore")
 
@@ -58,7 +63,7 @@ class ServingMember:
     async def serve(self, stopping: asyncio.Event, on_ready: Callable[[], None]) -> None:
         """Serve until `stopping` is set or the state is found to be corrupt. Any failure is fatal."""
         starting = asyncio.create_task(self._start(on_ready))
-        failed = asyncio.create_task(self._server.wait_failed())
+        failed = asyncio.create_task(self._server.replica.wait_failed())
         stopped = asyncio.create_task(stopping.wait())
         corrupt = asyncio.create_task(self._server.corruption.damaged.wait())
         stop_conditions = [failed, stopped, corrupt]
@@ -97,9 +102,9 @@ class ServingMember:
         await self._server.start()
         if not self._was_ever_published():
             # A new member's store may be far behind. Give it time to catch up before clients connect.
-            await is_set_within(self._server.published, NEW_MEMBER_SECONDS)
+            await is_set_within(self._server.replica.published, NEW_MEMBER_SECONDS)
         if self._config.auth.is_required:
-            await require_logins(self._server)
+            await require_logins(self._server.replica, self._server.auth)
 
         urls = await self._rpc.start(list(self._config.listen_client_urls))
         http_urls = await self._http.start_clients()
@@ -108,11 +113,11 @@ class ServingMember:
         log.info(
             "listening",
             client_urls=urls,
-            peer_urls=self._server.transport.listening,
+            peer_urls=self._server.replica.transport.listening,
             **{name: addresses for name, addresses in optional_urls.items() if addresses},
         )
 
-        await self._server.published.wait()
+        await self._server.replica.published.wait()
         on_ready()
         log.info("ready to serve client requests", client_urls=urls)
 
@@ -137,7 +142,14 @@ def _make_ports(config: ServerConfig, server: KvServer, rpc_implementation: str)
         uploads=server.store.responses.for_uploads(),
     )
     rpc = make_server(options, rpc_implementation)
-    http = HttpPorts(config, server, tls, rpc.local)
+    http = HttpPorts(config, tls, partial(_load_http, config, server, rpc))
     rpc.http1 = http.shared  # serves the HTTP/1.1 connections that arrive on the gRPC port
-    server.on_results = rpc.flush  # sends the responses as soon as their entries are applied
+    server.replica.sinks.on_results = rpc.flush  # sends the responses as soon as their entries are applied
     return rpc, http
+
+
+async def _load_http(config: ServerConfig, server: KvServer, rpc: RpcServer) -> "Handovers":
+    await asyncio.to_thread(importlib.import_module, "kvstore.member.http")  # it takes 80 ms or more
+    from kvstore.member.http import make_handovers
+
+    return make_handovers(config, server, rpc.local)

@@ -28,8 +28,8 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.common.failpoints import FailpointError, arm, disarm, listing
-from kvstore.member.server import KvServer
 from kvstore.operations.loop_lag import LoopLag
+from kvstore.store.replica import Replica
 
 log = structlog.get_logger(__name__)
 
@@ -49,9 +49,9 @@ class AdminError(Exception):
 class AdminSocket:
     """Serves the admin socket. Create it on the event loop and call `start`; call `close` at shutdown."""
 
-    def __init__(self, path: Path, server: KvServer, lag: LoopLag) -> None:
+    def __init__(self, path: Path, replica: Replica, lag: LoopLag) -> None:
         self._path = path
-        self._member = server
+        self._member = replica
         self._listener: asyncio.Server | None = None
         self._connections: set[asyncio.StreamWriter] = set()
         self._commands: dict[str, Command] = {

@@ -32,7 +32,6 @@ LAYERS = [
 ]
 # Every member must compute the same state from the same log. The code that does so is one folder of each room.
 DETERMINISTIC = ("kvstore/store/state/", "kvstore/queues/state/")
-ROOMS = {"store", "queues", "operations", "member"}
 
 
 @dataclass(frozen=True)
@@ -263,7 +262,7 @@ def layers(source: Source) -> list[str]:
         f"{source.path}:{line} imports kvstore.{above}, which is a higher layer"
         for line, module in imports(source)
         for above in LAYERS[LAYERS.index(name) + 1 :]
-        if inside(module, f"kvstore.{above}") and not {name, above} <= ROOMS
+        if inside(module, f"kvstore.{above}")
     ]
 
 
@@ -396,8 +395,7 @@ def mutual_imports(files: list[Source]) -> set[frozenset[str]]:
 
 
 def test_no_two_packages_import_each_other() -> None:
-    pairs = mutual_imports([source for source in sources() if source.path.startswith(("raft/", "kvstore/"))])
-    assert not [pair for pair in pairs if not pair <= {f"kvstore.{room}" for room in ROOMS}]
+    assert not mutual_imports([source for source in sources() if source.path.startswith(("raft/", "kvstore/"))])
 
 
 def test_packages_that_import_each_other_are_detected() -> None:
@@ -444,7 +442,7 @@ BAD = [
     (bans, "kvstore/store/services/kv.py", "import grpc"),
     (bans, "kvstore/store/state/applier.py", "import time"),
     (bans, "kvstore/store/leases/lessor.py", "import time"),
-    (layers, "kvstore/store/state/applier.py", "import kvstore.cli"),
+    (layers, "kvstore/store/state/applier.py", "import kvstore.queues.state.routing"),
     (layers, "kvstore/client/kv.py", "def f():\n    from kvstore import store"),
     (layers, "kvstore/unlisted.py", ""),
     (bans, "kvstore/store/services/kv.py", "from kvstore.client import Client"),

@@ -30,14 +30,14 @@ SETTINGS = {"snapshot_count": 5, "snapshot_catchup_entries": 0, "snapshot_bytes_
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.data.sharing.PIECE_BYTES", RATE // 4)
     monkeypatch.setattr(
-        "kvstore.member.server.node_config", lambda *arguments: replace(node_config(*arguments), snapshot_pin_bytes=1)
+        "kvstore.store.replica.node_config", lambda *arguments: replace(node_config(*arguments), snapshot_pin_bytes=1)
     )
 
 
 async def write(member: Member, value: bytes = b"") -> None:
     """Write enough entries for a compaction of the log."""
     for request in [PutRequest(key=b"%d" % len(value), value=value), *[PutRequest(key=b"k", value=bytes(500))] * 10]:
-        await member.spawn(member.server.propose_one(Op.PUT, request.SerializeToString()))
+        await member.spawn(member.server.replica.propose_one(Op.PUT, request.SerializeToString()))
     await asyncio.sleep(0.3)
 
 
@@ -132,7 +132,7 @@ def test_leader_with_a_corrupt_alarm_provides_no_snapshot() -> None:
         receiver.kill(power=False)
         await write(leader)
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=leader.id, alarm=CORRUPT)
-        await leader.spawn(leader.server.propose_one(Op.ALARM, alarm.SerializeToString()))
+        await leader.spawn(leader.server.replica.propose_one(Op.ALARM, alarm.SerializeToString()))
         healthy.kill(power=False)
         receiver.start()
         await asyncio.sleep(10)
@@ -165,7 +165,7 @@ def test_copy_survives_a_power_cut_of_the_receiver() -> None:
 @pytest.mark.long
 def test_copy_continues_from_its_source_under_a_new_leader() -> None:
     async def move_leader(world: World, leader: Member, source: Member, receiver: Member) -> None:
-        await leader.spawn(leader.server.move_leader(source.server.member_id))
+        await leader.spawn(leader.server.leadership.move_to(source.server.replica.member_id))
         await asyncio.sleep(1)
         await write(source)
         assert not any(leader.config.data_dir.glob("snapshot-*"))

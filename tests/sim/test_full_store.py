@@ -15,7 +15,7 @@ SETTINGS = {"quota_backend_bytes": 100_000}
 
 
 async def propose(member: Member, op: Op, request: object) -> None:
-    await member.spawn(member.server.propose_one(op, request.SerializeToString()))
+    await member.spawn(member.server.replica.propose_one(op, request.SerializeToString()))
 
 
 async def fill(leader: Member, members: list[Member]) -> None:

@@ -30,7 +30,7 @@ def test_member_joins_at_its_next_start(is_added_by_hand, seconds):
         assert new.server is None
         new.kill(power=True)
         await start([new])
-        assert len(first.server.cluster.members()) == 2
+        assert len(first.server.replica.cluster.members()) == 2
 
     simulate(script, members=1)
 
@@ -47,7 +47,7 @@ def test_member_that_began_a_cluster_of_its_own_keeps_none_of_its_rows():
         new.config = replace(new.config, join=(first.url,))
         await start([new])
         await asyncio.sleep(1)
-        assert new.server.cluster.members() == first.server.cluster.members()
+        assert new.server.replica.cluster.members() == first.server.replica.cluster.members()
 
     simulate(script, members=1)
 

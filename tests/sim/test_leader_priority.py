@@ -43,7 +43,7 @@ def test_preferred_member_becomes_the_leader_and_an_operator_can_overrule_it() -
         await until(lambda: preferred.leads)
         await until(lambda: plan_for(preferred, preferred) == "leads with priority 5")
         chosen = next(member for member in world.members if member not in (leader, preferred))
-        preferred.spawn(preferred.server.move_leader(chosen.id))
+        preferred.spawn(preferred.server.leadership.move_to(chosen.id))
         await until(lambda: "an operator chose the leader" in plan_for(preferred, chosen))
         preferred.kill(power=False)
         preferred.start()
@@ -80,7 +80,7 @@ def test_stopping_leader_hands_over_to_the_preferred_member_immediately() -> Non
         await until(lambda: "if it keeps up" in plan_for(preferred, leader))
         # The preferred member is briefly behind, so the longest log alone would not choose it.
         behind = world.network.hold(preferred.id, (AppendEntries,))
-        await leader.spawn(leader.server.propose_one(Op.PUT, PutRequest(key=b"k").SerializeToString()))
+        await leader.spawn(leader.server.replica.propose_one(Op.PUT, PutRequest(key=b"k").SerializeToString()))
         leader.spawn(leader.server.hand_over())
         await asyncio.sleep(0.01)
         world.network.release(behind)
@@ -100,7 +100,7 @@ def test_handover_is_planned_but_not_performed_while_the_autopilot_is_off() -> N
 def test_leader_learns_a_members_new_priority_even_if_it_missed_the_restart() -> None:
     async def script(world: World, leader: Member, preferred: Member) -> None:
         await until(lambda: preferred.leads)
-        transport = preferred.server.transport
+        transport = preferred.server.replica.transport
         connected = transport.connected()
         transport.connected = lambda: connected
         leader.kill(power=False)

@@ -61,7 +61,7 @@ def test_idle_cluster_meets_its_deadlines() -> None:
             await asyncio.sleep(1)
             cluster.leader.spawn(server.node.transfer_leadership())
             await check_becomes_true(lambda: server.store.get_latest(b"key") is None, 2)
-            assert not server.leads
+            assert not server.replica.leads
 
     simulate(scenario)
 
@@ -74,7 +74,7 @@ def test_leader_survives_an_error_in_the_search_for_timers() -> None:
             await client.tasks.submit([Task(queue="q", delay_ms=5000)])
             cluster.expected_errors.append("could not find the timers")
             with patch.object(Ledger, "unblocked_queues", autospec=True) as search:
-                search.side_effect = lambda _, now: [] if now <= server.log_time() else 1 / 0
+                search.side_effect = lambda _, now: [] if now <= server.replica.log_time() else 1 / 0
                 await asyncio.sleep(2)
             await check_becomes_true(lambda: not server.tasks.ledger.queues["q"].row.delayed, 3)
 

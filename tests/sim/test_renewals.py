@@ -19,7 +19,7 @@ TTL = 60
 
 
 async def write(member: Member, op: Op, request: LeaseGrantRequest | LeaseRevoke | LeaseCheckpoints) -> bytes:
-    result = await member.spawn(member.server.propose_one(op, request.SerializeToString()))
+    result = await member.spawn(member.server.replica.propose_one(op, request.SerializeToString()))
     return result.body
 
 

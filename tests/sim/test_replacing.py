@@ -302,8 +302,11 @@ def test_metrics_show_a_missing_voter() -> None:
         leader, _, lost = await start(world.members)
         await leader.spawn(leader.server.membership.want_voters(3))
         await stop(world, lost)
-        await until(leader.server.cluster.removed)
-        values = {metric.name: metric.samples[0].value for metric in raft_metrics(leader.server)}
+        await until(leader.server.replica.cluster.removed)
+        values = {
+            metric.name: metric.samples[0].value
+            for metric in raft_metrics(leader.server.replica, leader.server.peers, leader.server.leadership)
+        }
         assert (values["kvstore_voters"], values["kvstore_voters_wanted"]) == (2, 3)
 
     simulate(script, settings={"remove_after": 2})
@@ -374,8 +377,8 @@ def test_member_that_stays_unreachable_is_removed() -> None:
         await stop(world, restarted)
         await restart(world, restarted)
         await stop(world, lost)
-        await until(leader.server.cluster.removed)
-        assert leader.server.cluster.removed() == [lost.id]
+        await until(leader.server.replica.cluster.removed)
+        assert leader.server.replica.cluster.removed() == [lost.id]
 
     simulate(script, settings={"remove_after": 2})
 

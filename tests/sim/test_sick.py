@@ -116,7 +116,7 @@ def test_clients_are_served_while_a_member_is_sick(run: Run, sickness: Sickness,
         programs = Probes(world)
         programs.add_programs(victim)
         await asyncio.sleep(1)
-        changes = witness.server.leader_changes
+        changes = witness.server.leadership.changes
 
         fault = asyncio.create_task(sickness(world, victim, FAULT_SECONDS + 1))
         await asyncio.sleep(FAULT_SECONDS)
@@ -130,7 +130,7 @@ def test_clients_are_served_while_a_member_is_sick(run: Run, sickness: Sickness,
 
         await fault
         await until(lambda: all(condition_of(member) is Condition.FIT for member in world.members), seconds=20)
-        assert witness.server.leader_changes - changes == int(victim is leader), "the leader changed needlessly"
+        assert witness.server.leadership.changes - changes == int(victim is leader), "the leader changed needlessly"
         assert clients.leases.isdisjoint(world.gone_at), "a lease was lost"
 
     run(script)
@@ -163,8 +163,8 @@ def test_stall_is_noticed_in_time_after_a_peer_was_slow(run: Run) -> None:
 def test_failed_leader_lets_the_others_campaign_first(run: Run) -> None:
     async def script(world: World) -> None:
         (failed, *_), _ = await start_with_clients(world, IMPATIENT_SECONDS)
-        peers = failed.server.transport.connected()
-        failed.server.transport.connected = lambda: peers  # a connection that loses packets stays open
+        peers = failed.server.replica.transport.connected()
+        failed.server.replica.transport.connected = lambda: peers  # a connection that loses packets stays open
         world.loop.root.spawn(cut_off(world, failed, 60))
         await until(lambda: not failed.leads)
         await asyncio.sleep(2.3)

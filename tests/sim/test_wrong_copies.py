@@ -12,7 +12,7 @@ from kvstore.common import levels
 from kvstore.errors import KvError
 from kvstore.operations.checks import periodic_check
 from kvstore.operations.checks.comparison import NOBODY
-from kvstore.operations.gateway.health import alarms as health_alarms
+from kvstore.operations.gateway.health import alarm_names as health_alarms
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import ListPeersResponse, OpenStateRequest, RepairRequest
 from kvstore.pb.v3lock_pb2 import LockRequest
@@ -93,7 +93,7 @@ def test_wrong_leader_is_isolated_across_a_kill_keeps_voting_and_is_repaired() -
         for member, errors in ((wrong, 1), (good, 0)):
             status = await Link(member.address).call("/etcdserverpb.Maintenance/Status", b"", 5)
             assert len(pb.StatusResponse.FromString(status).errors) == errors
-        assert (health_alarms(wrong.server), health_alarms(good.server)) == (["CORRUPT"], [])
+        assert (health_alarms(wrong.server.alarms), health_alarms(good.server.alarms)) == (["CORRUPT"], [])
         with pytest.raises(KvError, match="a corrupt member provides no snapshot"):
             await wrong.server.leader_calls.answer(OPEN_STATE, OpenStateRequest(index=1).SerializeToString())
         with pytest.raises(KvError, match="differs from that of the majority"):
@@ -124,8 +124,10 @@ def test_watch_leaves_a_member_that_is_found_wrong() -> None:
         leader, wrong, _ = await start(world.members)
         await diverge(world, wrong)
         async with Client([wrong.address, leader.address]) as client, client.watch("later") as watch:
-            assert wrong.server.hub.watcher_count == 1
-            await until(lambda: leader.server.hub.watcher_count == 1 and wrong.server.hub.watcher_count == 0)
+            assert wrong.server.replica.hub.watcher_count == 1
+            await until(
+                lambda: leader.server.replica.hub.watcher_count == 1 and wrong.server.replica.hub.watcher_count == 0
+            )
             await put(leader, b"later", b"seen")
             assert (await anext(aiter(watch))).events[0].kv.value == b"seen"
 
@@ -147,7 +149,7 @@ def test_two_wrong_voters_do_not_overwrite_two_good_copies_after_a_stop_has_move
         for member, value in ((wrong, WRONG), (standby, WRONG), (good, RIGHT), (stopped, RIGHT)):
             await put(member, b"nothing stops")
             assert await read(member) == value
-            assert health_alarms(member.server) == []
+            assert health_alarms(member.server.alarms) == []
 
         await repair(good, wrong, source=good.id)
         await until(lambda: all(has(member, RIGHT) for member in world.members) and not alarmed(good), seconds=40)
@@ -244,7 +246,7 @@ def test_dispute_stays_open_if_snapshots_have_replaced_one_side() -> None:
         await diverge(world, wrong)
         await catch_up_by_snapshot(world, good, copy)
         await until(lambda: alarmed(good) == {NOBODY})
-        await good.spawn(good.server.move_leader(wrong.id))
+        await good.spawn(good.server.leadership.move_to(wrong.id))
         await catch_up_by_snapshot(world, wrong, good)
         assert all(has(member, WRONG) for member in world.members)
         before = rounds(world)
@@ -381,7 +383,7 @@ def test_new_leader_continues_where_the_last_round_stopped(monkeypatch: pytest.M
             await put(leader, b"b%d" % number)
         await diverge(world)
         await until(lambda: successor.server.corruption.comparison.last_key > b"b3")
-        await leader.spawn(leader.server.move_leader(successor.id))
+        await leader.spawn(leader.server.leadership.move_to(successor.id))
         wrong.rewrite(RIGHT, WRONG)  # in the first key
         await until(lambda: successor.server.corruption.comparison.last_key > b"b9", seconds=60)
         assert not alarmed(successor)

@@ -15,11 +15,14 @@ from kvstore.operations.audit.events import CANNOT_AUDIT, Events
 from kvstore.operations.audit.policy import MethodPolicy, may_be_administrative
 from kvstore.operations.audit.proxies import AuditedCall
 from kvstore.operations.audit.rpc_streams import AuditedSessionStream, AuditedStream, AuditedWatchStream
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.base import Call, Stream, StreamHandler, StreamHandlerFactory
 from kvstore.rpc.server.rate_limits import Sender
+from kvstore.store.access import Auth
+from kvstore.store.state.mvcc.store import MvccStore
 
 if TYPE_CHECKING:
-    from kvstore.member.server import KvServer
+    pass
 
 ABANDONED_SECONDS: Final = 10  # how long the outcome of a call is awaited, at least, after its client has gone
 
@@ -30,8 +33,8 @@ _BACKUP_QUEUE: Final = BACKUP_QUEUE.encode()
 class Auditor:
     """Audits the RPCs of one member."""
 
-    def __init__(self, server: "KvServer") -> None:
-        self._events = Events(server)
+    def __init__(self, store: MvccStore, auth: Auth, tasks: Tasks) -> None:
+        self._events = Events(store, auth, tasks)
 
     def method(self, path: str) -> "MethodAuditor | None":
         """Return the auditor of a method, or None if none of its requests is ever logged."""

@@ -16,15 +16,20 @@ from kvstore.common.reserved import FORWARDED_FOR
 from kvstore.errors import REQUEST_CANCELED, KvError
 from kvstore.operations.audit.lookups import login_user, queue_of_task, user_of
 from kvstore.operations.audit.policy import HEAD_BYTES, MethodPolicy
+from kvstore.queues.state.tasks.tasks import Tasks
+from kvstore.store.access import Auth
+from kvstore.store.state.mvcc.store import MvccStore
 
 if TYPE_CHECKING:
-    from kvstore.member.server import KvServer
+    pass
 
 
 class EventSink(Protocol):
     """Collects a member's events, and writes their lines (events.py)."""
 
-    server: "KvServer"
+    store: MvccStore
+    auth: Auth
+    tasks: Tasks
     in_flight: "set[Event]"
 
     def log_start(self, event: "Event") -> None: ...
@@ -105,14 +110,14 @@ class Event:
     # The caller
 
     def _capture_caller(self) -> None:
-        self._was_auth_on = self._sink.server.store.auth.enabled
+        self._was_auth_on = self._sink.store.auth.enabled
         self.user = self._find_user() if self._was_auth_on else ""
         self.address = self._caller.peer
         self.forwarded_for = self._caller.text(FORWARDED_FOR)
         self.idempotency_key = self._caller.text(IDEMPOTENCY_KEY)
 
     def _find_user(self) -> str:
-        auth = self._sink.server.auth
+        auth = self._sink.auth
         if self.policy.kind == "login":
             return login_user(auth, self.request)
         return user_of(auth, self._caller)
@@ -127,7 +132,7 @@ class Event:
     def describe(self) -> Description:
         """Decode the request, and return what may be logged about it."""
         policy = self.policy
-        subscriptions = self._sink.server.tasks.ledger.subscriptions
+        subscriptions = self._sink.tasks.ledger.subscriptions
         find_queue = self._find_queue if policy.looks_up_queues else None
         return Description(policy.request_type, self.request, policy.kind, subscriptions, find_queue)
 
@@ -137,5 +142,5 @@ class Event:
             self._queue_cache = {}
         key = (task_id, is_exact)
         if not self._queue_cache.get(key):
-            self._queue_cache[key] = queue_of_task(self._sink.server.store, self.user, task_id, is_exact)
+            self._queue_cache[key] = queue_of_task(self._sink.store, self.user, task_id, is_exact)
         return self._queue_cache[key]

@@ -23,10 +23,13 @@ from kvstore.errors import Code, KvError
 from kvstore.operations.audit.event import Event
 from kvstore.operations.audit.lines import event_fields, outcome_fields, plain_put_line
 from kvstore.operations.audit.policy import MethodPolicy
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.rate_limits import Sender
+from kvstore.store.access import Auth
+from kvstore.store.state.mvcc.store import MvccStore
 
 if TYPE_CHECKING:
-    from kvstore.member.server import KvServer
+    pass
 
 log = structlog.get_logger(__name__)
 
@@ -42,8 +45,10 @@ CANNOT_AUDIT: Final = KvError(
 class Events:
     """The events of one member that have not been written yet."""
 
-    def __init__(self, server: "KvServer") -> None:
-        self.server = server
+    def __init__(self, store: MvccStore, auth: Auth, tasks: Tasks) -> None:
+        self.store = store
+        self.auth = auth
+        self.tasks = tasks
         self.audit_log = CURRENT_AUDIT_LOG.get()  # None without --audit-log
         self.in_flight: set[Event] = set()
         self._ended: list[Event] = []

@@ -40,7 +40,7 @@ class AuditedStream(RpcProxy, ABC):
         self._caller = stream
         self._unanswered_events: list[Event] = []
         self._last_audited_request = b""
-        self.opened_by = user_of(events.server.auth, stream)
+        self.opened_by = user_of(events.auth, stream)
 
     # StreamHandler: called by the transport
 
@@ -105,7 +105,7 @@ class AuditedStream(RpcProxy, ABC):
         has_token_expired = error in (errors.TOKEN_EXPIRED, errors.INVALID_AUTH_TOKEN)
         was_in_use = bool(self._last_audited_request)
         if has_token_expired and was_in_use:
-            return self.opened_by not in self._events.server.auth.table.users  # the user has been deleted
+            return self.opened_by not in self._events.auth.table.users  # the user has been deleted
         return True
 
 

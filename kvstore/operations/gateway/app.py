@@ -9,12 +9,12 @@
 
 Bodies and content types are the same as etcd's, byte for byte, because scripts compare them.
 
-This module loads starlette, uvicorn and prometheus_client, which take 7 MB of memory, so ports.py imports it lazily.
+This module loads starlette, uvicorn and prometheus_client, which take 7 MB of memory, so it is imported lazily.
 """
 
 import asyncio
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, final
 from urllib.parse import urlsplit
@@ -33,18 +33,18 @@ from kvstore.operations.gateway.access import Access
 from kvstore.operations.gateway.audit import audited
 from kvstore.operations.gateway.health import Health, failure
 from kvstore.operations.gateway.json.rpc import Gateway
-from kvstore.operations.gateway.metrics import CONTENT_TYPE, Metrics
-from kvstore.operations.gateway.variables import variables
+from kvstore.operations.gateway.metrics import CONTENT_TYPE, Metrics, Scrape
 from kvstore.queues.services.topics.lag import LagMeter
 from kvstore.rpc.options import REQUEST_OVERHEAD_BYTES
-from kvstore.rpc.server.counts import Counts
 from kvstore.rpc.server.http1 import Http1Handover
+from kvstore.store.access import Auth
+from kvstore.store.membership.versions import ClusterVersions
 from kvstore.store.state.checks import all_ops_max
 from kvstore.store.state.mvcc.reads.range import count_keys
+from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.version import ETCD_VERSION
 
 if TYPE_CHECKING:
-    from kvstore.member.server import KvServer
     from kvstore.rpc.server.local import LocalMethods
     from kvstore.settings.config import ServerConfig
 
@@ -53,9 +53,8 @@ if TYPE_CHECKING:
 class Handovers:
     """A member's two HTTP/1.1 servers: `clients` serves everything, and `metrics` only metrics and health."""
 
-    def __init__(self, config: "ServerConfig", server: "KvServer", local: "LocalMethods") -> None:
+    def __init__(self, config: "ServerConfig", pages: "Pages", auth: Auth, local: "LocalMethods") -> None:
         """Call this on the event loop. `local` holds the RPC methods that the JSON gateway calls."""
-        pages = Pages(server, local.counts)
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
         gateway = Gateway(local, bytes_max, all_ops_max(config.max_txn_ops))
         with_ui = config.enable_ui and config.enable_grpc_gateway  # the web UI needs /v3/
@@ -67,7 +66,7 @@ class Handovers:
             hosts=hosts,
             origins=config.cors,
             token_header=config.auth.oidc.header if config.auth.oidc else "",
-            is_stranger=server.auth.callers.is_stranger,
+            is_stranger=auth.callers.is_stranger,
         )
         self.clients = Http1Handover(
             audited(access, STREAM.get()), uploads=local.counts.uploads, close_streams=gateway.close_streams
@@ -86,29 +85,38 @@ def _own_hosts(config: "ServerConfig") -> frozenset[str]:
 class Pages:
     """The endpoints outside /v3/, except for the web UI."""
 
-    def __init__(self, server: "KvServer", counts: Counts | None = None) -> None:
-        """`counts` holds the counters of the RPC server that serves clients."""
-        self._server = server
-        self.health = Health(server)
-        self.metrics = Metrics(server, self.health, counts)
-        self._lag = LagMeter(server)
+    def __init__(
+        self,
+        store: MvccStore,
+        versions: ClusterVersions,
+        health: Health,
+        metrics: Metrics,
+        lag: LagMeter,
+        variables: Callable[[], str],
+    ) -> None:
+        self._store = store
+        self._versions = versions
+        self.health = health
+        self.metrics = metrics
+        self._lag = lag
+        self._variables = variables
         self._scrape_lock = asyncio.Lock()
 
     async def version(self, request: Request) -> Response:
-        cluster = self._server.versions.cluster
+        cluster = self._versions.cluster
         body = {"etcdserver": ETCD_VERSION, "etcdcluster": cluster, "storage": cluster}
         return Response(json.dumps(body, separators=(",", ":")), media_type="application/json")
 
     async def variables(self, request: Request) -> Response:
-        return Response(variables(self._server), media_type="application/json; charset=utf-8")
+        return Response(self._variables(), media_type="application/json; charset=utf-8")
 
     async def expose(self, request: Request, *, is_client_port: bool) -> Response:
         """Serve /metrics. It needs no login, so on the client port it omits the names that a login protects."""
-        with_names = not (is_client_port and self._server.auth.table.enabled)
+        with_names = not (is_client_port and self._store.auth.enabled)
         async with self._scrape_lock:  # a concurrent scrape waits here, and then reuses the cached key count
-            keys = await count_keys(self._server.store)
+            keys = await count_keys(self._store)
             subscriptions = await self._lag.measure() if with_names else ()
-            text = await self.metrics.exposition(keys, subscriptions, with_names)
+            text = await self.metrics.exposition(Scrape(keys, subscriptions, with_names))
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
 

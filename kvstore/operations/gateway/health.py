@@ -23,11 +23,14 @@ from starlette.routing import Route
 from kvstore.audit_log.record import STREAM
 from kvstore.common import timeouts
 from kvstore.errors import LOGINS_OFF, KvError
-from kvstore.store.space.alarms import name_of
+from kvstore.store.access import Auth
+from kvstore.store.levels.floor import Floor
+from kvstore.store.membership.peers import Peers
+from kvstore.store.space.alarms import Alarms, name_of
 from raft.fitness.rule import Condition
 
 if TYPE_CHECKING:
-    from kvstore.member.server import KvServer
+    from kvstore.store.replica import Replica
 
 Check = Callable[[], Awaitable[str]]  # returns the reason for a failure, or "" on success
 
@@ -36,15 +39,19 @@ CORRUPT: Final = "CORRUPT"
 NOSNIFF: Final = {"x-content-type-options": "nosniff"}
 
 
-def alarms(server: "KvServer") -> list[str]:
+def alarm_names(alarms: Alarms) -> list[str]:
     """Return the types of the alarms that affect this member, such as NOSPACE and CORRUPT."""
-    return list(dict.fromkeys(map(name_of, server.alarms.affecting)))
+    return list(dict.fromkeys(map(name_of, alarms.affecting)))
 
 
 @final
 class Health:
-    def __init__(self, server: "KvServer") -> None:
-        self._server = server
+    def __init__(self, replica: "Replica", auth: Auth, peers: Peers, alarms: Alarms, floor: Floor) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._peers = peers
+        self._alarms = alarms
+        self._floor = floor
         self.responses = {True: 0, False: 0}  # counts of /health responses, by whether the member was healthy
         self.last_results: dict[tuple[str, str], bool] = {}  # the last result of each check, by (livez or readyz, name)
         self.checks: Counter[tuple[str, str, bool]] = Counter()  # the number of times that each result occurred
@@ -81,13 +88,13 @@ class Health:
 
     async def _failure_reason(self, serializable: bool, excluded: set[str]) -> str:
         """Return why /health fails, or "" if the member is healthy."""
-        for alarm in alarms(self._server):
+        for alarm in alarm_names(self._alarms):
             if alarm not in excluded:
                 return f"ALARM {alarm}"
 
         if serializable:
             error = await self._serializable_read()
-        elif self._server.has_leader:
+        elif self._replica.has_leader:
             error = await self._linearizable_read()
         else:
             return NO_LEADER
@@ -124,28 +131,28 @@ class Health:
     # The checks. Each returns the reason for its failure, or "" if it passes.
 
     async def _data_corruption(self) -> str:
-        if CORRUPT in alarms(self._server):
+        if CORRUPT in alarm_names(self._alarms):
             return f"alarm activated: {CORRUPT}"
         return ""
 
     async def _serializable_read(self) -> str:
         try:
-            with self._server.store.view():  # opening a view of the store is the whole test
+            with self._replica.store.view():  # opening a view of the store is the whole test
                 return ""
         except Exception as error:  # any error here means that this member cannot serve reads
             return " ".join(str(error).split()) or type(error).__name__
 
     async def _linearizable_read(self) -> str:
-        server = self._server
-        if server.node.fitness.condition is Condition.STALLED:
+        replica = self._replica
+        if replica.node.fitness.condition is Condition.STALLED:
             return await self._fitness()  # report the cause at once, without waiting for the read to time out
-        if not server.floor.is_reached:
-            return server.floor.refusal().message
-        if server.auth.is_missing:
+        if not self._floor.is_reached:
+            return self._floor.refusal().message
+        if self._auth.is_missing:
             return LOGINS_OFF.message
         try:
-            async with timeouts.timeout(server.config.request_timeout):
-                await server.linearizable()
+            async with timeouts.timeout(replica.config.request_timeout):
+                await replica.linearizable()
         except KvError as error:
             return error.message
         except TimeoutError:
@@ -157,9 +164,9 @@ class Health:
 
         A member that is only slow passes, because it still serves clients and must not block a rolling update.
         """
-        fitness = self._server.node.fitness
+        fitness = self._replica.node.fitness
         if fitness.condition is Condition.STALLED:
-            return f"member {self._server.config.name} is {fitness.problem}"
+            return f"member {self._replica.config.name} is {fitness.problem}"
         return ""
 
     async def _audit_log(self) -> str:
@@ -168,7 +175,7 @@ class Health:
         return ""
 
     async def _non_learner(self) -> str:
-        if self._server.is_learner:
+        if self._peers.is_learner:
             return "not supported for learner"
         return ""
 

@@ -11,7 +11,7 @@ A "handover" is an HTTP/1.1 server without a socket of its own: listeners hand t
 """
 
 import asyncio
-import importlib
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, final
 
@@ -20,10 +20,8 @@ import structlog
 from kvstore.common.descriptors import Callers
 
 if TYPE_CHECKING:
-    from kvstore.member.server import KvServer
     from kvstore.operations.gateway.app import Handovers
     from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
-    from kvstore.rpc.server.local import LocalMethods
     from kvstore.rpc.tls import ServerTls
     from kvstore.settings.config import ServerConfig
 
@@ -37,13 +35,11 @@ class HttpPorts:
     """Opens and closes a member's HTTP/1.1 ports, and loads their servers on first use."""
 
     def __init__(
-        self, config: "ServerConfig", server: "KvServer", tls: "ServerTls | None", local: "LocalMethods"
+        self, config: "ServerConfig", tls: "ServerTls | None", load: "Callable[[], Awaitable[Handovers]]"
     ) -> None:
-        """`local` holds the RPC methods that the JSON gateway calls."""
         self._config = config
-        self._server = server
         self._tls = tls
-        self._local = local
+        self._load_handovers = load
         self._loading: asyncio.Task[Handovers] | None = None
         self._handovers: Handovers | None = None
         self._listeners: list[Http1Listener] = []
@@ -84,9 +80,7 @@ class HttpPorts:
         return await asyncio.shield(self._loading)  # other requests may be waiting for the same task
 
     async def _load(self) -> "Handovers":
-        """Import app.py in a thread, because that takes 80 ms or more."""
-        app_module = await asyncio.to_thread(importlib.import_module, "kvstore.operations.gateway.app")
-        self._handovers = app_module.Handovers(self._config, self._server, self._local)
+        self._handovers = await self._load_handovers()
         return self._handovers
 
     async def stop(self, grace: float) -> None:

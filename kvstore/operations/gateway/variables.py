@@ -7,13 +7,14 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from kvstore.common.redaction import redact_arguments
+from kvstore.store.leases.leases import Leases
 from kvstore.version import VERSION
 
 if TYPE_CHECKING:
-    from kvstore.member.server import KvServer
+    from kvstore.store.replica import Replica
 
 
-def variables(server: "KvServer") -> str:
+def variables(replica: "Replica", leases: Leases) -> str:
     """Return the body of /debug/vars, with one variable per line. The variable `kvstore` replaces Go's `memstats`."""
     descriptor_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     values = {
@@ -22,21 +23,21 @@ def variables(server: "KvServer") -> str:
         "kvstore": {
             "version": VERSION,
             "pid": os.getpid(),
-            "boot": server.identity.boot,
-            "revision": server.store.current_revision,
-            "compact_revision": server.store.compact_revision,
-            "waiting_requests": server.waiting_requests,
-            "leases": len(server.leases.lessor),
-            "watchers": server.hub.watcher_count,
+            "boot": replica.identity.boot,
+            "revision": replica.store.current_revision,
+            "compact_revision": replica.store.compact_revision,
+            "waiting_requests": replica.waiting_requests,
+            "leases": len(leases.lessor),
+            "watchers": replica.hub.watcher_count,
         },
-        "raft.status": _raft(server),
+        "raft.status": _raft(replica),
     }
     lines = [f"{json.dumps(name)}: {json.dumps(value)}" for name, value in values.items()]
     return "{\n" + ",\n".join(lines) + "\n}\n"
 
 
-def _raft(server: "KvServer") -> dict[str, Any]:
-    status = server.status()
+def _raft(replica: "Replica") -> dict[str, Any]:
+    status = replica.status()
     return {
         "id": f"{status.node_id:x}",
         "term": status.term,
@@ -44,7 +45,7 @@ def _raft(server: "KvServer") -> dict[str, Any]:
         "commit": status.commit,
         "lead": f"{status.leader_id:x}",
         "raftState": _state(status.role.name),
-        "applied": server.store.applied_index,
+        "applied": replica.store.applied_index,
         "progress": {
             f"{member:x}": {
                 "match": progress.match_index,

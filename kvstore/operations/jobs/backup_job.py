@@ -21,7 +21,6 @@ import structlog
 from kvstore.common.daemon_threads import in_daemon_thread
 from kvstore.common.fsync import sync_directory
 from kvstore.common.reserved import BACKUPS_KEPT
-from kvstore.member.server import KvServer
 from kvstore.operations.backup.complete import disk
 from kvstore.operations.backup.complete.archive import UNCOPIED, Header
 from kvstore.operations.backup.complete.bucket import Bucket
@@ -29,6 +28,9 @@ from kvstore.operations.backup.complete.catalog import is_encrypted
 from kvstore.operations.backup.complete.codec import UNCHECKED_PLAINTEXT, BackupError, missing_key
 from kvstore.operations.backup.complete.drivers import Forbidden
 from kvstore.operations.jobs.backup_retention import Retention, read_keep_by_schedule
+from kvstore.operations.recovery.backups import Backups
+from kvstore.operations.recovery.shipper import LogShipper
+from kvstore.store.replica import Replica
 
 log = structlog.get_logger(__name__)
 
@@ -39,8 +41,12 @@ TRIAL_PREFIX: Final = "snapshot-file-trial"
 
 @final
 class BackupJob:
-    def __init__(self, server: KvServer, task_id: str = "", attempt: int = 0) -> None:
-        self._server = server
+    def __init__(
+        self, replica: Replica, backups: Backups, shipper: LogShipper, task_id: str = "", attempt: int = 0
+    ) -> None:
+        self._replica = replica
+        self._backups = backups
+        self._shipper = shipper
         self._labels = {"job": task_id, "attempt": attempt}
 
     async def run(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
@@ -51,11 +57,11 @@ class BackupJob:
         """
         if type(keep) is not int or keep < 0:
             raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
-        config = self._server.config
+        config = self._replica.config
         assert config.backup_dir is not None, "only members with a backup directory take this job"
 
         local = await self._prepare_local_folder()
-        retention = Retention(keep, await read_keep_by_schedule(self._server.store))
+        retention = Retention(keep, await read_keep_by_schedule(self._replica.store))
         header, path = await self._write(config.backup_dir, try_restore)
         name = header.file_name
         stat = await in_daemon_thread(path.stat)
@@ -78,8 +84,8 @@ class BackupJob:
 
     async def _prepare_local_folder(self) -> Bucket:
         """Return the bucket of --backup-dir. Raises BackupError if no backup should be written there."""
-        await self._server.shipper.name_timeline()  # a backup identifies its cluster by this name
-        local = self._server.shipper.local
+        await self._shipper.name_timeline()  # a backup identifies its cluster by this name
+        local = self._shipper.local
         assert local is not None
         # The listing fails if the folder has vanished. With --backup-url it does not, as the folder may be temporary.
         await in_daemon_thread(local.list)
@@ -88,7 +94,7 @@ class BackupJob:
 
     async def _upload(self, name: str, path: Path) -> Bucket:
         """Copy the backup to --backup-url, and return that bucket. Raises BackupError."""
-        remote = self._server.shipper.destination
+        remote = self._shipper.destination
         assert remote is not None
         await self._refuse_if_encrypted(remote)
         await in_daemon_thread(partial(remote.upload, name, path))
@@ -99,29 +105,29 @@ class BackupJob:
         report = {}
         if deleted := _join_distinct(retention.deletions):
             report["deleted"] = deleted
-        if warning := _join_distinct([*retention.warnings, self._server.shipper.job_warning]):
+        if warning := _join_distinct([*retention.warnings, self._shipper.job_warning]):
             report["warning"] = warning
         return report
 
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
         """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""
-        if self._server.config.backup_key_file is None:
+        if self._replica.config.backup_key_file is None:
             try:
-                if await in_daemon_thread(partial(is_encrypted, bucket, self._server.cluster.timeline())):
+                if await in_daemon_thread(partial(is_encrypted, bucket, self._replica.cluster.timeline())):
                     raise missing_key(bucket.location)
             except Forbidden:
                 log.warning(UNCHECKED_PLAINTEXT, to=bucket.location)
 
     async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
         """Write the backup with the name prefix UNCOPIED, which is removed once the file has been copied."""
-        server = self._server
+        replica = self._replica
         # The staging folder has a fixed name, so that each job removes the files that a killed job has left.
-        staging = folder / f".unfinished-{server.member_id:x}"
+        staging = folder / f".unfinished-{replica.member_id:x}"
         clear = partial(shutil.rmtree, staging, ignore_errors=True)
         await in_daemon_thread(clear)
         try:
-            key = await in_daemon_thread(server.backups.key)
-            async with server.backups.frozen_copy(**self._labels) as frozen:
+            key = await in_daemon_thread(self._backups.key)
+            async with self._backups.frozen_copy(**self._labels) as frozen:
                 header = frozen.header
                 if not header.is_current:
                     raise BackupError("the member could not reach a majority, so its backup may lack writes")
@@ -131,8 +137,8 @@ class BackupJob:
             if try_restore:
                 # A trial restore writes plaintext. For an encrypted backup it therefore runs in the data directory,
                 # which holds the same values in plaintext anyway.
-                scratch = server.config.data_dir if key else staging
-                await _try_restore(staging / name, server.config.backup_key_file, scratch)
+                scratch = replica.config.data_dir if key else staging
+                await _try_restore(staging / name, replica.config.backup_key_file, scratch)
             path = folder / (UNCOPIED + name)
             await in_daemon_thread(partial(_move, staging / name, path))
         finally:

@@ -19,16 +19,20 @@ from kvstore.auth.table import MEMBER
 from kvstore.common import timeouts
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, WORKER_LEASE
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.operations.backup.complete.codec import BackupError
+from kvstore.operations.checks.corruption import CorruptionMonitor
 from kvstore.operations.jobs.backup_job import BackupJob
+from kvstore.operations.recovery.backups import Backups
+from kvstore.operations.recovery.shipper import LogShipper
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
 from kvstore.queues.state.tasks.reads import read_task
 from kvstore.queues.state.tasks.rows import TaskRows
-from kvstore.queues.state.tasks.tasks import TaskEvents
+from kvstore.queues.state.tasks.tasks import TaskEvents, Tasks
+from kvstore.store.leases.leases import Leases
 from kvstore.store.periodic import seconds_to_beat
+from kvstore.store.replica import Replica
 from kvstore.store.requests.proposal import Answer
 from kvstore.store.state.command import Op
 
@@ -50,16 +54,29 @@ class _Job(NamedTuple):
 
 @final
 class MemberJobs:
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
-        self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}"]
-        if server.config.backup_dir:
+    def __init__(
+        self,
+        replica: Replica,
+        tasks: Tasks,
+        leases: Leases,
+        corruption: CorruptionMonitor,
+        backups: Backups,
+        shipper: LogShipper,
+    ) -> None:
+        self._replica = replica
+        self._tasks = tasks
+        self._leases = leases
+        self._corruption = corruption
+        self._backups = backups
+        self._shipper = shipper
+        self._queues = [f"{MEMBER_QUEUE}{replica.member_id:x}"]
+        if replica.config.backup_dir:
             self._queues.append(BACKUP_QUEUE)
         self._worker_id = 0  # the id of the lease with which this member has last registered as a worker
         self._takes_jobs = False
         self._last_backup_failed = False
         self._assigned: asyncio.Queue[pb.Delivery] = asyncio.Queue()
-        server.tasks.on_events.append(self._on_events)
+        tasks.on_events.append(self._on_events)
 
     def _on_events(self, events: TaskEvents) -> None:
         if self._takes_jobs:
@@ -91,18 +108,18 @@ class MemberJobs:
     def _backup_may_fail(self) -> bool:
         if BACKUP_QUEUE not in self._queues:
             return False
-        return self._last_backup_failed or bool(self._server.shipper.folder_problem)
+        return self._last_backup_failed or bool(self._shipper.folder_problem)
 
     def _queues_with_jobs(self) -> list[str]:
         """Return those of this member's queues in which a job is waiting."""
-        queues = self._server.tasks.ledger.queues  # read each time, since a snapshot replaces this dict
+        queues = self._tasks.ledger.queues  # read each time, since a snapshot replaces this dict
         return [name for name in self._queues if name in queues and queues[name].row.waiting]
 
     # The member acts as an ordinary worker
 
     async def _propose(self, op: Op, raw: bytes, request_id: str = "") -> None:
         """Propose a request as the member, which has the permissions of root. Raises KvError."""
-        await self._server.propose_one(op, raw, MEMBER.user, MEMBER.revision, request_id)
+        await self._replica.propose_one(op, raw, MEMBER.user, MEMBER.revision, request_id)
 
     async def _propose_command(self, **command: Any) -> None:
         await self._propose(Op.TASK, pb.TaskCommand(**command).SerializeToString())
@@ -134,7 +151,7 @@ class MemberJobs:
         while True:
             await asyncio.sleep(TTL_SECONDS / 3)
             answer: asyncio.Future[list[int] | KvError] = loop.create_future()
-            self._server.leases.keep_alive([lease], Answer(answer))
+            self._leases.keep_alive([lease], Answer(answer))
             ttls = await answer
             if isinstance(ttls, KvError):
                 continue
@@ -156,7 +173,7 @@ class MemberJobs:
         self._takes_jobs = False
 
     async def _complete(self, job: _Job, result: dict[str, Any]) -> None:
-        raw = json.dumps({"member": self._server.config.name, **result}).encode()
+        raw = json.dumps({"member": self._replica.config.name, **result}).encode()
         await self._propose_command(complete=pb.TaskCompleteRequest(id=job.task.id, token=job.token, result=raw))
 
     async def _fail(self, job: _Job, reason: str, *, is_final: bool = False) -> None:
@@ -167,7 +184,7 @@ class MemberJobs:
 
     async def _run_job(self, delivery: pb.Delivery) -> None:
         task_id = delivery.item
-        task = read_task(TaskRows(self._server.store), task_id)
+        task = read_task(TaskRows(self._replica.store), task_id)
         job = _Job(task, token=delivery.number, attempt=delivery.attempt)
         log.info("running a built-in job", task=task.id, job=task.name)
         if task.name == "backup":
@@ -181,7 +198,9 @@ class MemberJobs:
         try:
             args, kwargs = json.loads(job.task.payload or _NO_ARGUMENTS)
             with recording("BackupJob", request={"id": job.task.id}):  # in the audit log
-                result = await BackupJob(self._server, job.task.id, job.attempt).run(*args, **kwargs)
+                result = await BackupJob(self._replica, self._backups, self._shipper, job.task.id, job.attempt).run(
+                    *args, **kwargs
+                )
         except Exception as error:
             _log_failure(job, error)
             await self._stop_taking_jobs()  # so that the retry goes to another member
@@ -203,7 +222,7 @@ class MemberJobs:
 
     async def _hash(self, revision: int = 0) -> dict[str, Any]:
         """Hash this member's keys, in the same way as for a peer that checks for corruption."""
-        encoded = await self._server.corruption.answer(HashKVRequest(revision=revision).SerializeToString())
+        encoded = await self._corruption.answer(HashKVRequest(revision=revision).SerializeToString())
         result = HashKVResponse.FromString(encoded)
         return {"hash": result.hash, "revision": result.hash_revision, "compact_revision": result.compact_revision}
 

@@ -23,6 +23,7 @@ from kvstore.operations.recovery.writer import TimelineWriter
 from kvstore.operations.recovery.writer_loops import WriterLoops
 from kvstore.store.background import Background
 from kvstore.store.replica import Replica
+from kvstore.store.space.agreement import LimitAgreement
 from raft.storage.base import LogStorage
 
 log = structlog.get_logger(__name__)
@@ -47,6 +48,7 @@ class ShippingRoles:
     def __init__(
         self,
         replica: Replica,
+        limits: LimitAgreement,
         storage: LogStorage,
         backups: Backups,
         progress: ShippingProgress,
@@ -54,6 +56,7 @@ class ShippingRoles:
         begin_timeline: Callable[[], Awaitable[None]],
     ) -> None:
         self._replica = replica
+        self._limits = limits
         self._storage = storage
         self._backups = backups
         self._progress = progress
@@ -109,7 +112,7 @@ class ShippingRoles:
             await self._retrier.retry(self._begin_timeline)
             return
 
-        writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._tasks)
+        writer = TimelineWriter(self._replica, self._limits, self._storage, self._backups, coverage, self._tasks)
         await self._retrier.retry(lambda: writer.resume(root))
         self._progress.writer = writer
         await self.loops.run(writer, coverage, self._tasks)

@@ -35,6 +35,7 @@ from kvstore.pb.peer_pb2 import ShippingStatus
 from kvstore.store.background import Background
 from kvstore.store.membership.peers import Peers
 from kvstore.store.replica import INTERRUPTIONS, Replica
+from kvstore.store.space.agreement import LimitAgreement
 from kvstore.store.state.command import Op
 from raft.storage.base import LogStorage
 
@@ -56,6 +57,7 @@ class LogShipper:
     def __init__(
         self,
         replica: Replica,
+        limits: LimitAgreement,
         storage: LogStorage,
         backups: Backups,
         peers: Peers,
@@ -76,7 +78,9 @@ class LogShipper:
         self._retrier = Retrier(on_failure=self._on_failure, on_diverged=self._leave_timeline)
         self._progress = ShippingProgress(replica, storage, self._destinations.main)
         self._checks = DestinationChecks(replica, self._progress, self._retrier, self._tasks)
-        self._roles = ShippingRoles(replica, storage, backups, self._progress, self._retrier, self._begin_timeline)
+        self._roles = ShippingRoles(
+            replica, limits, storage, backups, self._progress, self._retrier, self._begin_timeline
+        )
 
         self.failures = 0
         self.last_failure = ""  # the reason of the last failure

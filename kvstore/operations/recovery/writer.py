@@ -36,6 +36,7 @@ from kvstore.operations.recovery.uploads import StoreKeyCounter, require_room
 from kvstore.store.background import Background
 from kvstore.store.membership.own_limits import limits_of
 from kvstore.store.replica import Replica
+from kvstore.store.space.agreement import LimitAgreement
 from kvstore.store.state.cluster.limits import most_generous
 from kvstore.store.state.mvcc.history.time_corrections import read_offset
 from raft.storage.base import LogStorage
@@ -54,10 +55,17 @@ class TimelineWriter:
     """
 
     def __init__(
-        self, replica: Replica, storage: LogStorage, backups: Backups, coverage: Coverage, background: Background
+        self,
+        replica: Replica,
+        limits: LimitAgreement,
+        storage: LogStorage,
+        backups: Backups,
+        coverage: Coverage,
+        background: Background,
     ) -> None:
         self.shipped_index = _END_UNKNOWN  # the entries up to this index have been shipped or skipped
         self._replica = replica
+        self._limits = limits
         self._store = replica.store
         self._storage = storage
         self._backups = backups
@@ -240,7 +248,7 @@ class TimelineWriter:
 
     async def prune(self) -> None:
         """Delete the files that are older than the cluster's retention, and newer ones too if the disk is short."""
-        limits = self._replica.agreed_limits()
+        limits = self._limits.agreed()
         since = 0
         if limits is not None:
             # A learner's setting is not part of the cluster's limits, and it may be the only member that ships.

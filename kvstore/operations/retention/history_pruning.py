@@ -20,10 +20,11 @@ from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, KeptPrefix
 from kvstore.queues.space.dead_letters import copy_due_messages
 from kvstore.queues.space.dropped_messages import prune_dropped_messages
-from kvstore.queues.space.subscription_catch_up import SubscriptionCatchUp
 from kvstore.queues.space.subscription_holds import SubscriptionHolds
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.membership.own_limits import limits_of
 from kvstore.store.replica import Replica
+from kvstore.store.space.agreement import LimitAgreement
 from kvstore.store.space.policy_horizon import HorizonFinder, time_for_age_limits
 from kvstore.store.state.command import Op
 from kvstore.store.state.history_retention import has_default_size, policy_digest
@@ -52,11 +53,12 @@ class HistoryPruner:
     beyond the policy, and `held_bytes` is what they do keep.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, tasks: Tasks, limits: LimitAgreement) -> None:
         self._replica = replica
+        self._tasks = tasks
+        self._limits = limits
         self._finder = HorizonFinder(replica.store)
-        self.subscriptions = SubscriptionCatchUp(replica)  # for services that find a subscription's offset pruned
-        self.holds = SubscriptionHolds(replica)
+        self.holds = SubscriptionHolds(replica, tasks)
         self._logged_subscription: str | None = None  # the last subscription that was logged as blocking pruning
         self._warn_at = replica.now() + FIRST_WARNING_SECONDS
         if compacted := replica.store.versions_missing_until:
@@ -101,7 +103,7 @@ class HistoryPruner:
     @property
     def _default_bytes(self) -> int:
         """The cluster's quota. While that is not known, this member's own is reported, but not enforced."""
-        limits = self._replica.agreed_limits() or limits_of(self._replica.config)
+        limits = self._limits.agreed() or limits_of(self._replica.config)
         return limits.quota_bytes
 
     async def set_unread_bytes(self, size: int, user: str, auth_revision: int, tag: builtins.bytes = b"") -> None:
@@ -154,9 +156,9 @@ class HistoryPruner:
 
         # First prune the messages that the limits of topics have dropped. Otherwise they would count against the
         # history's size limit, and other changes would be pruned in their place.
-        await prune_dropped_messages(self._replica)
+        await prune_dropped_messages(self._replica, self._tasks)
 
-        knows_default = self._replica.agreed_limits() is not None
+        knows_default = self._limits.agreed() is not None
         if not knows_default and has_default_size(store.history):
             return
         unread_bytes = self.unread_bytes if knows_default or store.history.HasField("unread_bytes") else _NO_LIMIT
@@ -164,7 +166,7 @@ class HistoryPruner:
         bytes_before = self.bytes
         policy_horizon = await self._find_policy_horizon(policy)
         if unread_bytes:
-            await copy_due_messages(self._replica, policy_horizon)
+            await copy_due_messages(self._replica, self._tasks, policy_horizon)
         if not _prunes_more(policy_horizon, store.horizon):
             await self.holds.release()
             self._logged_subscription = None

@@ -13,14 +13,16 @@ from typing import Final, final
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.operations.retention.history_pruning import HistoryPruner
 from kvstore.operations.retention.kept_sizes import report_kept_sizes
-from kvstore.queues.space.meter import Meter
+from kvstore.operations.retention.meter import Meter
 from kvstore.queues.space.retention import Deletions, Policies, plan
 from kvstore.queues.space.task_cuts import QueueUsage
 from kvstore.queues.space.task_pruning import TaskPruner
 from kvstore.queues.space.topic_keys import TopicKeyReclaimer
 from kvstore.queues.space.topic_limits import TopicLimiter
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.replica import Replica
 from kvstore.store.space import compaction
+from kvstore.store.space.agreement import LimitAgreement
 from kvstore.store.space.quota import Quota
 from kvstore.store.space.runner import SpaceJob
 
@@ -33,15 +35,18 @@ SCAN_REST_FACTOR: Final = 9
 class SpaceJobs:
     """Defines the jobs, which runner.py repeats."""
 
-    def __init__(self, replica: Replica, quota: Quota, history: HistoryPruner) -> None:
+    def __init__(
+        self, replica: Replica, tasks: Tasks, limits: LimitAgreement, quota: Quota, history: HistoryPruner
+    ) -> None:
         self._replica = replica
+        self._limits = limits
         self._store = replica.store
         self._quota = quota
         self._history = history
-        self.meter = Meter(replica, quota)
+        self.meter = Meter(replica, tasks, quota)
         self._task_pruner = TaskPruner(replica)
         self._topic_keys = TopicKeyReclaimer(replica)
-        self._topic_limiter = TopicLimiter(replica)
+        self._topic_limiter = TopicLimiter(replica, tasks)
         self._compact_revision = replica.store.compact_revision
         self._compaction_due = asyncio.Event()
         self._reclaim_due = asyncio.Event()
@@ -104,7 +109,7 @@ class SpaceJobs:
 
     def _reclaiming_quota(self) -> int:
         """Return the quota near which tasks and topic keys are deleted, or 0 if none may be."""
-        limits = self._replica.agreed_limits()
+        limits = self._limits.agreed()
         return limits.quota_bytes if limits is not None and limits.reclaims else 0
 
     def _finished_limits(self) -> dict[bytes, int]:

@@ -11,8 +11,9 @@ from typing import Final, TypeVar
 import structlog
 
 from kvstore.errors import Code, KvError
-from kvstore.member.server import KvServer
+from kvstore.operations.erasure.eraser import Eraser
 from kvstore.operations.recovery.backups import STALL_SECONDS
+from kvstore.store.replica import Replica
 
 log = structlog.get_logger(__name__)
 
@@ -22,7 +23,7 @@ ERASURE_STALL_SECONDS: Final = 10.0  # used instead of STALL_SECONDS while an er
 CHECK_SECONDS: Final = 1.0
 
 
-async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+async def until_stalled(replica: Replica, eraser: Eraser, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
     """Yield from `parts`. If the client stalls, close `parts`, and raise KvError when the client resumes.
 
     A separate task does the closing, because this generator is suspended while the transport waits for the client.
@@ -36,7 +37,7 @@ async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> Asy
         nonlocal abandon_reason
         while not abandon_reason:
             await asyncio.sleep(CHECK_SECONDS)
-            abandon_reason = _reason_to_abandon(server, now() - unread_since)
+            abandon_reason = _reason_to_abandon(replica, eraser, now() - unread_since)
         log.warning("abandoned the download of a snapshot or backup", reason=abandon_reason)
         await parts.aclose()
 
@@ -56,10 +57,10 @@ async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> Asy
             await parts.aclose()
 
 
-def _reason_to_abandon(server: KvServer, stalled_seconds: float) -> str:
+def _reason_to_abandon(replica: Replica, eraser: Eraser, stalled_seconds: float) -> str:
     """Return why a download that has stalled for this long is given up, or "" if it may go on."""
     if stalled_seconds >= STALL_SECONDS:
         return f"nothing was read for {STALL_SECONDS:.0f} s"
-    if stalled_seconds >= ERASURE_STALL_SECONDS and server.eraser.finished < server.store.erasures:
+    if stalled_seconds >= ERASURE_STALL_SECONDS and eraser.finished < replica.store.erasures:
         return f"nothing was read for {ERASURE_STALL_SECONDS:.0f} s, and an erasure was waiting"
     return ""

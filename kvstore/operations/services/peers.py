@@ -12,10 +12,14 @@ from kvstore.auth.table import Identity
 from kvstore.common import levels
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import MEMBER_NOT_FOUND, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.operations.backup.complete.archive import KIND, Header
 from kvstore.operations.backup.complete.codec import Decoder
 from kvstore.operations.checks.comparison import NOBODY
+from kvstore.operations.checks.corruption import CorruptionMonitor
+from kvstore.operations.erasure.eraser import Eraser
+from kvstore.operations.overview import Overview
+from kvstore.operations.recovery.backups import Backups
+from kvstore.operations.recovery.shipper import LogShipper
 from kvstore.operations.services.downloads import until_stalled
 from kvstore.pb import peer_pb2 as pb
 from kvstore.pb.command_pb2 import AccessSettings
@@ -23,8 +27,15 @@ from kvstore.pb.peer_pb2_grpc import PeersServicer
 from kvstore.pb.rpc_pb2 import ResponseHeader, SnapshotResponse
 from kvstore.queues.state.tasks.admission.permissions import workers_need_write
 from kvstore.rpc.server.generated import ContextCaller
+from kvstore.store.access import Auth
 from kvstore.store.access.user_quotas import user_of
+from kvstore.store.clocks.clocks import Clocks
+from kvstore.store.joining.admission import Admission
+from kvstore.store.levels.gate import FeatureGate
 from kvstore.store.levels.level_request import is_blank
+from kvstore.store.membership.membership import Membership
+from kvstore.store.membership.peers import Peers
+from kvstore.store.replica import Replica
 from kvstore.store.requests.idempotency_tags import idempotency_tag_of
 from kvstore.store.services.permissions import check, check_root, check_user, identify, queue_readers, while_allowed
 from kvstore.store.state.command import Op
@@ -41,43 +52,68 @@ def _is_current_backup(first_blob: bytes) -> bool:
 
 
 class PeersService(PeersServicer):
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
+    def __init__(
+        self,
+        replica: Replica,
+        auth: Auth,
+        peers: Peers,
+        features: FeatureGate,
+        clocks: Clocks,
+        membership: Membership,
+        admission: Admission,
+        eraser: Eraser,
+        corruption: CorruptionMonitor,
+        backups: Backups,
+        shipper: LogShipper,
+        overview: Overview,
+    ) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._peers = peers
+        self._features = features
+        self._clocks = clocks
+        self._membership = membership
+        self._admission = admission
+        self._eraser = eraser
+        self._corruption = corruption
+        self._backups = backups
+        self._shipper = shipper
+        self._overview = overview
 
     async def List(self, request: pb.ListPeersRequest, context: Any) -> pb.ListPeersResponse:
         """Query all members for their status."""
-        user = user_of(self._server.auth, ContextCaller(context))
-        peers = await self._server.overview.look()
-        table = self._server.auth.table
+        user = user_of(self._auth, ContextCaller(context))
+        peers = await self._overview.look()
+        table = self._auth.table
         sees_all_users = not table.enabled or table.is_root(user)
         for peer in peers:
             overload = peer.standing.overload
             if overload.method and overload.user != user and not sees_all_users:
                 overload.Clear()
         return pb.ListPeersResponse(
-            header=self._server.header_message(revision=0),
+            header=self._replica.header_message(revision=0),
             peers=peers,
-            voters_wanted=self._server.cluster.voters_wanted(),
+            voters_wanted=self._replica.cluster.voters_wanted(),
         )
 
     async def SetVoters(self, request: pb.SetVotersRequest, context: Any) -> pb.SetVotersResponse:
-        await check_root(self._server, context)
-        await self._server.membership.want_voters(request.voters)
-        return pb.SetVotersResponse(header=self._server.header_message(revision=0))
+        await check_root(self._replica, self._auth, context)
+        await self._membership.want_voters(request.voters)
+        return pb.SetVotersResponse(header=self._replica.header_message(revision=0))
 
     async def Invite(self, request: pb.InviteRequest, context: Any) -> pb.InviteResponse:
-        await check_root(self._server, context)
-        token = await self._server.admission.invite(request.seconds)
-        return pb.InviteResponse(header=self._server.header_message(revision=0), token=token)
+        await check_root(self._replica, self._auth, context)
+        token = await self._admission.invite(request.seconds)
+        return pb.InviteResponse(header=self._replica.header_message(revision=0), token=token)
 
     async def Time(self, request: pb.TimeRequest, context: Any) -> pb.TimeResponse:
-        clocks = self._server.clocks
+        clocks = self._clocks
         await clocks.measure()
         time = clocks.cluster_time()
         skews = clocks.skews()
-        members = self._server.peers.table()
+        members = self._peers.table()
         return pb.TimeResponse(
-            header=self._server.header_message(revision=0),
+            header=self._replica.header_message(revision=0),
             time=time,
             ahead=time - clocks.agreed_time(),
             is_agreed=clocks.is_agreed,
@@ -86,23 +122,23 @@ class PeersService(PeersServicer):
 
     async def Features(self, request: pb.FeaturesRequest, context: Any) -> pb.FeaturesResponse:
         """Report the feature level and the limits. If the client needs a higher level, check that it can be raised."""
-        server = self._server
+        replica = self._replica
         if not request.local:
-            await server.features.catch_up()
+            await self._features.catch_up()
         if request.linearizable:
-            await server.linearizable()
+            await replica.linearizable()
 
         usable_level = await self._usable_level(request.needed_level, context)
         return pb.FeaturesResponse(
-            header=server.header_message(revision=0),
-            level=server.store.feature_level,
+            header=replica.header_message(revision=0),
+            level=replica.store.feature_level,
             usable_level=usable_level,
-            origin=0 if is_blank(server.store) else server.cluster.origin,
-            epoch=server.store.epoch.id,
-            log_time_ms=server.log_time() // 1_000_000,
+            origin=0 if is_blank(replica.store) else replica.cluster.origin,
+            epoch=replica.store.epoch.id,
+            log_time_ms=replica.log_time() // 1_000_000,
             retention_ms=RETENTION_MS,
-            max_txn_ops=server.config.max_txn_ops,
-            max_request_bytes=server.config.max_request_bytes,
+            max_txn_ops=replica.config.max_txn_ops,
+            max_request_bytes=replica.config.max_request_bytes,
         )
 
     async def _usable_level(self, needed_level: int, context: Any) -> int:
@@ -110,46 +146,46 @@ class PeersService(PeersServicer):
 
         Fails with KvError if the level would have to rise, but cannot.
         """
-        store = self._server.store
+        store = self._replica.store
         must_rise = store.feature_level < needed_level <= levels.NEWEST
         if not must_rise:
             return store.feature_level
 
-        who = identify(self._server, context)
+        who = identify(self._auth, context)
         check(store.auth.refuse_user(who))
-        await self._server.features.check_raising()
+        await self._features.check_raising()
         return max(store.feature_level, levels.NEWEST)  # the level always rises to the newest
 
     async def RaiseFeatureLevel(self, request: pb.RaiseFeatureLevelRequest, context: Any) -> pb.FeaturesResponse:
-        who = await check_root(self._server, context)
-        await self._server.features.raise_level(who.user)
+        who = await check_root(self._replica, self._auth, context)
+        await self._features.raise_level(who.user)
         return await self.Features(pb.FeaturesRequest(), context)
 
     async def CorrectTime(self, request: pb.CorrectTimeRequest, context: Any) -> pb.CorrectTimeResponse:
-        who = await check_root(self._server, context)
-        corrected = await self._server.clocks.correct(who.user, who.revision)
-        return pb.CorrectTimeResponse(header=self._server.header_message(revision=0), corrected=corrected)
+        who = await check_root(self._replica, self._auth, context)
+        corrected = await self._clocks.correct(who.user, who.revision)
+        return pb.CorrectTimeResponse(header=self._replica.header_message(revision=0), corrected=corrected)
 
     async def Access(self, request: pb.AccessRequest, context: Any) -> pb.AccessResponse:
-        who = await check_user(self._server, context)
+        who = await check_user(self._replica, self._auth, context)
         return await self._access(who)
 
     async def SetAccess(self, request: AccessSettings, context: Any) -> pb.AccessResponse:
-        server = self._server
-        who = await check_root(server, context)
+        replica = self._replica
+        who = await check_root(replica, self._auth, context)
         if not request.workers_need_write:
             raise KvError(Code.INVALID_ARGUMENT, "kvstore: workers_need_write cannot be turned off")
         raw = request.SerializeToString()
         tag = idempotency_tag_of(ContextCaller(context), bytes([Op.ACCESS]), raw)
-        await server.propose_one(Op.ACCESS, raw, who.user, who.revision, tag=tag)
+        await replica.propose_one(Op.ACCESS, raw, who.user, who.revision, tag=tag)
         return await self._access(who)
 
     async def _access(self, who: Identity) -> pb.AccessResponse:
         """Report the access settings, and the ranges that the user may read and write."""
-        table = self._server.auth.table
+        table = self._auth.table
         response = pb.AccessResponse(
-            header=self._server.header_message(revision=0),
-            workers_need_write=workers_need_write(table, self._server.store.feature_level),
+            header=self._replica.header_message(revision=0),
+            workers_need_write=workers_need_write(table, self._replica.store.feature_level),
         )
         for low, high in table.readable(who.user, _FIRST_KEY, None):
             response.readable.add(key=low, range_end=high or _OPEN_END)
@@ -157,13 +193,13 @@ class PeersService(PeersServicer):
             response.writable.add(key=low, range_end=high or _OPEN_END)
         response.is_restricted = table.refuse_root(who) is not None
         if not response.is_restricted:
-            response.queue_readers.extend(await queue_readers(self._server))
+            response.queue_readers.extend(await queue_readers(self._replica, self._auth))
         return response
 
     @while_allowed(lambda table, who, _: table.refuse_backup(who))
     async def Backup(self, request: pb.BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
-        await self._server.shipper.name_timeline()  # a backup identifies its cluster by this name
-        async with aclosing(until_stalled(self._server, self._server.backups.stream())) as parts:
+        await self._shipper.name_timeline()  # a backup identifies its cluster by this name
+        async with aclosing(until_stalled(self._replica, self._eraser, self._backups.stream())) as parts:
             blob, remaining = await anext(parts)  # the file's header
             # As in Maintenance.Snapshot, an empty response header says that this member could not reach a majority.
             header = None if _is_current_backup(blob) else ResponseHeader()
@@ -172,24 +208,24 @@ class PeersService(PeersServicer):
                 yield SnapshotResponse(blob=blob, remaining_bytes=remaining)
 
     async def Repair(self, request: pb.RepairRequest, context: Any) -> pb.RepairResponse:
-        await check_root(self._server, context)
-        member = self._server.peers.row(request.member)
+        await check_root(self._replica, self._auth, context)
+        member = self._peers.row(request.member)
         if member is None:
             raise MEMBER_NOT_FOUND.fresh()
         request.reason = request.reason or "requested by an operator"
-        await self._server.corruption.repair(request)
+        await self._corruption.repair(request)
         return pb.RepairResponse()
 
     async def Check(self, request: pb.CheckRequest, context: Any) -> pb.CheckResponse:
         """Compare the members' hashes of one part of the keys. The client continues at `next_key`."""
-        await check_root(self._server, context)
-        corruption = self._server.corruption
-        member_ids = [member.id for member in self._server.peers.table()]
+        await check_root(self._replica, self._auth, context)
+        corruption = self._corruption
+        member_ids = [member.id for member in self._peers.table()]
         result = await corruption.comparison.part(request.key, request.revision, members=member_ids)
         task_hashes = await corruption.task_hashes.compare(result.hashes) if request.with_tasks else {}
 
         members = []
-        for member in self._server.peers.table():
+        for member in self._peers.table():
             checked = pb.CheckedMember(
                 member=member.message(), hash=result.hashes.get(member.id, 0), wrong=result.wrong.get(member.id, [])
             )
@@ -200,7 +236,7 @@ class PeersService(PeersServicer):
             members.append(checked)
 
         return pb.CheckResponse(
-            header=self._server.header_message(self._server.store.current_revision),
+            header=self._replica.header_message(self._replica.store.current_revision),
             revision=result.revision,
             compact_revision=result.compact_revision,
             next_key=result.next_key,

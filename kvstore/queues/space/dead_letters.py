@@ -20,6 +20,7 @@ from kvstore.pb.tasks_pb2 import MessageCopy, Subscription, TaskCommand, TasksCo
 from kvstore.queues.space.subscription_progress import first_kept_revision
 from kvstore.queues.space.unread import dead_letters_in_history, delayed_in_history
 from kvstore.queues.state.tasks.tables.message_copies import COPIES, read_copy
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.replica import Replica
 from kvstore.store.state.command import Op
 from kvstore.store.state.mvcc import schema
@@ -34,7 +35,7 @@ COPIES_MAX: Final = 250  # in one proposal
 BYTES_MAX: Final = 256 << 10  # a proposal ends once it has this size
 
 
-async def copy_due_messages(replica: Replica, policy_horizon: Horizon) -> None:
+async def copy_due_messages(replica: Replica, tasks: Tasks, policy_horizon: Horizon) -> None:
     """Copy the messages that the policy or the limits of their topics want pruned."""
     store = replica.store
     erasures = store.erasures
@@ -42,7 +43,7 @@ async def copy_due_messages(replica: Replica, policy_horizon: Horizon) -> None:
     if store.feature_level < levels.NO_EVICTION or is_erasing:
         return
     due = policy_horizon.raised(store.horizon)
-    ledger = replica.tasks.ledger
+    ledger = tasks.ledger
     for subscription in list(ledger.subscriptions.values()):
         queue = ledger.queues.get(SUBSCRIPTION_QUEUE + subscription.name)
         if queue is not None and (queue.row.dead or queue.row.delayed):

@@ -7,11 +7,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.auth.table import Identity
-from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE, TOPIC_KEYS
-from kvstore.common.transactions import AnyTxn, all_ops, has_signals, signals_in
+from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.transactions import AnyTxn, all_ops, signals_in
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import Request
-from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task, TaskCommand, TaskCompleteRequest, TaskSchedule
 from kvstore.queues.state.tasks.admission.ids import id_in_queue, id_to_read
 from kvstore.queues.state.tasks.commands.attempts import current_attempt
@@ -23,11 +22,10 @@ from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.queues.state.tasks.tables.journals import ENTRY_BYTES, read_head
 from kvstore.queues.state.tasks.tables.schedules import read_schedule, stored_name
-from kvstore.store.state.checks import single_key
 from kvstore.store.state.draining import is_progress
 from kvstore.store.state.mvcc.store import MvccStore
 from kvstore.store.state.operations import txn_in
-from kvstore.store.state.space_cost import op_cost, txn_cost
+from kvstore.store.state.space_cost import is_under_way, message_sizes, txn_cost
 
 TRIVIAL_RESULT_BYTES: Final = 8  # a result up to this size, such as null or true, is not charged
 
@@ -56,9 +54,9 @@ def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Deman
     command = request.task  # empty for a plain write of keys
     txn = txn_in(request)
     identity = Identity(request.user, request.auth_revision)
-    demand = Demand(messages=_message_sizes(txn))
+    demand = Demand(messages=message_sizes(txn))
     demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)  # the txn's writes to ordinary keys
-    demand.stores_results = demand.other_bytes > 0 and _is_under_way(txn)
+    demand.stores_results = demand.other_bytes > 0 and is_under_way(txn)
 
     if command.HasField("feed"):
         # This command dispatches messages to a consumer group. The dispatcher has already checked that there is room.
@@ -94,20 +92,6 @@ def task_bytes(task: Task) -> int:
     return TASK_BYTES + task.ByteSize() + failure_bytes(task)
 
 
-def key_cost(txn: AnyTxn | None) -> int:
-    """Return the bytes with which a txn counts against the store's quota, and so may raise the NOSPACE alarm.
-
-    A txn with messages, signals or results counts as 0, because reserve.py refuses it earlier and without an alarm.
-    """
-    if _message_sizes(txn) or has_signals(txn) or _is_under_way(txn):
-        return 0
-    return txn_cost(txn)
-
-
-def _is_under_way(txn: AnyTxn | None) -> bool:
-    return isinstance(txn, KeysTxnRequest) and txn.is_under_way
-
-
 def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
     """Return the number of bytes by which a schedule grows.
 
@@ -122,18 +106,6 @@ def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
     if stored is None or stored.task.queue != schedule.task.queue:
         return schedule.ByteSize()
     return max(0, schedule.task.ByteSize() - stored.task.ByteSize())
-
-
-def _message_sizes(txn: AnyTxn | None) -> Counter[bytes]:
-    """Return the size of the largest write to each topic key in the txn."""
-    messages: Counter[bytes] = Counter()
-    for op in all_ops(txn):
-        key = op.request_put.key
-        if not key:
-            key = single_key(op)  # that of an increment or of an operation on a TTL, and otherwise empty
-        if key.startswith(TOPIC_KEYS) and op_cost(op):
-            messages[key] = max(op_cost(op), messages[key])
-    return messages
 
 
 def _add_new_work(demand: Demand, store: MvccStore, command: TaskCommand, txn: AnyTxn | None) -> None:

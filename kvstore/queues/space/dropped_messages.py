@@ -17,6 +17,7 @@ from kvstore.queues.space.subscription_checks import record_checks
 from kvstore.queues.space.subscription_progress import first_kept_revision, read_progress
 from kvstore.queues.space.unread_backlogs import wants
 from kvstore.queues.state.tasks.tables.consumer_groups import next_revision
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.offsets import unregistered
 from kvstore.store.replica import Replica
 from kvstore.store.state.command import Op
@@ -24,7 +25,7 @@ from kvstore.store.state.mvcc.history.horizon import Horizon
 from kvstore.store.state.mvcc.store import MvccStore
 
 
-async def record_topic_gaps(replica: Replica, topic_starts: Horizon) -> None:
+async def record_topic_gaps(replica: Replica, tasks: Tasks, topic_starts: Horizon) -> None:
     """Record in the log what subscriptions lose if topics get these starts. Raises KvError.
 
     A *gap* is a span of unread messages that are dropped. It travels in a *check*, the log record that lets a
@@ -32,20 +33,20 @@ async def record_topic_gaps(replica: Replica, topic_starts: Horizon) -> None:
     """
     new_horizon = topic_starts.raised(replica.store.horizon)  # the later of the two, for each key
     queues = []
-    for queue, subscription in replica.tasks.ledger.subscriptions.items():
+    for queue, subscription in tasks.ledger.subscriptions.items():
         # A start applies only to a subscription whose keys all lie in that topic. Any other gets revision 0.
         reads_only_a_limited_topic = first_kept_revision(topic_starts, subscription) > 0
         if reads_only_a_limited_topic:
             queues.append(queue)
 
     # Find each subscription's first unread message, up to and including (lookahead=1) the revision of the new start.
-    progresses = await read_progress(replica, queues, new_horizon, lookahead=1)
+    progresses = await read_progress(replica, tasks, queues, new_horizon, lookahead=1)
     await record_checks(replica, progresses, new_horizon, target=new_horizon)
 
 
-async def prune_dropped_messages(replica: Replica) -> None:
+async def prune_dropped_messages(replica: Replica, tasks: Tasks) -> None:
     """Prune the dropped messages that no subscription needs. Raises KvError."""
-    revisions_by_topic = await _prunable_topics(replica)
+    revisions_by_topic = await _prunable_topics(replica, tasks)
     if revisions_by_topic:
         keep_other_keys = {b"": 0}
         horizon = Horizon.of_prefixes(keep_other_keys | revisions_by_topic)
@@ -53,7 +54,7 @@ async def prune_dropped_messages(replica: Replica) -> None:
         await replica.propose_one(Op.HISTORY, command.SerializeToString())
 
 
-async def _prunable_topics(replica: Replica) -> dict[bytes, int]:
+async def _prunable_topics(replica: Replica, tasks: Tasks) -> dict[bytes, int]:
     """Return the topics that can be pruned, each with the revision up to which it can."""
     store = replica.store
     starts = _still_to_prune(store, store.horizon.topics, revision_max=store.compact_revision)
@@ -61,8 +62,8 @@ async def _prunable_topics(replica: Replica) -> dict[bytes, int]:
         return {}
 
     # Release 0.1 has left *bare* offsets without a subscription, whose subscribers may read any topic.
-    bare_offsets = await unregistered(store, replica.tasks.ledger)
-    prune_to = await _cap_at_subscription_needs(replica, starts)
+    bare_offsets = await unregistered(store, tasks.ledger)
+    prune_to = await _cap_at_subscription_needs(replica, tasks, starts)
     return _still_to_prune(store, prune_to, revision_max=_limit_for_all_topics(store, bare_offsets))
 
 
@@ -79,13 +80,13 @@ def _still_to_prune(store: MvccStore, prune_to: dict[bytes, int], revision_max: 
     return {topic: revision for topic, revision in capped.items() if revision > store.pruned.at(topic)}
 
 
-async def _cap_at_subscription_needs(replica: Replica, starts: dict[bytes, int]) -> dict[bytes, int]:
+async def _cap_at_subscription_needs(replica: Replica, tasks: Tasks, starts: dict[bytes, int]) -> dict[bytes, int]:
     """Return each topic's revision, lowered to the first revision that any of its subscriptions needs."""
     prune_to = dict(starts)
     budget = replica.store.background_budget()
-    for subscription in _all_subscriptions(replica):
+    for subscription in _all_subscriptions(tasks):
         topics = [topic for topic in prune_to if wants(subscription, topic)]
-        first_needed = await _first_needed(replica, subscription) if topics else None
+        first_needed = await _first_needed(replica, tasks, subscription) if topics else None
         if first_needed is not None:
             for topic in topics:
                 prune_to[topic] = min(prune_to[topic], first_needed)
@@ -93,19 +94,19 @@ async def _cap_at_subscription_needs(replica: Replica, starts: dict[bytes, int])
     return prune_to
 
 
-async def _first_needed(replica: Replica, subscription: Subscription) -> int | None:
+async def _first_needed(replica: Replica, tasks: Tasks, subscription: Subscription) -> int | None:
     """Return the oldest revision that the subscription needs, or None if it has been deleted."""
     queue = SUBSCRIPTION_QUEUE + subscription.name
     # With an empty horizon, everything after the offset counts as needed, which saves searching the history.
-    progresses = await read_progress(replica, [queue], Horizon(), lookahead=0)
+    progresses = await read_progress(replica, tasks, [queue], Horizon(), lookahead=0)
     return progresses[0].first_needed if progresses else None
 
 
-def _all_subscriptions(replica: Replica) -> Iterator[Subscription]:
+def _all_subscriptions(tasks: Tasks) -> Iterator[Subscription]:
     """Yield each subscription, including those that are created, or get a new id by a seek, during the iteration."""
     seen: set[tuple[str, int]] = set()
     while True:
-        current = replica.tasks.ledger.subscriptions.values()
+        current = tasks.ledger.subscriptions.values()
         remaining = [subscription for subscription in current if (subscription.name, subscription.id) not in seen]
         if not remaining:
             return

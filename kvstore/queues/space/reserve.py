@@ -40,9 +40,11 @@ from kvstore.queues.space.refusals import NO_LARGE_TENANT, Cause
 from kvstore.queues.space.tenants import is_large, large_bytes, own_limits
 from kvstore.queues.state.tasks.admission.permissions import is_job_queue, refuse_command
 from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.replica import Replica
-from kvstore.store.requests.own_requests import WAITING_BYTES_MAX
 from kvstore.store.requests.proposal import Proposal
+from kvstore.store.space.agreement import LimitAgreement
+from kvstore.store.space.fullness import CROWDED_SHARE
 from kvstore.store.space.quota import Quota
 from kvstore.store.state.applier import Result
 from kvstore.store.state.command import Op
@@ -61,7 +63,7 @@ class Shares(NamedTuple):
         return self.new_work if demand.is_new_work else self.under_way
 
 
-LARGE_TENANT_SHARES: Final = Shares(new_work=0.90, under_way=0.93)
+LARGE_TENANT_SHARES: Final = Shares(new_work=CROWDED_SHARE, under_way=0.93)
 SMALL_TENANT_SHARES: Final = Shares(new_work=0.95, under_way=0.98)
 LOG_SECONDS: Final = 60.0
 SEARCH_SECONDS: Final = 1.0
@@ -71,19 +73,19 @@ SEARCH_SECONDS: Final = 1.0
 class _InFlight:
     """The sum of the demands that have been admitted and have no result yet."""
 
-    def __init__(self) -> None:
-        self.total_bytes = 0
+    def __init__(self, quota: Quota) -> None:
+        self._quota = quota  # which keeps the total
         self.queues: Counter[str] = Counter()  # bytes, by queue
         self.messages: Counter[bytes] = Counter()  # bytes, by the message's key
 
     def count_until_done(self, proposal: Proposal, demand: Demand) -> None:
-        self.total_bytes += demand.size
+        self._quota.in_flight_bytes += demand.size
         self.queues.update(demand.queues)
         self.messages.update(demand.messages)
         proposal.done = partial(self._release, demand, proposal.done)
 
     def _release(self, demand: Demand, done: Callable[[Result], None], result: Result) -> None:
-        self.total_bytes -= demand.size
+        self._quota.in_flight_bytes -= demand.size
         _subtract(self.queues, demand.queues)
         _subtract(self.messages, demand.messages)
         done(result)
@@ -101,26 +103,16 @@ def _subtract(totals: Counter[AnyStr], sizes: Counter[AnyStr]) -> None:
 class Reserve:
     """Admits or refuses this member's proposals while its store is nearly full."""
 
-    def __init__(self, replica: Replica, quota: Quota) -> None:
+    def __init__(self, replica: Replica, tasks: Tasks, limits: LimitAgreement, quota: Quota) -> None:
         self._replica = replica
+        self._tasks = tasks
+        self._limits = limits
         self._quota = quota
-        self._in_flight = _InFlight()
+        self._in_flight = _InFlight(quota)
         self._log_at = 0.0
         self._search_at = 0.0
         self._largest = NO_LARGE_TENANT
         self.refusals = 0  # since this member started, for /metrics
-
-    @property
-    def may_refuse(self) -> bool:
-        """Whether the requests in flight could fill the store so far that some must be refused, or a topic is full.
-
-        Only then must proposals pass through `admit`.
-        """
-        return self.is_crowded(WAITING_BYTES_MAX) or bool(self._replica.store.history.backlogged)
-
-    def is_crowded(self, added: int) -> bool:
-        """Whether `added` more bytes would fill the store so far that new work of large tenants is refused."""
-        return not self._fits(added, LARGE_TENANT_SHARES.new_work)
 
     def admit(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that leave the reserve free, and refuse the others."""
@@ -161,7 +153,7 @@ class Reserve:
 
     def _net_demand(self, request: Request) -> Demand:
         """Return what the request adds. A message replaces one in flight with its key, so only its growth counts."""
-        demand = demand_of(request, self._replica.store, self._replica.tasks.lifecycle)
+        demand = demand_of(request, self._replica.store, self._tasks.lifecycle)
         for key, size in demand.messages.items():
             demand.messages[key] = max(size - self._in_flight.messages[key], 0)
         return demand
@@ -172,7 +164,7 @@ class Reserve:
         if not (store.auth.enabled and request.task.HasField("submit")):
             return None
         identity = Identity(request.user, request.auth_revision)
-        return refuse_command(store.auth, identity, request.task, TaskRows(store), self._replica.tasks.ledger)
+        return refuse_command(store.auth, identity, request.task, TaskRows(store), self._tasks.ledger)
 
     def _was_applied_before(self, proposal: Proposal) -> bool:
         """Whether a request with this idempotency key has been applied before, so that this one adds nothing."""
@@ -190,7 +182,7 @@ class Reserve:
             queue = SUBSCRIPTION_QUEUE + full.subscription
             if demand.subscription and (queue == demand.subscription or not full.delays_acks):
                 return None
-            subscription = self._replica.tasks.ledger.subscriptions.get(queue)
+            subscription = self._tasks.ledger.subscriptions.get(queue)
             if subscription is None:
                 continue
             for topic in topics:
@@ -200,19 +192,19 @@ class Reserve:
 
     def _lack_of_space(self, demand: Demand) -> Cause | None:
         """Return why the demand is refused, or None if there is room for it."""
-        if self._fits(demand.size, LARGE_TENANT_SHARES.for_demand(demand)):
+        if self._quota.fits(demand.size, LARGE_TENANT_SHARES.for_demand(demand)):
             return None  # there is room for every tenant
 
         store = self._replica.store
         for queue, size in demand.queues.items():
             added_bytes = size + self._in_flight.queues[queue]
-            if is_large(self._replica, self._quota.limit_bytes, queue, added_bytes):
+            if is_large(self._replica, self._tasks, self._quota.limit_bytes, queue, added_bytes):
                 return refusals.large_queue(queue, is_above_quota=own_limits(store, queue) > 0)
         for topic in store.history.large:
             if any(key.startswith(topic.prefix) for key in demand.messages):
                 return refusals.large_topic(topic.prefix)
 
-        if self._fits(demand.size, SMALL_TENANT_SHARES.for_demand(demand)):
+        if self._quota.fits(demand.size, SMALL_TENANT_SHARES.for_demand(demand)):
             return None  # only small tenants are involved, and there is still room for those
         return self._largest_tenant()
 
@@ -220,7 +212,7 @@ class Reserve:
         """Return who is at fault when a small tenant is refused. The search reads all queues, so it is rarely made."""
         if self._replica.now() >= self._search_at:
             self._search_at = self._replica.now() + SEARCH_SECONDS
-            stored = self._replica.tasks.ledger.usage.stored
+            stored = self._tasks.ledger.usage.stored
             queue = max(stored, key=stored.__getitem__, default="")
             large_topics = self._replica.store.history.large
             if stored.get(queue, 0) > large_bytes(self._quota.limit_bytes):
@@ -229,23 +221,17 @@ class Reserve:
                 self._largest = refusals.large_topic(large_topics[0].prefix) if large_topics else NO_LARGE_TENANT
         return self._largest
 
-    def _fits(self, size: int, share: float) -> bool:
-        quota_bytes = self._quota.limit_bytes
-        if quota_bytes <= 0:
-            return True  # the store has no quota
-        return self._quota.used_bytes + self._in_flight.total_bytes + size <= share * quota_bytes
-
     def _note_refusal(self, cause: Cause) -> None:
         self.refusals += 1
         if self._replica.now() < self._log_at:
             return
         self._log_at = self._replica.now() + LOG_SECONDS
-        limits = self._replica.agreed_limits()
+        limits = self._limits.agreed()
         log.warning(
             "refusing tasks or messages for lack of space",
             cause=cause.text,
             used_bytes=self._quota.used_bytes,
             quota_bytes=self._quota.limit_bytes,
             cluster_quota_bytes=limits.quota_bytes if limits else "not agreed",
-            largest_queues=dict(Counter(self._replica.tasks.ledger.usage.stored).most_common(3)),
+            largest_queues=dict(Counter(self._tasks.ledger.usage.stored).most_common(3)),
         )

@@ -12,6 +12,7 @@ from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.space.subscription_checks import record_checks
 from kvstore.queues.space.subscription_progress import deferred_revisions, first_kept_revision, read_progress
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.gaps import resume_revision
 from kvstore.queues.state.topics.offsets import offset_of
 from kvstore.store.replica import Replica
@@ -24,8 +25,9 @@ CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: a subscription changed whil
 
 @final
 class SubscriptionCatchUp:
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, tasks: Tasks) -> None:
         self._replica = replica
+        self._tasks = tasks
         self._queues_to_catch_up: set[str] = set()  # a subscription is identified by the name of its queue
         self._catching_up = asyncio.Lock()
 
@@ -46,7 +48,7 @@ class SubscriptionCatchUp:
         async with self._catching_up:
             if queue in self._queues_to_catch_up:  # otherwise another call has handled this queue meanwhile
                 await self._catch_up_all()
-        subscription = self._replica.tasks.ledger.subscriptions.get(queue)
+        subscription = self._tasks.ledger.subscriptions.get(queue)
         if subscription is not None and self.is_behind(subscription):
             # A seek or another pruning came in between, so the move was ignored or is outdated. The caller can retry.
             raise CHANGED.fresh()
@@ -60,5 +62,5 @@ class SubscriptionCatchUp:
         queues = self._queues_to_catch_up
         self._queues_to_catch_up = set()
         horizon = self._replica.store.horizon
-        progresses = await read_progress(self._replica, queues, horizon, lookahead=_INCLUDE_FIRST_KEPT)
+        progresses = await read_progress(self._replica, self._tasks, queues, horizon, lookahead=_INCLUDE_FIRST_KEPT)
         await record_checks(self._replica, progresses, horizon, target=horizon)

@@ -27,6 +27,7 @@ from kvstore.queues.space.subscription_progress import Progress, first_kept_revi
 from kvstore.queues.space.task_cuts import cut_largest_first
 from kvstore.queues.space.unread_backlogs import Backlog, Hold, UnreadBacklogs, wants
 from kvstore.queues.state.tasks.tables.consumer_groups import next_revision
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.gaps import resume_revision
 from kvstore.queues.state.topics.offsets import offset_of, unregistered
 from kvstore.store.replica import Replica
@@ -47,8 +48,9 @@ _ALL_KEYS: Final = b"\0"  # as both `key` and `range_end`
 class SubscriptionHolds:
     """Tells pruning what subscriptions still need, and deals with those that need too much."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, tasks: Tasks) -> None:
         self._replica = replica
+        self._tasks = tasks
         self._backlogs = UnreadBacklogs(replica.store)
         # As of the last pruning, and only on the leader:
         self.held_bytes = 0
@@ -70,11 +72,11 @@ class SubscriptionHolds:
         If KvError is raised, nothing may be pruned.
         """
         replica = self._replica
-        bare_offsets = await unregistered(replica.store, replica.tasks.ledger)  # offsets without a subscription
+        bare_offsets = await unregistered(replica.store, self._tasks.ledger)  # offsets without a subscription
         # The ids later reveal which subscriptions were created or moved during the awaits below.
-        ids_at_start = {queue: subscription.id for queue, subscription in replica.tasks.ledger.subscriptions.items()}
+        ids_at_start = {queue: subscription.id for queue, subscription in self._tasks.ledger.subscriptions.items()}
         target = policy_horizon.raised(replica.store.horizon)  # the later of two revisions, for each key
-        progresses = await read_progress(replica, ids_at_start.keys(), target, lookahead=LOOKAHEAD)
+        progresses = await read_progress(replica, self._tasks, ids_at_start.keys(), target, lookahead=LOOKAHEAD)
 
         allowed = policy_horizon
         if bytes_max:
@@ -110,7 +112,7 @@ class SubscriptionHolds:
     def _holds_of_changed_subscriptions(self, earlier_ids: dict[str, int]) -> list[Hold]:
         """Hold everything after the offset of each subscription that is new, or that a seek has given a new id."""
         holds = []
-        for queue, subscription in self._replica.tasks.ledger.subscriptions.items():
+        for queue, subscription in self._tasks.ledger.subscriptions.items():
             if earlier_ids.get(queue) != subscription.id:
                 revision = resume_revision(subscription, offset_of(self._replica.store, subscription))
                 holds.append(Hold(revision, subscription))
@@ -185,5 +187,7 @@ class SubscriptionHolds:
             else:
                 intact.append(progress)
         # These lose even the messages on which their consumers are working, which the first reading has spared.
-        losing = await read_progress(self._replica, losing_queues, target, lookahead=LOOKAHEAD, floor=allowed)
+        losing = await read_progress(
+            self._replica, self._tasks, losing_queues, target, lookahead=LOOKAHEAD, floor=allowed
+        )
         await record_checks(self._replica, intact + losing, new_horizon, target=target)

@@ -27,6 +27,7 @@ from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.space.change_search import Search, may_hide_unread, search_all
 from kvstore.queues.space.unread import dead_letters_in_history, queued_messages, removable_messages
 from kvstore.queues.state.tasks.tables.consumer_groups import next_revision
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.gaps import resume_revision
 from kvstore.queues.state.topics.offsets import offset_of
 from kvstore.store.replica import Replica
@@ -53,7 +54,13 @@ class Progress:
 
 
 async def read_progress(
-    replica: Replica, queues: Collection[str], target: Horizon, *, lookahead: int, floor: Horizon = _NO_FLOOR
+    replica: Replica,
+    tasks: Tasks,
+    queues: Collection[str],
+    target: Horizon,
+    *,
+    lookahead: int,
+    floor: Horizon = _NO_FLOOR,
 ) -> list[Progress]:
     """Return the progress of the subscriptions with these queues. Deleted subscriptions are left out.
 
@@ -69,7 +76,7 @@ async def read_progress(
 
     searches = []
     for queue in sorted(queues):
-        subscription = replica.tasks.ledger.subscriptions.get(queue)
+        subscription = tasks.ledger.subscriptions.get(queue)
         if subscription is not None:
             searches.append(_new_search(store, subscription))
         await budget.pause_if_spent()
@@ -80,7 +87,7 @@ async def read_progress(
         was_searched = _begins_before(search, target)
         first_unread = _first_unread(store, search, search_end) if was_searched else search.first_revision
         retention_floor = first_kept_revision(retention_floors, search.subscription)
-        progresses.append(await _progress_of(replica, search, first_unread, retention_floor, budget))
+        progresses.append(await _progress_of(replica, tasks, search, first_unread, retention_floor, budget))
         await budget.pause_if_spent()
     return progresses
 
@@ -130,7 +137,7 @@ def _first_unread(store: MvccStore, search: Search, search_end: int) -> int:
 
 
 async def _progress_of(
-    replica: Replica, search: Search, first_unread: int, retention_floor: int, budget: Budget
+    replica: Replica, tasks: Tasks, search: Search, first_unread: int, retention_floor: int, budget: Budget
 ) -> Progress:
     """Combine the result of a search with the subscription's queue and dead letters.
 
@@ -142,7 +149,7 @@ async def _progress_of(
     first_kept = first_kept_revision(store.horizon, subscription)
     unread_revisions = [first_unread, *deferred_revisions(subscription)]
 
-    queue = replica.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + subscription.name)
+    queue = tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + subscription.name)
     has_messages = queue is not None and queue.unfinished_count > 0
     messages = await queued_messages(store, subscription.name, budget) if has_messages else []
     removable_revisions = [message.revision for message in removable_messages(messages, retention_floor)]

@@ -7,6 +7,7 @@ the two prefixes that share a backlog.
 from kvstore.common.reserved import QUEUE_KEYS, TOPIC_KEYS, permission_key
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.queues.state.tasks.admission.quotas import sharing_prefixes
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.replica import Replica
 from kvstore.store.state.mvcc.quotas import QuotaTable
 from kvstore.store.state.mvcc.store import MvccStore
@@ -44,9 +45,9 @@ def large_bytes(store_bytes: int) -> int:
     return store_bytes // 10
 
 
-def is_large(replica: Replica, store_bytes: int, queue: str, added: int = 0) -> bool:
+def is_large(replica: Replica, tasks: Tasks, store_bytes: int, queue: str, added: int = 0) -> bool:
     """Whether the queue's tenant has more than a tenth of the store's quota, and more than its own limits."""
-    usage = replica.tasks.ledger.usage
+    usage = tasks.ledger.usage
     stored = usage.stored.get(queue, 0)
     if prefixes := _team_prefixes(replica.store, queue):
         stored = sum([usage.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes])

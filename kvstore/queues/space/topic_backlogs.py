@@ -20,6 +20,7 @@ from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.space.tally import SeriesKey, Tally
 from kvstore.queues.space.unread import queued
 from kvstore.queues.state.tasks.tables.consumer_groups import message_offset
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.gaps import resume_revision, row_after
 from kvstore.queues.state.topics.offsets import offset_of
 from kvstore.store.replica import Replica
@@ -49,8 +50,9 @@ class _Message(NamedTuple):
 class TopicBacklogs:
     """Measures the backlogs under the prefixes of quotas. It remembers sizes, so that each message is read once."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, tasks: Tasks) -> None:
         self._replica = replica
+        self._tasks = tasks
         self._store = replica.store
         self._tally = Tally()  # the running totals of each topic's messages
         # The subscription ids when `_tally` was built. A seek changes the id, which forces a rebuild.
@@ -107,7 +109,7 @@ class TopicBacklogs:
         if not prefixes:
             return []
         readers = []
-        for subscription in list(self._replica.tasks.ledger.subscriptions.values()):
+        for subscription in list(self._tasks.ledger.subscriptions.values()):
             receives_puts = subscription.kind != Change.DELETE
             if receives_puts and any(may_read(subscription, prefix) for prefix in prefixes):
                 readers.append(_Reader(subscription, self._first_unread_row(subscription)))

@@ -18,6 +18,7 @@ from kvstore.pb.quota_pb2 import TopicLimits
 from kvstore.queues.space.dropped_messages import record_topic_gaps
 from kvstore.queues.space.tally import Tally
 from kvstore.queues.space.topic_keys import TopicKeys
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND
 from kvstore.store.replica import Replica
 from kvstore.store.space.policy_horizon import time_for_age_limits
@@ -61,8 +62,9 @@ class _RevisionAges:
 
 @final
 class TopicLimiter:
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, tasks: Tasks) -> None:
         self._replica = replica
+        self._tasks = tasks
         self._tally = Tally()  # the running totals of each topic's messages
         self._ages: dict[str, _RevisionAges] = {}  # by topic
 
@@ -80,7 +82,7 @@ class TopicLimiter:
                 starts[prefix] = start
 
         if starts:
-            await record_topic_gaps(self._replica, Horizon(topics=starts))
+            await record_topic_gaps(self._replica, self._tasks, Horizon(topics=starts))
             await self._move_starts(starts)
 
     async def _track_topics(self, limits_by_prefix: dict[bytes, TopicLimits]) -> None:

@@ -16,6 +16,7 @@ from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.queues.state.tasks.tables.groups import GROUPS
 from kvstore.queues.state.tasks.tables.journals import HEADS, read_head
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.replica import Replica
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.slices import Budget
@@ -35,15 +36,16 @@ class _CountedTask(NamedTuple):
 class UnindexedBacklogs:
     """Measures the backlogs of queues until all tasks are indexed. After that, apply counts them."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, tasks: Tasks) -> None:
         self._replica = replica
+        self._tasks = tasks
         self._backlogs: dict[bytes, int] = {}  # by prefix
         self._counted_tasks: dict[str, _CountedTask] = {}  # by id
 
     async def measure(self, prefixes: frozenset[bytes]) -> dict[bytes, int]:
         """Return the backlog of each prefix. Only the changed tasks are read, unless the prefixes are new."""
         # While `committed_rows` is a set, apply adds each row that it changes. None switches that recording off.
-        task_rows = self._replica.tasks.lifecycle.rows
+        task_rows = self._tasks.lifecycle.rows
         changed_rows = task_rows.committed_rows
         task_rows.committed_rows = set() if prefixes else None
         budget = self._replica.store.budget()

@@ -54,7 +54,7 @@ class Leases:
         self._calls = calls
         self._timeout = replica.config.request_timeout
         self.expired = 0  # how many expired leases this member has found
-        self.applied_term = 0  # the term of the last applied entry
+        self._applied_term = 0  # the term of the last applied entry
         self.lessor = Lessor(replica.config.election_timeout / 1000, replica.config.lease_checkpoint)
         self.ttl_min = ttl_min(replica.config)
         self._loader = LeaseLoader(replica, self.lessor)
@@ -78,10 +78,13 @@ class Leases:
         """Wait until the lessor's table of leases is completely loaded."""
         await self._loader.wait_until_loaded()
 
+    def applied(self) -> None:
+        self._applied_term = self._replica.store.applied_term
+
     def changed(self, changes: list[LeaseChange]) -> None:
         """Pass applied lease changes on to the lessor."""
         self._loader.note_changes(changes)
-        self.lessor.changed(changes, self._replica.now(), self.applied_term)
+        self.lessor.changed(changes, self._replica.now(), self._applied_term)
 
     # Leadership
 

@@ -71,6 +71,9 @@ class Floor:
         problem = self.problem or "starting, and has not caught up with a quorum yet"
         return KvError(Code.UNAVAILABLE, f"{DIVERTED}{self._replica.config.name} is {problem}")
 
+    def holds_back(self) -> bool:
+        return not self.is_reached
+
     def admit(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that may enter the log below the floor, and fail the others."""
         allowed = _BEFORE_JUMP if self._replica.store.epoch.awaits_jump else _OF_EVERY_LEVEL

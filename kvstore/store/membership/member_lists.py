@@ -17,7 +17,6 @@ import structlog
 from kvstore.common.urls import peer_url_problem
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import MemberView
-from kvstore.store.replica import Replica
 from kvstore.store.state.cluster.members import ClusterTable, Member
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.store import MvccStore
@@ -66,8 +65,12 @@ def check_view(view: MemberView) -> None:
 class MemberLists:
     """Call `rebuild` after any of the three lists has changed."""
 
-    def __init__(self, replica: Replica, reported: ReportedMembers | None) -> None:
-        self._replica = replica
+    def __init__(
+        self, store: MvccStore, cluster: ClusterTable, cluster_id: int, reported: ReportedMembers | None
+    ) -> None:
+        self._store = store
+        self._cluster = cluster
+        self._cluster_id = cluster_id
         self.applied: dict[NodeId, Member] = {}
         self.pending: list[Addition] = []
         self._reported = reported
@@ -86,17 +89,17 @@ class MemberLists:
         self._combine_lists()
 
     def _read_applied(self) -> None:
-        cluster = self._replica.cluster
-        configuration, _ = configuration_of(self._replica.store)
+        cluster = self._cluster
+        configuration, _ = configuration_of(self._store)
         self.applied = {member.id: _with_raft_role(member, configuration) for member in cluster.members()}
         self.removed = set(cluster.removed())
-        self.lenders = lenders_of(self._replica.store)
+        self.lenders = lenders_of(self._store)
         # An earlier release could promote a removed member, which put that member back into Raft's configuration.
         for node_id in sorted(self.removed.intersection(configuration.members())):
             log.warning("a removed member still counts for the quorum; remove it again", member=f"{node_id:x}")
 
     def _combine_lists(self) -> None:
-        applied_index = self._replica.store.applied_index
+        applied_index = self._store.applied_index
         if self._reported is not None and self._reported.index > applied_index:
             self.known = {member.id: member for member in self._reported.members}
             self.removed.update(self._reported.removed)
@@ -115,7 +118,7 @@ class MemberLists:
             # Raft changes voters in two steps: a joint configuration, and then the final one, which adds the member.
             is_joint = bool(configuration.voters_outgoing)
             awaits_final_step = is_joint and number == len(configurations)
-            if not awaits_final_step and index <= self._replica.store.applied_index:
+            if not awaits_final_step and index <= self._store.applied_index:
                 continue
             member = _member_added_by(context)
             if member is not None:
@@ -123,10 +126,10 @@ class MemberLists:
 
     def adopt_if_newer(self, view: MemberView) -> bool:
         """Adopt a peer's member list if it is newer than the applied and the reported one. Returns whether it was."""
-        known_index = self._replica.store.applied_index
+        known_index = self._store.applied_index
         if self._reported is not None:
             known_index = max(known_index, self._reported.index)
-        if view.cluster_id != self._replica.cluster_id or view.index <= known_index:
+        if view.cluster_id != self._cluster_id or view.index <= known_index:
             return False
 
         try:

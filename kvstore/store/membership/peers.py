@@ -49,7 +49,7 @@ class Peers:
     ) -> None:
         self._replica = replica
         self.traffic = PeerTraffic(transport)
-        self._lists = MemberLists(replica, reported)
+        self._lists = MemberLists(replica.store, replica.cluster, replica.cluster_id, reported)
         self._connections = Connections(replica, transport, self._lists, self.traffic)
         self.views = ViewExchange(
             replica, calls, self._lists, self._connections, own_view=self.view, on_list_adopted=self.refresh
@@ -117,6 +117,17 @@ class Peers:
     def known(self) -> list[Member]:
         return sorted(self._lists.known.values(), key=lambda member: member.id)
 
+    @property
+    def is_learner(self) -> bool:
+        # `own` would be None until this member has applied its own addition.
+        own = self.known_member(self._replica.member_id)
+        return own is not None and own.is_learner
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this member has not yet applied the entry that added it. It may then lack all keys and users."""
+        return not self._replica.published.is_set() and self.own is None
+
     def known_member(self, node_id: NodeId) -> Member | None:
         return self._lists.known.get(node_id)
 
@@ -163,7 +174,7 @@ class Peers:
         """Return this member's name, client URLs and instance, as the basis of a new MemberPublish. Raises KvError."""
         own = self.own
         if own is None or not own.name:
-            raise NO_LEADER.fresh()  # `KvServer._publish` has not completed yet
+            raise NO_LEADER.fresh()  # `Replica._publish` has not completed yet
         config = self._replica.config  # the row may still have the name and the URLs of the previous start
         return MemberPublish(
             member=own.id, name=config.name, client_urls=config.advertise_client_urls, instance=own.instance

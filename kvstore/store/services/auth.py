@@ -13,11 +13,12 @@ from urllib.parse import unquote
 from kvstore import errors
 from kvstore.auth.table import ROOT, Identity
 from kvstore.common.reserved import CURRENT_PASSWORD
-from kvstore.member.server import KvServer
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.rpc_pb2_grpc import AuthServicer
 from kvstore.rpc.server.generated import ContextCaller
+from kvstore.store.access import Auth
+from kvstore.store.replica import Replica
 from kvstore.store.services.auth_changes import AuthChanges, PasswordRequest
 from kvstore.store.services.permissions import check, identify
 from kvstore.store.state.command import Op
@@ -35,18 +36,19 @@ def _take_password(request: PasswordRequest) -> str:
 
 
 class AuthService(AuthServicer):
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
-        self._changes = AuthChanges(server)
+    def __init__(self, replica: Replica, auth: Auth) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._changes = AuthChanges(replica, auth)
 
     async def _read_barrier(self) -> pb.ResponseHeader:
         """Wait until this member has applied all acknowledged changes, and return the header for a response."""
-        await self._server.linearizable()
-        return self._server.header_message(self._server.store.current_revision)
+        await self._replica.linearizable()
+        return self._replica.header_message(self._replica.store.current_revision)
 
     def _require_root(self, context: Any) -> Identity:
-        who = identify(self._server, context)
-        check(self._server.auth.table.refuse_root(who))
+        who = identify(self._auth, context)
+        check(self._auth.table.refuse_root(who))
         return who
 
     # Enabling and disabling authentication, and logins
@@ -56,23 +58,23 @@ class AuthService(AuthServicer):
         return pb.AuthEnableResponse(header=header)
 
     async def AuthDisable(self, request: pb.AuthDisableRequest, context: Any) -> pb.AuthDisableResponse:
-        if self._server.config.auth.is_required:
+        if self._replica.config.auth.is_required:
             raise errors.KvError(errors.Code.FAILED_PRECONDITION, "kvstore: --cluster-key requires authentication")
         header = await self._changes.propose(Op.AUTH_DISABLE, request, context)
         return pb.AuthDisableResponse(header=header)
 
     async def AuthStatus(self, request: pb.AuthStatusRequest, context: Any) -> pb.AuthStatusResponse:
         header = await self._read_barrier()
-        table = self._server.auth.table
+        table = self._auth.table
         return pb.AuthStatusResponse(header=header, enabled=table.enabled, authRevision=table.revision)
 
     async def Authenticate(self, request: pb.AuthenticateRequest, context: Any) -> pb.AuthenticateResponse:
         name = request.name
         password = request.password
         request.ClearField("password")
-        await self._server.linearizable()
-        token = await self._server.auth.log_in(name, password)
-        header = self._server.header_message(self._server.store.current_revision)
+        await self._replica.linearizable()
+        token = await self._auth.log_in(name, password)
+        header = self._replica.header_message(self._replica.store.current_revision)
         return pb.AuthenticateResponse(header=header, token=token)
 
     # Users
@@ -86,8 +88,8 @@ class AuthService(AuthServicer):
 
     async def UserGet(self, request: pb.AuthUserGetRequest, context: Any) -> pb.AuthUserGetResponse:
         header = await self._read_barrier()
-        table = self._server.auth.table
-        who = identify(self._server, context)
+        table = self._auth.table
+        who = identify(self._auth, context)
         if not who.user or who.user != request.name:  # only root may read other users
             check(table.refuse_root(who))
         user = table.users.get(request.name)
@@ -97,7 +99,7 @@ class AuthService(AuthServicer):
 
     async def UserList(self, request: pb.AuthUserListRequest, context: Any) -> pb.AuthUserListResponse:
         header = await self._read_barrier()
-        table = self._server.auth.table
+        table = self._auth.table
         self._require_root(context)
         return pb.AuthUserListResponse(header=header, users=sorted(table.users, key=str.encode))
 
@@ -125,16 +127,16 @@ class AuthService(AuthServicer):
         if not current_password:  # only root may omit it
             return self._require_root(context)
 
-        await self._server.linearizable()
-        who = identify(self._server, context)
-        if self._server.auth.table.enabled:
+        await self._replica.linearizable()
+        who = identify(self._auth, context)
+        if self._auth.table.enabled:
             await self._authorize_by_current_password(who, name, current_password, new_password)
         return who
 
     async def _authorize_by_current_password(
         self, who: Identity, name: str, current_password: str, new_password: str
     ) -> None:
-        auth = self._server.auth
+        auth = self._auth
         not_root_error = auth.table.refuse_root(who)
         if who.user != name:  # only root may change the passwords of other users
             check(not_root_error)
@@ -164,8 +166,8 @@ class AuthService(AuthServicer):
 
     async def RoleGet(self, request: pb.AuthRoleGetRequest, context: Any) -> pb.AuthRoleGetResponse:
         header = await self._read_barrier()
-        table = self._server.auth.table
-        who = identify(self._server, context)
+        table = self._auth.table
+        who = identify(self._auth, context)
         user = table.users.get(who.user)
         is_own_role = user is not None and request.role in user.roles
         if not is_own_role:  # only root may read the other roles
@@ -178,7 +180,7 @@ class AuthService(AuthServicer):
 
     async def RoleList(self, request: pb.AuthRoleListRequest, context: Any) -> pb.AuthRoleListResponse:
         header = await self._read_barrier()
-        table = self._server.auth.table
+        table = self._auth.table
         self._require_root(context)
         return pb.AuthRoleListResponse(header=header, roles=sorted(table.roles, key=str.encode))
 

@@ -13,11 +13,11 @@ from google.protobuf.message import Message
 from kvstore import errors
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.idempotency import KEY_REUSED
-from kvstore.member.server import KvServer
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import UserAdd, UserDelete
 from kvstore.rpc.server.generated import ContextCaller
-from kvstore.store.replica import try_linearizable
+from kvstore.store.access import Auth
+from kvstore.store.replica import Replica, try_linearizable
 from kvstore.store.requests.idempotency_tags import idempotency_tag_of
 from kvstore.store.services.permissions import identify
 from kvstore.store.state.applier import AppliedResult
@@ -36,15 +36,16 @@ PasswordRequest = pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest
 class AuthChanges:
     """Both ways to propose return the header for the response, or raise KvError."""
 
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth) -> None:
+        self._replica = replica
+        self._auth = auth
 
     async def propose(self, op: Op, request: Message, context: Any) -> pb.ResponseHeader:
-        who = identify(self._server, context)
+        who = identify(self._auth, context)
         tag = _idempotency_tag(op, request, context, has_password=False)
         result = await self._commit(op, request, who, tag)
         await self._wait_for_leader()
-        return self._server.header_message(result.revision)
+        return self._replica.header_message(result.revision)
 
     async def propose_with_password(
         self, op: Op, request: PasswordRequest, context: Any, *, password: str | None, who: Identity | None = None
@@ -54,9 +55,9 @@ class AuthChanges:
         password: the user's new password, or None if the user shall have none.
         who: the caller, if an earlier check has already identified it.
         """
-        passwords = self._server.auth.passwords
+        passwords = self._auth.passwords
         hashed = "" if password is None else await passwords.hash(password)
-        who = who or identify(self._server, context)
+        who = who or identify(self._auth, context)
         tag = _idempotency_tag(op, request, context, has_password=bool(hashed))
         request.hashedPassword = hashed
         result = await self._commit(op, request, who, tag)
@@ -67,18 +68,18 @@ class AuthChanges:
             if not is_same_password:
                 raise KEY_REUSED.fresh()
         await self._wait_for_leader()
-        return self._server.header_message(result.revision)
+        return self._replica.header_message(result.revision)
 
     async def _commit(self, op: Op, request: Message, who: Identity, tag: bytes) -> AppliedResult:
-        keys = self._server.config.auth.cluster_keys
+        keys = self._replica.config.auth.cluster_keys
         if op in _GROWING_OPS:
-            _check_room(self._server.auth.table, request, keys)
+            _check_room(self._auth.table, request, keys)
         if isinstance(request, pb.AuthUserAddRequest):
             options, hashed = UserAdd.Options(no_password=request.options.no_password), request.hashedPassword
             request = UserAdd(name=request.name, options=options, hashedPassword=hashed, cluster_keys=keys)
         elif isinstance(request, pb.AuthUserDeleteRequest):
             request = UserDelete(name=request.name, cluster_keys=keys)
-        return await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision, tag=tag)
+        return await self._replica.propose_one(op, request.SerializeToString(), who.user, who.revision, tag=tag)
 
     async def _wait_for_leader(self) -> None:
         """On a follower, wait for a round trip, in which the leader learns of the commit and passes it on.
@@ -86,8 +87,8 @@ class AuthChanges:
         A follower may commit before the leader does, and calls that need no quorum are authorized by each member's own
         state.
         """
-        if not self._server.leads:
-            await try_linearizable(self._server)
+        if not self._replica.leads:
+            await try_linearizable(self._replica)
 
 
 def _idempotency_tag(op: Op, request: Message, context: Any, *, has_password: bool) -> bytes:

@@ -38,12 +38,14 @@ from google.protobuf.message import DecodeError
 from kvstore.common.reserved import FAILOVER
 from kvstore.common.rpcs import Trait, with_trait
 from kvstore.errors import DIVERTED, GO_DIVERTED, NO_LEADER, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import POOL
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.rpc.server.base import Caller
 from kvstore.rpc.server.rate_limits import Sender
+from kvstore.store.levels.floor import Floor
+from kvstore.store.replica import Replica
 from kvstore.store.services.kv import MAX_STALENESS, is_serializable
+from kvstore.store.space.alarms import Alarms
 from kvstore.store.state.cluster.alarms import ISOLATED
 from raft.fitness.rule import Condition, Fitness
 
@@ -76,21 +78,22 @@ class FitnessDiversion:
     While `is_on`, the RPC server asks for a `refusal` of each new call. It runs streams inside `watching`.
     """
 
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
-        self._is_isolated = server.alarms.is_isolated.is_set
+    def __init__(self, replica: Replica, alarms: Alarms, floor: Floor) -> None:
+        self._replica = replica
+        self._floor = floor
+        self._is_isolated = alarms.is_isolated.is_set
         self._is_fit = True  # the result of the last fitness check
         # Whether this member has ever been ready and made progress. Until then, a stall counts as part of the startup.
         self._has_started = False
         self._streams: dict[object, _OpenStream] = {}
-        server.node.on_fitness.append(self._on_fitness_check)
+        replica.node.on_fitness.append(self._on_fitness_check)
 
     # New calls
 
     @property
     def is_on(self) -> bool:
         """Whether any call may be refused, because this member is unfit, isolated, leaderless or below the floor."""
-        return self._is_isolated() or not (self._is_fit and self._server.has_leader and self._server.floor.is_reached)
+        return self._is_isolated() or not (self._is_fit and self._replica.has_leader and self._floor.is_reached)
 
     def refusal(self, method: str, caller: Sender, request: bytes) -> KvError | None:
         """Return the error that sends this caller to another member, or None if the call is served here."""
@@ -99,16 +102,16 @@ class FitnessDiversion:
         if self._is_isolated() and not _is_served_if_isolated(method, caller):
             caller.hang_up()
             return self._unavailable_error(caller, ISOLATED)
-        if not self._server.floor.is_reached and not _is_served_below_floor(method, request):
+        if not self._floor.is_reached and not _is_served_below_floor(method, request):
             caller.hang_up()
-            return GO_DIVERTED if caller.text(GO_CLIENT) else self._server.floor.refusal()
-        condition = self._server.node.fitness.condition
+            return GO_DIVERTED if caller.text(GO_CLIENT) else self._floor.refusal()
+        condition = self._replica.node.fitness.condition
         if self._is_diverted(condition, caller) and not self._is_always_served(method, caller, request):
             if condition is Condition.STALLED:
                 caller.hang_up()
-            return self._unavailable_error(caller, self._server.node.fitness.problem)
+            return self._unavailable_error(caller, self._replica.node.fitness.problem)
 
-        is_leaderless = condition is Condition.LEADERLESS or not self._server.has_leader
+        is_leaderless = condition is Condition.LEADERLESS or not self._replica.has_leader
         requires_leader = caller.text(REQUIRE_LEADER) == "true"  # as in etcd, any other value means waiting
         return NO_LEADER if is_leaderless and requires_leader else None
 
@@ -132,7 +135,7 @@ class FitnessDiversion:
         """
         if caller.text(GO_CLIENT):  # this client retries a write only after errors with certain texts
             return GO_DIVERTED
-        return KvError(Code.UNAVAILABLE, f"{DIVERTED}{self._server.config.name} is {problem}")
+        return KvError(Code.UNAVAILABLE, f"{DIVERTED}{self._replica.config.name} is {problem}")
 
     def _is_always_served(self, method: str, caller: Sender, request: bytes) -> bool:
         if method in OPERATOR_METHODS or caller.is_inner:  # a member's calls to itself have nowhere else to go
@@ -147,7 +150,7 @@ class FitnessDiversion:
             bound_ms = int(caller.text(MAX_STALENESS))
         except ValueError:  # the caller has given no valid bound
             return False
-        return 1000 * self._server.reads.staleness(self._server.now()) <= bound_ms
+        return 1000 * self._replica.reads.staleness(self._replica.now()) <= bound_ms
 
     # Open streams
 
@@ -168,7 +171,7 @@ class FitnessDiversion:
 
     def _on_fitness_check(self, fitness: Fitness) -> None:
         self._is_fit = fitness.condition is Condition.FIT
-        if fitness.makes_progress and self._server.published.is_set():  # `published` means ready for clients
+        if fitness.makes_progress and self._replica.published.is_set():  # `published` means ready for clients
             self._has_started = True
         if not self._is_fit or self._is_isolated():
             self._close_streams()

@@ -11,13 +11,15 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.rpc_pb2 import (
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
 )
 from kvstore.rpc.server.base import Stream
+from kvstore.store.access import Auth
 from kvstore.store.background import Background
+from kvstore.store.leases.leases import Leases
+from kvstore.store.replica import Replica
 from kvstore.store.services.permissions import check, check_leases
 from kvstore.store.services.watch import MALFORMED_MESSAGE
 
@@ -30,12 +32,13 @@ _ID_BYTES: Final = 11  # maximum size of a keep-alive request that contains only
 class KeepAliveHandler:
     """One stream of keep-alives."""
 
-    def __init__(self, stream: Stream, server: KvServer, background: Background) -> None:
+    def __init__(self, stream: Stream, replica: Replica, auth: Auth, leases: Leases, background: Background) -> None:
         self._stream = stream
-        self._server = server
-        self._store = server.store
-        self._leases = server.leases
-        self._headers = server.headers
+        self._replica = replica
+        self._auth = auth
+        self._store = replica.store
+        self._leases = leases
+        self._headers = replica.headers
         self._background = background
         self._pending_batches = 0  # batches of keep-alives that have no response yet
         self._half_closed = False
@@ -54,7 +57,7 @@ class KeepAliveHandler:
             return
 
         self._pending_batches += 1
-        if self._server.auth.is_on:
+        if self._auth.is_on:
             self._authorize_and_renew(ids)
         else:
             self._keep_alive(ids)
@@ -81,7 +84,7 @@ class KeepAliveHandler:
 
     def _authorize_and_renew(self, ids: list[int]) -> None:
         """Check permissions, then renew. A renewal keeps a lease's keys alive, so it needs write access to them."""
-        auth = self._server.auth
+        auth = self._auth
         try:
             who = auth.identify(self._stream)
             check(auth.table.refuse_user(who))
@@ -97,7 +100,7 @@ class KeepAliveHandler:
 
     async def _check_keys_and_renew(self, who: Identity, ids: list[int]) -> None:
         try:
-            with self._server.store.view() as view:
+            with self._replica.store.view() as view:
                 await check_leases(view, who, ids, write=True)
         except KvError as error:
             self._stream.close(error.with_traceback(None))

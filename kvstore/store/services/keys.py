@@ -14,7 +14,6 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.topics import topic_prefix
 from kvstore.errors import KEY_NOT_PROVIDED, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.keys_pb2 import (
     FindTtlRequest,
     FindTtlResponse,
@@ -27,7 +26,10 @@ from kvstore.pb.keys_pb2 import (
 )
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.waiting.room import WaitingRoom
+from kvstore.store.access import Auth
 from kvstore.store.background import Background
+from kvstore.store.replica import Replica
 from kvstore.store.services.calls import fail_on_error, parsed
 from kvstore.store.services.permissions import check
 from kvstore.store.services.reads.long_reads import long_read_turn
@@ -71,8 +73,12 @@ def _check_put(request: KeysPutRequest) -> None:
 
 @final
 class KeysService:
-    def __init__(self, server: KvServer, writes: Writes, background: Background) -> None:
-        self._server = server
+    def __init__(
+        self, replica: Replica, auth: Auth, waiting_room: WaitingRoom, writes: Writes, background: Background
+    ) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._waiting_room = waiting_room
         self._writes = writes
         self._background = background
 
@@ -103,21 +109,21 @@ class KeysService:
     def _time_to_live(self, calls: list[Call]) -> None:
         reads = parsed(calls, TimeToLiveRequest.FromString, _check_key)
         if reads:
-            self._server.when_linearizable(partial(self._respond_with_ttls, reads), len(reads))
+            self._replica.when_linearizable(partial(self._respond_with_ttls, reads), len(reads))
 
     def _respond_with_ttls(self, reads: list[tuple[Call, TimeToLiveRequest]], barrier_error: KvError | None) -> None:
         """Respond once this member is up to date. `barrier_error` is set if the wait for that has failed."""
-        server = self._server
-        store = self._server.store
+        replica = self._replica
+        store = self._replica.store
         for call, request in reads:
             key = request.key
             try:
                 check(barrier_error)
-                check(store.auth.refuse_read(server.auth.identify(call), key))
+                check(store.auth.refuse_read(self._auth.identify(call), key))
             except KvError as error:
                 call.fail(error)
             else:
-                call.reply(server.header(store.current_revision) + time_to_live(store, key))
+                call.reply(replica.header(store.current_revision) + time_to_live(store, key))
 
     def _find_ttl(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, FindTtlRequest.FromString, _check_key):
@@ -133,14 +139,14 @@ class KeysService:
 
     async def _read(self, call: Call, read: LongRead) -> None:
         """Serve a linearizable read that may take long."""
-        server = self._server
+        replica = self._replica
         with fail_on_error(call, "could not read keys"):
-            await server.linearizable()
-            async with long_read_turn(server, call):
+            await replica.linearizable()
+            async with long_read_turn(self._waiting_room, call):
                 await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
-                with server.store.view() as view, Meter(server.store.responses) as meter:
-                    body = await read(view, server.auth.identify(call), meter)
-                    response = server.header(view.current_revision) + body
+                with replica.store.view() as view, Meter(replica.store.responses) as meter:
+                    body = await read(view, self._auth.identify(call), meter)
+                    response = replica.header(view.current_revision) + body
             call.reply(response)  # from here on, the RPC server accounts for the response's memory
 
 

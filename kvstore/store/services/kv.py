@@ -22,17 +22,21 @@ from google.protobuf.message import DecodeError
 
 from kvstore.common.histogram import REQUESTS, Histogram
 from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.rpc_pb2 import CompactionRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.waiting.room import WaitingRoom
+from kvstore.store.access import Auth
 from kvstore.store.background import Background
+from kvstore.store.membership.peers import Peers
+from kvstore.store.replica import Replica
 from kvstore.store.requests.idempotency_tags import idempotency_tag_of
 from kvstore.store.services.calls import parsed
 from kvstore.store.services.permissions import is_only_learner
 from kvstore.store.services.reads.read_requests import Reads
 from kvstore.store.services.reads.small_reads import SmallReads
 from kvstore.store.services.writes import Writes, request_id_of
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.checks import check_range
 from kvstore.store.state.command import Op
 
@@ -87,10 +91,23 @@ def _side_lane_of(message: type[RangeRequest] | type[TxnRequest], call: Call) ->
 
 
 class KvService:
-    def __init__(self, server: KvServer, writes: Writes, background: Background) -> None:
-        self._server = server
+    def __init__(
+        self,
+        replica: Replica,
+        auth: Auth,
+        peers: Peers,
+        quota: Quota,
+        waiting_room: WaitingRoom,
+        writes: Writes,
+        background: Background,
+    ) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._peers = peers
+        self._quota = quota
+        self._waiting_room = waiting_room
         self._writes = writes
-        self._reads = SmallReads(server, background)
+        self._reads = SmallReads(replica, auth, waiting_room, background)
         self._background = background
 
     def register(self, rpc: RpcServer) -> None:
@@ -99,7 +116,7 @@ class KvService:
         rpc.add_calls("/etcdserverpb.KV/DeleteRange", self.delete_range)
         rpc.add_calls("/etcdserverpb.KV/Txn", self.txn)
         rpc.add_calls("/etcdserverpb.KV/Compact", self.compact)
-        side_lane_of = self._server.waiting_room.side_lane_of
+        side_lane_of = self._waiting_room.side_lane_of
         side_lane_of["/etcdserverpb.KV/Range"] = partial(_side_lane_of, RangeRequest)
         side_lane_of["/etcdserverpb.KV/Txn"] = partial(_side_lane_of, TxnRequest)
 
@@ -107,7 +124,7 @@ class KvService:
 
     def put(self, calls: list[Call]) -> None:
         # The general checks take ten times as long, and can refuse a plain put only if the store is nearly full.
-        if not self._server.quota.tight and all(_is_plain_put(call.request) for call in calls):
+        if not self._quota.tight and all(_is_plain_put(call.request) for call in calls):
             self._writes.propose(Op.PUT, calls)
         else:
             self._writes.check_and_propose(Op.PUT, calls)
@@ -127,19 +144,19 @@ class KvService:
     async def _compact_physically(self, call: Call) -> None:
         """Compact, and respond once this member has deleted the pruned history."""
         try:
-            who = self._server.auth.identify(call)
+            who = self._auth.identify(call)
             tag = idempotency_tag_of(call, bytes([Op.COMPACTION]), call.request)
-            result = await self._server.propose_one(
+            result = await self._replica.propose_one(
                 Op.COMPACTION, call.request, who.user, who.revision, request_id=request_id_of(call), tag=tag
             )
             call.leave_place()
-            target = self._server.store.horizon
-            while not self._server.compactor.has_deleted(target) and not call.cancelled:  # noqa: ASYNC110
+            target = self._replica.store.horizon
+            while not self._replica.compactor.has_deleted(target) and not call.cancelled:  # noqa: ASYNC110
                 await asyncio.sleep(COMPACTION_POLL_SECONDS)
         except KvError as error:
             call.fail(error.with_traceback(None))
         else:
-            call.reply(self._server.header(result.revision) + result.body)
+            call.reply(self._replica.header(result.revision) + result.body)
 
     def txn(self, calls: list[Call]) -> None:
         local: Reads = []
@@ -189,8 +206,8 @@ class KvService:
         A read whose MAX_STALENESS this member meets needs no barrier, and is appended to `local`.
         """
         arrived = Histogram.now()
-        server = self._server
-        refuses_linearizable = is_only_learner(server)  # as in etcd
+        replica = self._replica
+        refuses_linearizable = is_only_learner(replica, self._peers)  # as in etcd
         waiting: Reads = []
         for read in linearizable:
             call, _ = read
@@ -207,7 +224,7 @@ class KvService:
                 call.fail(BAD_STALENESS)
                 continue
 
-            staleness_ms = server.reads.staleness(server.now()) * 1000
+            staleness_ms = replica.reads.staleness(replica.now()) * 1000
             if staleness_ms <= int(bound_text):
                 local.append(read)
             elif not self._reaches_leader():
@@ -216,13 +233,13 @@ class KvService:
                 waiting.append(read)
 
         if waiting:
-            server.when_linearizable(partial(self._read_after_barrier, waiting, arrived), len(waiting))
+            replica.when_linearizable(partial(self._read_after_barrier, waiting, arrived), len(waiting))
         if local:
             self._reads.serve(local, arrived)
 
     def _reaches_leader(self) -> bool:
-        server = self._server
-        return server.leads or server.peers.connected_since(server.leader_id) is not None
+        replica = self._replica
+        return replica.leads or self._peers.connected_since(replica.leader_id) is not None
 
     def _read_after_barrier(self, reads: Reads, arrived: float, error: KvError | None) -> None:
         if error is None:

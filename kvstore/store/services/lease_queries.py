@@ -14,21 +14,23 @@ from typing import Any, Final, final
 
 from kvstore.auth.table import Identity
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.rpc_pb2 import (
     LeaseLeasesRequest,
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
 from kvstore.rpc.server.base import Call
+from kvstore.store.access import Auth
 from kvstore.store.background import Background
-from kvstore.store.replica import try_linearizable
+from kvstore.store.leases.leases import Leases
+from kvstore.store.replica import Replica, try_linearizable
 from kvstore.store.services.calls import fail_on_error, parsed
 from kvstore.store.services.permissions import check, check_leases
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.encoding import field
 from kvstore.store.state.mvcc.slices import Budget
 from kvstore.store.state.mvcc.store import ReadView
+from kvstore.store.state.queues import Queues
 from raft.varint import varint
 
 LEASES_PER_STEP: Final = 4000  # the event loop gets a turn after this many leases have been encoded
@@ -39,15 +41,17 @@ _ID_TAG: Final = b"\x08"  # the protobuf tag of LeaseStatus.ID
 
 @final
 class LeaseQueries:
-    def __init__(self, server: KvServer, background: Background) -> None:
-        self._server = server
-        self._leases = server.leases
+    def __init__(self, replica: Replica, auth: Auth, queues: Queues, leases: Leases, background: Background) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._queues = queues
+        self._leases = leases
         self._background = background
 
     async def _respond_with(self, call: Call, work: Coroutine[Any, Any, bytes]) -> None:
         with fail_on_error(call, "lease call failed"):
             body = await work
-            call.reply(self._server.header(self._server.store.current_revision) + body)
+            call.reply(self._replica.header(self._replica.store.current_revision) + body)
 
     # The time to live
 
@@ -58,17 +62,17 @@ class LeaseQueries:
     async def _time_to_live(self, call: Call, with_keys: bool) -> bytes:
         body = await self._leases.time_to_live(call.request)
         if with_keys:  # The keys come from the leader, so catch up with it before checking the permissions for them.
-            await self._server.linearizable()
-        elif self._server.auth.is_on:  # The user must still exist, so wait for recent changes of users and roles.
-            await self._server.auth.learn_permissions()
+            await self._replica.linearizable()
+        elif self._auth.is_on:  # The user must still exist, so wait for recent changes of users and roles.
+            await self._auth.learn_permissions()
         self._check_keys_readable(call, body)
         return body
 
     def _check_keys_readable(self, call: Call, response: bytes) -> None:
-        if not self._server.auth.is_on:
+        if not self._auth.is_on:
             return
-        table = self._server.auth.table
-        who = self._server.auth.identify(call)
+        table = self._auth.table
+        who = self._auth.identify(call)
         check(table.refuse_user(who))
         if not table.is_root(who.user):
             for key in LeaseTimeToLiveResponse.FromString(response).keys:
@@ -82,13 +86,13 @@ class LeaseQueries:
 
     async def _list(self, call: Call, only_visible: bool) -> bytes:
         """List the leases that this member knows. As in etcd, this needs no quorum."""
-        if self._server.has_leader:  # another member may have acknowledged a grant or a revocation
-            await try_linearizable(self._server)
+        if self._replica.has_leader:  # another member may have acknowledged a grant or a revocation
+            await try_linearizable(self._replica)
         await self._leases.loaded()
         ids = self._leases.lessor.ids()
-        if self._server.auth.is_on:
-            with self._server.store.view() as view:
-                who = self._server.auth.identify(call)
+        if self._auth.is_on:
+            with self._replica.store.view() as view:
+                who = self._auth.identify(call)
                 if only_visible:
                     ids = await self._visible_leases(view, who, ids)
                     check(view.auth.refuse_user(who))  # an unknown user gets an error, and not an empty list
@@ -118,7 +122,7 @@ class LeaseQueries:
         return await self._leases_in_use(view, visible, budget)
 
     def _is_foreign_worker(self, view: ReadView, who: Identity, id_: int) -> bool:
-        return self._server.tasks.refuse_lease(view.auth, who, id_) is not None
+        return self._queues.refuse_lease(view.auth, who, id_) is not None
 
     async def _leases_in_use(self, view: ReadView, ids: list[int], budget: Budget) -> list[int]:
         """Return the leases that have a key or a worker.
@@ -127,7 +131,7 @@ class LeaseQueries:
         """
         in_use = []
         for id_ in ids:
-            if self._server.tasks.is_worker(id_) or view.scan(*schema.leased_rows(id_)).first() is not None:
+            if self._queues.is_worker(id_) or view.scan(*schema.leased_rows(id_)).first() is not None:
                 in_use.append(id_)
             await budget.pause_if_spent()
         return in_use

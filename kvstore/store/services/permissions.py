@@ -8,9 +8,10 @@ from typing import Any, Final, TypeVar
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import AUTH_OLD_REVISION, KvError
-from kvstore.member.server import KvServer
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.store.access import Auth, Login
+from kvstore.store.membership.peers import Peers
+from kvstore.store.replica import Replica
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.leases import visit_keys
 from kvstore.store.state.mvcc.store import ReadView
@@ -26,18 +27,18 @@ def check(refused: KvError | None) -> None:
         raise refused.fresh()
 
 
-def check_unchanged(server: KvServer, table: AuthTable) -> None:
+def check_unchanged(replica: Replica, table: AuthTable) -> None:
     """Raise KvError if the permissions have changed since `table` was read, which makes the client retry.
 
     Call this after building a list, because the new permissions may hide some of its items.
     """
-    if server.store.auth is not table:
+    if replica.store.auth is not table:
         raise AUTH_OLD_REVISION.fresh()
 
 
-def identify(server: KvServer, context: Any) -> Identity:
+def identify(auth: Auth, context: Any) -> Identity:
     """Return the caller's identity. `context` is the ServicerContext of a generated service. Raises KvError."""
-    return server.auth.identify(ContextCaller(context))
+    return auth.identify(ContextCaller(context))
 
 
 def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) -> Callable[[StreamMethod], StreamMethod]:
@@ -46,7 +47,7 @@ def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) ->
     def decorate(method: Any) -> Any:
         @wraps(method)
         async def checked(servicer: Any, request: Any, context: Any) -> AsyncGenerator[Any, None]:
-            auth: Auth = servicer._server.auth
+            auth: Auth = servicer._auth
             login = Login(auth, ContextCaller(context))
             async with aclosing(method(servicer, request, context)) as responses:
                 async for response in responses:
@@ -63,10 +64,10 @@ def may_read_range(table: AuthTable, who: Identity, request: Any) -> KvError | N
     return table.refuse_read(who, request.key, request.range_end)
 
 
-async def queue_readers(server: KvServer) -> list[str]:
+async def queue_readers(replica: Replica, auth: Auth) -> list[str]:
     """Return the names of up to READERS_MAX users who may read a task queue, but may not write to it."""
-    table = server.auth.table
-    budget = server.store.budget()
+    table = auth.table
+    budget = replica.store.budget()
     readers = list[str]()
     for name in sorted(table.users):
         if len(readers) < READERS_MAX and table.may_only_read_some(name, QUEUE_KEYS, schema.after(QUEUE_KEYS)):
@@ -75,34 +76,34 @@ async def queue_readers(server: KvServer) -> list[str]:
     return readers
 
 
-def is_only_learner(server: KvServer) -> bool:
+def is_only_learner(replica: Replica, peers: Peers) -> bool:
     """Whether this member is a learner that, as in etcd, refuses most requests.
 
     A former voter, or a learner with --learner-forwards, is not restricted once it has caught up. It then serves
     clients as a follower does: it forwards requests to the leader, and responds after applying them.
     """
-    if not server.is_learner:
+    if not peers.is_learner:
         return False
-    serves_clients = server.peers.forwards_as_learner and server.published.is_set()
+    serves_clients = peers.forwards_as_learner and replica.published.is_set()
     return not serves_clients
 
 
-async def check_root(server: KvServer, context: Any) -> Identity:
+async def check_root(replica: Replica, auth: Auth, context: Any) -> Identity:
     """Return the caller, who must be root. Use this for requests that the applier does not authorise. Raises KvError.
 
     A read barrier comes first, because a lagging member might not even know that authentication is enabled.
     """
-    await server.linearizable()
-    who = identify(server, context)
-    check(server.auth.table.refuse_root(who))
+    await replica.linearizable()
+    who = identify(auth, context)
+    check(auth.table.refuse_root(who))
     return who
 
 
-async def check_user(server: KvServer, context: Any) -> Identity:
+async def check_user(replica: Replica, auth: Auth, context: Any) -> Identity:
     """Pass the read barrier, and return the caller. Raises KvError unless the caller is a user."""
-    await server.linearizable()
-    who = identify(server, context)
-    check(server.auth.table.refuse_user(who))
+    await replica.linearizable()
+    who = identify(auth, context)
+    check(auth.table.refuse_user(who))
     return who
 
 

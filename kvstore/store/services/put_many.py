@@ -10,13 +10,13 @@ from typing import Final, final
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.common.transactions import PUTS_MAX
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.keys_pb2 import PutFailure, PutManyRequest, PutManyResponse
 from kvstore.pb.rpc_pb2 import PutResponse
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.waiting.window import Place
+from kvstore.store.replica import Replica
 from kvstore.store.services.calls import parsed
 from kvstore.store.state.mvcc.encoding import field
 
@@ -33,8 +33,8 @@ HAS_RATE_LIMITS: Final = KvError(Code.UNIMPLEMENTED, "kvstore: this member has r
 
 @final
 class PutManyService:
-    def __init__(self, server: KvServer, rpc: RpcServer) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, rpc: RpcServer) -> None:
+        self._replica = replica
         self._rpc = rpc
 
     def register(self) -> None:
@@ -56,7 +56,7 @@ class PutManyService:
             keys = request.keys[:]
             values = request.values[:]
             idempotency_keys = request.idempotency_keys[:]
-            batch = _Batch(self._server, call, len(keys), method.counts)
+            batch = _Batch(self._replica, call, len(keys), method.counts)
             for position, key in enumerate(keys):
                 put = field(_KEY_TAG, key)
                 # Omit an empty value, as protobuf does. A retry through KV.Put must have the same bytes.
@@ -71,9 +71,9 @@ class PutManyService:
 class _Batch:
     """Collects the outcomes of one call's puts, and responds when it has all of them."""
 
-    def __init__(self, server: KvServer, call: Call, count: int, counts: MethodCounts) -> None:
+    def __init__(self, replica: Replica, call: Call, count: int, counts: MethodCounts) -> None:
         self.call = call
-        self._server = server
+        self._replica = replica
         self._counts = counts  # the metrics of KV.Put
         self._revisions = [0] * count
         self._failures: list[PutFailure] = []
@@ -94,8 +94,8 @@ class _Batch:
             self._counts.codes[Code.OK] += len(self._revisions) - len(self._failures)
             response = PutManyResponse(revisions=self._revisions, failures=self._failures)
             # Results are delivered before their commit, so the store may not have reached these revisions yet.
-            newest = max(self._server.store.current_revision, *self._revisions)
-            self.call.reply(self._server.header(newest) + response.SerializeToString())
+            newest = max(self._replica.store.current_revision, *self._revisions)
+            self.call.reply(self._replica.header(newest) + response.SerializeToString())
 
 
 @final

@@ -5,41 +5,47 @@ from typing import Any
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.topics import topic_key
 from kvstore.errors import Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import quota_pb2 as pb
 from kvstore.pb.quota_pb2_grpc import QuotasServicer
 from kvstore.rpc.server.generated import ContextCaller
+from kvstore.store.access import Auth
+from kvstore.store.access.user_quotas import UserQuotas
+from kvstore.store.replica import Replica
 from kvstore.store.requests.idempotency_tags import idempotency_tag_of
 from kvstore.store.services.permissions import check, identify
+from kvstore.store.space.agreement import LimitAgreement
 from kvstore.store.state.command import Op
 from kvstore.store.state.prefix_quotas import prefix_bounds
 
 
 class QuotaService(QuotasServicer):
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth, limits: LimitAgreement, user_quotas: UserQuotas) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._limits = limits
+        self._user_quotas = user_quotas
 
     async def List(self, request: pb.ListQuotasRequest, context: Any) -> pb.ListQuotasResponse:
-        server = self._server
-        await server.linearizable()
-        table = server.auth.table
-        who = identify(server, context)
+        replica = self._replica
+        await replica.linearizable()
+        table = self._auth.table
+        who = identify(self._auth, context)
         check(table.refuse_stale(who))
 
-        users = server.user_quotas.usage()
+        users = self._user_quotas.usage()
         if table.refuse_root(who) is not None:  # a user other than root sees only the quota that applies to them
-            own = server.user_quotas.quota_of(who.user)
+            own = self._user_quotas.quota_of(who.user)
             users = [quota for quota in users if own is not None and quota.user == own.user]
 
-        quotas = server.store.quotas
+        quotas = replica.store.quotas
         prefixes = [prefix for prefix in sorted(quotas.prefixes) if _may_see(table, who, prefix)]
         return pb.ListQuotasResponse(
-            header=server.header_message(server.store.current_revision),
+            header=replica.header_message(replica.store.current_revision),
             prefixes=[quotas.prefixes[prefix] for prefix in prefixes],
             refusals=[quotas.refusals.get(prefix, 0) for prefix in prefixes],
             users=users,
-            topics=[limits for limits in server.store.history.topics if _may_see(table, who, topic_key(limits.topic))],
-            cluster=server.agreed_limits(),
+            topics=[limits for limits in replica.store.history.topics if _may_see(table, who, topic_key(limits.topic))],
+            cluster=self._limits.agreed(),
         )
 
     async def Set(self, request: pb.SetQuotaRequest, context: Any) -> pb.SetQuotaResponse:
@@ -52,15 +58,15 @@ class QuotaService(QuotasServicer):
 
     async def _propose(self, command: pb.QuotaCommand, context: Any) -> bytes:
         """Propose the command, and return the encoded response. Raises KvError."""
-        who = identify(self._server, context)
+        who = identify(self._auth, context)
         raw = command.SerializeToString()
         tag = idempotency_tag_of(ContextCaller(context), bytes([Op.QUOTA]), raw)
         if command.set.lower_cluster_limits:
-            await self._server.linearizable()  # for the current permissions and members
-            check(self._server.auth.table.refuse_root(who))
-            raw = (await self._server.limits.lowering_command()).SerializeToString()
-        result = await self._server.propose_one(Op.QUOTA, raw, who.user, who.revision, tag=tag)
-        return self._server.header(result.revision) + result.body
+            await self._replica.linearizable()  # for the current permissions and members
+            check(self._auth.table.refuse_root(who))
+            raw = (await self._limits.lowering_command()).SerializeToString()
+        result = await self._replica.propose_one(Op.QUOTA, raw, who.user, who.revision, tag=tag)
+        return self._replica.header(result.revision) + result.body
 
 
 def _may_see(table: AuthTable, who: Identity, prefix: bytes) -> bool:

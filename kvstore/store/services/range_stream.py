@@ -6,10 +6,12 @@ from contextlib import aclosing
 from typing import Any, Final, final
 
 from kvstore.common.reserved import SKIP_EXPIRED
-from kvstore.member.server import KvServer
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.server.generated import ContextCaller, one_stream
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.rpc.server.waiting.room import WaitingRoom
+from kvstore.store.access import Auth
+from kvstore.store.replica import Replica
 from kvstore.store.services.permissions import check, identify, may_read_range, while_allowed
 from kvstore.store.state.checks import check_range
 from kvstore.store.state.mvcc.encoding import field, range_response
@@ -22,9 +24,10 @@ _RANGE_RESPONSE_TAG: Final = b"\x0a"  # the protobuf tag of RangeStreamResponse.
 
 @final
 class RangeStreamService:
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
-        self._lane = server.waiting_room.lane("/etcdserverpb.KV/RangeStream", calls_max=READS_MAX)
+    def __init__(self, replica: Replica, auth: Auth, waiting_room: WaitingRoom) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._lane = waiting_room.lane("/etcdserverpb.KV/RangeStream", calls_max=READS_MAX)
 
     def register(self, rpc: RpcServer) -> None:
         add_range_stream = one_stream("etcdserverpb.KV", "RangeStream", RangeRequest.FromString)
@@ -35,18 +38,18 @@ class RangeStreamService:
         check_range(request)
         check_range_stream(request)
         if not request.serializable:
-            await self._server.linearizable()
-        table = self._server.auth.table
-        check(table.refuse_read(identify(self._server, context), request.key, request.range_end))
+            await self._replica.linearizable()
+        table = self._auth.table
+        check(table.refuse_read(identify(self._auth, context), request.key, request.range_end))
 
         skips_expired = ContextCaller(context).text(SKIP_EXPIRED) == "true"
-        chunks = range_stream(self._server.store, request, self._server.config.max_request_bytes, skips_expired)
+        chunks = range_stream(self._replica.store, request, self._replica.config.max_request_bytes, skips_expired)
         async with aclosing(chunks):
             while True:
                 async with self._lane.turn(ContextCaller(context), time_remaining=None):
                     await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
                     chunk = await anext(chunks)
-                header = self._server.header(chunk.revision) if chunk.last else b""
+                header = self._replica.header(chunk.revision) if chunk.last else b""
                 response = field(_RANGE_RESPONSE_TAG, range_response(header, chunk.kvs, chunk.count, chunk.more))
                 # The response has a copy of the keys. No budget counts the originals, so free them before yielding.
                 chunk.kvs.clear()

@@ -6,8 +6,8 @@ through the log under the write's idempotency tag, and whichever copy is applied
 
 from kvstore.auth.table import Identity
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.command_pb2 import Refusal
+from kvstore.store.replica import Replica
 from kvstore.store.state.command import Op
 
 
@@ -18,6 +18,6 @@ def encode_refusal(error: KvError, tag: bytes) -> bytes:
     return Refusal(code=error.code, message=error.message).SerializeToString()
 
 
-async def refuse_unless_applied(server: KvServer, error: KvError, who: Identity, tag: bytes) -> None:
+async def refuse_unless_applied(replica: Replica, error: KvError, who: Identity, tag: bytes) -> None:
     """Raise KvError, unless another copy of the write has been applied. Proposing the write then gets its result."""
-    await server.propose_one(Op.REFUSAL, encode_refusal(error, tag), who.user, who.revision, tag=tag)
+    await replica.propose_one(Op.REFUSAL, encode_refusal(error, tag), who.user, who.revision, tag=tag)

@@ -15,12 +15,13 @@ from google.protobuf.message import DecodeError
 
 from kvstore.common.failpoints import fail_async
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc.server.base import Stream
 from kvstore.rpc.server.interface import RpcServer
-from kvstore.store.access import HELD_BYTES_MAX, LOGGED_OUT, Login
+from kvstore.store.access import HELD_BYTES_MAX, LOGGED_OUT, Auth, Login
+from kvstore.store.access.user_quotas import UserQuotas
 from kvstore.store.periodic import seconds_to_beat
+from kvstore.store.replica import Replica
 from kvstore.store.services.permissions import check
 from kvstore.store.state.mvcc.watch import WatchStream
 
@@ -37,19 +38,23 @@ _PROGRESS_REQUEST_TAG: Final = b"\x1a"
 
 @final
 class WatchService:
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
-        self._hub = server.hub
+    def __init__(self, replica: Replica, auth: Auth, user_quotas: UserQuotas) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._user_quotas = user_quotas
+        self._hub = replica.hub
         self._wakeup = asyncio.Event()
         self._hub.wake = self._wakeup.set
         self._handlers: dict[WatchHandler, None] = {}  # an ordered set
-        server.auth.on_change.append(self._recheck_permissions)
+        auth.on_change.append(self._recheck_permissions)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_stream("/etcdserverpb.Watch/Watch", self.open)
 
     def open(self, stream: Stream) -> "WatchHandler":
-        handler = WatchHandler(stream, self._hub.open_stream(stream), self._closed, self._server)
+        handler = WatchHandler(
+            stream, self._hub.open_stream(stream), self._closed, self._replica, self._auth, self._user_quotas
+        )
         self._handlers[handler] = None
         return handler
 
@@ -88,13 +93,21 @@ class WatchHandler:
     """One stream: parses its messages and calls the hub."""
 
     def __init__(
-        self, stream: Stream, watches: WatchStream, on_closed: "Callable[[WatchHandler], None]", server: KvServer
+        self,
+        stream: Stream,
+        watches: WatchStream,
+        on_closed: "Callable[[WatchHandler], None]",
+        replica: Replica,
+        auth: Auth,
+        user_quotas: UserQuotas,
     ) -> None:
         self.stream = stream
-        self._server = server
+        self._replica = replica
+        self._auth = auth
+        self._user_quotas = user_quotas
         self._watches = watches
         self._on_closed = on_closed
-        self._login = Login(server.auth, stream)  # remembers the stream's user, even after its token has expired
+        self._login = Login(auth, stream)  # remembers the stream's user, even after its token has expired
         # Close the stream if it has more unread bytes than this. The hub's limit covers only events, so control
         # responses to a client that never reads would otherwise pile up.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
@@ -104,7 +117,7 @@ class WatchHandler:
 
     def received(self, messages: list[bytes]) -> None:
         """Handle the messages in order. A new watch waits first, since this member's permissions may be stale."""
-        needs_permissions = self._server.auth.is_on and any(map(_may_create, messages))
+        needs_permissions = self._auth.is_on and any(map(_may_create, messages))
         if self._authorizing is None and not needs_permissions:
             self._handle_all(messages)
             return
@@ -122,7 +135,7 @@ class WatchHandler:
             messages = self._pending
             self._pending = []
             self._pending_bytes = 0
-            await self._server.auth.learn_permissions()
+            await self._auth.learn_permissions()
             self._handle_all(messages)
         self._authorizing = None
 
@@ -153,15 +166,14 @@ class WatchHandler:
 
         From then on, the quota counts the watches of this stream, until `closed`.
         """
-        server = self._server
         user = ""  # without authentication, there is no user
         try:
-            if server.auth.is_on:
-                who = server.auth.identify(self.stream)  # each new watch needs a token that is still valid
+            if self._auth.is_on:
+                who = self._auth.identify(self.stream)  # each new watch needs a token that is still valid
                 # An empty key stands for the lowest key, which is a zero byte.
-                check(server.auth.table.refuse_read(who, request.key or b"\0", request.range_end))
+                check(self._auth.table.refuse_read(who, request.key or b"\0", request.range_end))
                 user = self._login.identity().user  # binds the login, by which running watches are checked later
-            server.user_quotas.admit_watch(user, self.stream, self._watches.watchers)
+            self._user_quotas.admit_watch(user, self.stream, self._watches.watchers)
         except KvError as error:
             return _cancel_reason(error)
         return ""
@@ -172,7 +184,7 @@ class WatchHandler:
         etcd does not do this.
         """
         if not self._watches.watchers:
-            self._login = Login(self._server.auth, self.stream)  # the stream's next watch authenticates again
+            self._login = Login(self._auth, self.stream)  # the stream's next watch authenticates again
             return
         try:
             who = self._login.identity()
@@ -181,7 +193,7 @@ class WatchHandler:
             self.stream.close(LOGGED_OUT)
             return
         for watcher in list(self._watches.watchers.values()):
-            refused = self._server.auth.table.refuse_read(who, watcher.key, watcher.range_end)
+            refused = self._auth.table.refuse_read(who, watcher.key, watcher.range_end)
             if refused is not None:
                 self._watches.cancel(watcher.watch_id, _cancel_reason(refused))
 
@@ -194,7 +206,7 @@ class WatchHandler:
     def closed(self) -> None:
         if self._authorizing is not None:
             self._authorizing.cancel()
-        self._server.user_quotas.forget_watches(self._watches.watchers)
+        self._user_quotas.forget_watches(self._watches.watchers)
         self._watches.close()
         self._on_closed(self)
 

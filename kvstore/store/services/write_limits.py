@@ -12,10 +12,11 @@ from kvstore.auth.requests import refuse_txn
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyTxn, all_ops, keeps_ttl
 from kvstore.errors import Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.rpc.server.base import Call
+from kvstore.store.access import Auth
 from kvstore.store.background import Background
+from kvstore.store.replica import Replica
 from kvstore.store.services.calls import fail_on_error
 from kvstore.store.state.mvcc.entry_cost import EntryCost
 from kvstore.store.state.mvcc.reads.meter import Meter
@@ -27,15 +28,16 @@ TTL_AND_KEEP: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_m
 
 @final
 class WriteLimits:
-    def __init__(self, server: KvServer, background: Background) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth, background: Background) -> None:
+        self._replica = replica
+        self._auth = auth
         self._background = background
 
     def check_or_fail(self, call: Call, txns: Sequence[AnyTxn]) -> bool:
         """Make the checks that need no waiting. If one refuses a txn, fail the call and return False."""
         try:
             for txn in txns:
-                if self._server.config.max_delete_keys:
+                if self._replica.config.max_delete_keys:
                     self._check_deletes(call, txn)
                 if keeps_ttl(txn):
                     _check_kept_ttls(txn)
@@ -59,7 +61,7 @@ class WriteLimits:
 
     async def _measure(self, txns: Sequence[AnyTxn]) -> None:
         """Raise KvError if the txns would cost too much in apply on the current state."""
-        store = self._server.store
+        store = self._replica.store
         cost = EntryCost()
         try:
             with store.view() as view, Meter(store.responses, cost.ranges) as meter:
@@ -75,12 +77,12 @@ class WriteLimits:
 
     def _check_deletes(self, call: Call, txn: AnyTxn) -> None:
         """Enforce --max-delete-keys. Apply cannot enforce it, because settings may differ between members."""
-        keys_max = self._server.config.max_delete_keys
+        keys_max = self._replica.config.max_delete_keys
         deletes = [op.request_delete_range for op in all_ops(txn) if op.request_delete_range.range_end]
         if not deletes or not self._is_permitted(call, txn):
             return
         for delete in deletes:
-            scan = self._server.store.scan_latest(*range_bounds(delete.key, delete.range_end))
+            scan = self._replica.store.scan_latest(*range_bounds(delete.key, delete.range_end))
             count = 0
             while count <= keys_max and not scan.done:
                 count += scan.count(CHUNK)
@@ -96,8 +98,8 @@ class WriteLimits:
 
         Size checks must be skipped for unauthorised callers, since the errors would reveal the number or size of keys.
         """
-        table = self._server.store.auth
-        return not table.enabled or refuse_txn(table, self._server.auth.identify(call), txn) is None
+        table = self._replica.store.auth
+        return not table.enabled or refuse_txn(table, self._auth.identify(call), txn) is None
 
 
 def _check_kept_ttls(txn: AnyTxn) -> None:

@@ -15,21 +15,22 @@ from kvstore import errors
 from kvstore.auth.table import NOBODY
 from kvstore.common.transactions import AnyTxn, txn_of
 from kvstore.errors import Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
-from kvstore.queues.space.demand import key_cost
 from kvstore.rpc.server.base import Call
+from kvstore.store.access import Auth
 from kvstore.store.background import Background
+from kvstore.store.replica import Replica
 from kvstore.store.requests.idempotency_tags import idempotency_tag_of
 from kvstore.store.requests.proposal import Proposal
 from kvstore.store.services.write_limits import WriteLimits
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.applier import Result
 from kvstore.store.state.checks import check_txn
 from kvstore.store.state.command import Op
 from kvstore.store.state.draining import only_progress
 from kvstore.store.state.mvcc.encoding import field
-from kvstore.store.state.space_cost import txn_cost
+from kvstore.store.state.space_cost import key_cost, txn_cost
 from kvstore.store.state.txn.txn import is_read_only
 
 REQUEST_ID: Final = "request-id"  # metadata with which a client can name a change; the history keeps it
@@ -60,10 +61,12 @@ class _ValidWrite:
 class Writes:
     """Handles the calls of one method in batches. A call that is refused fails alone."""
 
-    def __init__(self, server: KvServer, background: Background) -> None:
-        self._server = server
-        self._headers = server.headers
-        self.limits = WriteLimits(server, background)
+    def __init__(self, replica: Replica, auth: Auth, quota: Quota, background: Background) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._quota = quota
+        self._headers = replica.headers
+        self.limits = WriteLimits(replica, auth, background)
 
     def check_and_propose(self, op: Op, calls: list[Call], keys_field: bytes = b"") -> list[tuple[Call, Any]]:
         """Validate the calls and propose their writes. Read-only txns are returned, for the caller to serve."""
@@ -78,7 +81,7 @@ class Writes:
 
                 # --max-txn-ops applies only to what the client has sent as a txn.
                 is_explicit_txn = op is Op.TXN or (op is Op.KEYS and request.HasField("request_txn"))
-                max_ops = self._server.config.max_txn_ops if is_explicit_txn else None
+                max_ops = self._replica.config.max_txn_ops if is_explicit_txn else None
                 is_costly = check_txn(txn, max_ops)  # raises if the txn is invalid, and tells whether it may read much
             except DecodeError:
                 call.fail(errors.MALFORMED)
@@ -90,14 +93,14 @@ class Writes:
                 else:
                     writes.append(_ValidWrite(call, txn, is_costly))
 
-        if self._server.quota.tight:  # the store is close to its quota
+        if self._quota.tight:  # the store is close to its quota
             writes = self._admit_to_quota(writes)
         self._propose_within_limits(op, writes, keys_field)
         return reads
 
     def _admit_to_quota(self, writes: list[_ValidWrite]) -> list[_ValidWrite]:
         """Return the writes that fit the storage quota, and fail the others."""
-        quota = self._server.quota
+        quota = self._quota
         fitting = []
         for write in writes:
             if not self._stores_subscriber_progress(write.txn):
@@ -112,7 +115,7 @@ class Writes:
 
     def _stores_subscriber_progress(self, txn: AnyTxn) -> bool:
         """Whether the txn needs space, but only for a subscriber's offset, lock or attempt counter."""
-        store = self._server.store
+        store = self._replica.store
         needs_space = txn_cost(txn) > 0
         return needs_space and only_progress(store.quotas, store.feature_level, txn)
 
@@ -133,13 +136,13 @@ class Writes:
         """Propose valid calls, and respond with their results."""
         proposals = []
         method = bytes([op]) + keys_field  # so that equal requests to two methods get different idempotency tags
-        has_auth = self._server.auth.is_on
+        has_auth = self._auth.is_on
         respond = self.respond
         for call in calls:
             try:
                 request_id = request_id_of(call)
                 tag = idempotency_tag_of(call, method, call.request)
-                who = self._server.auth.identify(call) if has_auth else NOBODY
+                who = self._auth.identify(call) if has_auth else NOBODY
             except KvError as error:
                 call.fail(error)
                 continue
@@ -147,7 +150,7 @@ class Writes:
             done = partial(respond, call)
             proposals.append(Proposal(op, raw, done, who.user, who.revision, request_id, tag))
         if proposals:
-            self._server.propose(proposals)
+            self._replica.propose(proposals)
 
     def respond(self, call: Call, result: Result) -> None:
         if isinstance(result, KvError):

@@ -3,6 +3,7 @@
 from typing import Final
 
 HIGH_SHARE: Final = 0.8  # at this share of its quota or above, the store is nearly full
+CROWDED_SHARE: Final = 0.9  # above this share, the first producers of tasks and messages are refused
 RECENT_SHARE: Final = 0.25  # the share of the free space in which a compaction keeps recent revisions for watchers
 
 

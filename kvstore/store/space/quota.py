@@ -26,8 +26,9 @@ from kvstore.rpc.server.base import Call
 from kvstore.store.data.layout import FULL_STORE_FILE
 from kvstore.store.membership.own_limits import DEFAULT_BYTES
 from kvstore.store.replica import Replica
+from kvstore.store.requests.own_requests import WAITING_BYTES_MAX
 from kvstore.store.space.alarms import Alarms
-from kvstore.store.space.fullness import HIGH_SHARE, slack_bytes
+from kvstore.store.space.fullness import CROWDED_SHARE, HIGH_SHARE, slack_bytes
 from kvstore.store.state.command import Op
 from kvstore.store.state.space_cost import PUT_OVERHEAD
 
@@ -50,6 +51,7 @@ class Quota:
         self._request_bytes_max = replica.config.max_request_bytes + PUT_OVERHEAD
 
         self.used_bytes = self._measure_used_bytes()  # as of the last applied batch
+        self.in_flight_bytes = 0  # what the reserve has admitted for queues and topics, and has no result yet
         self.tight = self._could_one_request_fill()  # nearly full; only then must calls pass through `admit`
 
         self._own_alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
@@ -103,6 +105,17 @@ class Quota:
         return self.used_bytes + self._request_bytes_max >= self.limit_bytes
 
     # Enforcing the quota
+
+    def fits(self, size: int, share: float) -> bool:
+        """Whether the store stays within this share of its quota with `size` more bytes."""
+        return self.limit_bytes <= 0 or self.used_bytes + self.in_flight_bytes + size <= share * self.limit_bytes
+
+    def is_crowded(self, added: int) -> bool:
+        return not self.fits(added, CROWDED_SHARE)
+
+    def may_refuse_producers(self) -> bool:
+        """Whether the waiting requests could crowd the store, or a topic is full. Only then is the reserve asked."""
+        return not self.fits(WAITING_BYTES_MAX, CROWDED_SHARE) or bool(self._replica.store.history.backlogged)
 
     def applied(self) -> None:
         """Update the used size after a batch has been applied, and raise the alarm if it has grown beyond the quota."""

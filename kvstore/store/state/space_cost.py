@@ -1,11 +1,14 @@
 """How much of the space quota a request needs, by etcd's estimates (server/storage/quota.go)."""
 
+from collections import Counter
 from typing import Final
 
+from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.streams import event_key, version_key
-from kvstore.common.transactions import AnyOp, AnyTxn, txn_of
-from kvstore.pb.keys_pb2 import AppendRequest, KeysOp
+from kvstore.common.transactions import AnyOp, AnyTxn, all_ops, has_signals, txn_of
+from kvstore.pb.keys_pb2 import AppendRequest, KeysOp, KeysTxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand
+from kvstore.store.state.checks import single_key
 
 PUT_OVERHEAD: Final = 256  # bytes
 LEASE_BYTES: Final = 64
@@ -38,8 +41,8 @@ def append_cost(request: AppendRequest) -> int:
     """Return the cost of the puts that an append becomes."""
     if not request.events:
         return 0
-    key_cost = PUT_OVERHEAD + len(event_key(request.stream, 0))
-    events_cost = sum([key_cost + len(event) for event in request.events])
+    event_cost = PUT_OVERHEAD + len(event_key(request.stream, 0))
+    events_cost = sum([event_cost + len(event) for event in request.events])
     return events_cost + PUT_OVERHEAD + len(version_key(request.stream))
 
 
@@ -56,3 +59,29 @@ def op_cost(op: AnyOp) -> int:
     if op.HasField("request_txn"):
         return txn_cost(op.request_txn)
     return 0
+
+
+def key_cost(txn: AnyTxn | None) -> int:
+    """Return the bytes with which a txn counts against the store's quota, and so may raise the NOSPACE alarm.
+
+    A txn with messages, signals or results counts as 0, because the reserve refuses it earlier and without an alarm.
+    """
+    if message_sizes(txn) or has_signals(txn) or is_under_way(txn):
+        return 0
+    return txn_cost(txn)
+
+
+def is_under_way(txn: AnyTxn | None) -> bool:
+    return isinstance(txn, KeysTxnRequest) and txn.is_under_way
+
+
+def message_sizes(txn: AnyTxn | None) -> Counter[bytes]:
+    """Return the size of the largest write to each topic key in the txn."""
+    messages: Counter[bytes] = Counter()
+    for op in all_ops(txn):
+        key = op.request_put.key
+        if not key:
+            key = single_key(op)  # that of an increment or of an operation on a TTL, and otherwise empty
+        if key.startswith(TOPIC_KEYS) and op_cost(op):
+            messages[key] = max(op_cost(op), messages[key])
+    return messages

@@ -326,12 +326,12 @@ async def live(folder: Path, steps: Steps) -> None:
     member = await open_member(settings(folder), partial(CrashStorage, steps=steps))
     server = make_server(folder, member)
     await server.start()
-    await server.published.wait()
+    await server.replica.published.wait()
     for number in range(applied_requests(requests, member.store), len(requests)):
         request = requests[number]
         os.write(told, b"sent %d\n" % number)
-        result = await server.propose_one(request.op, request.message.SerializeToString())
-        os.write(told, b"done %d %d %d\n" % (number, result.revision, server.raft_term))
+        result = await server.replica.propose_one(request.op, request.message.SerializeToString())
+        os.write(told, b"done %d %d %d\n" % (number, result.revision, server.replica.raft_term))
         if number == REQUESTS // 2:
             await compacted(steps)
     await stop_server(server, member)

@@ -233,7 +233,7 @@ async def serving(folder: Path, member: OpenMember) -> AsyncIterator[KvServer]:
     try:
         async with asyncio.timeout(20):
             await server.start()
-            await server.published.wait()
+            await server.replica.published.wait()
         yield server
     finally:
         await stop_server(server, member)
@@ -250,10 +250,10 @@ async def check(folder: Path, hashes: list[int]) -> None:
     async with serving(folder, member) as server:
         await check_state(server.store, before, hashes)
         revision = server.store.current_revision
-        result = await server.propose_one(Op.PUT, PutRequest(key=b"after", value=b"crash").SerializeToString())
+        result = await server.replica.propose_one(Op.PUT, PutRequest(key=b"after", value=b"crash").SerializeToString())
         assert result.revision == revision + 1
         after = await hash_kv(server.store, 0)
-        last = server.status().commit
+        last = server.replica.status().commit
     member = await open_member(settings(folder), open_log)
     assert member.storage.last_index >= last  # garbage left by a log repair only shows at the next start
     assert await hash_kv(member.store, 0) == after

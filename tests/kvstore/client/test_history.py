@@ -50,7 +50,23 @@ async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
         server = grpc.aio.server()
         forward = Breaking(history_pb2_grpc.HistoryStub(channel))
         history_pb2_grpc.add_HistoryServicer_to_server(forward, server)  # type: ignore[arg-type]
-        peer_pb2_grpc.add_PeersServicer_to_server(PeersService(member.server), server)
+        peer_pb2_grpc.add_PeersServicer_to_server(
+            PeersService(
+                member.server.replica,
+                member.server.auth,
+                member.server.peers,
+                member.server.features,
+                member.server.clocks,
+                member.server.membership,
+                member.server.admission,
+                member.server.eraser,
+                member.server.corruption,
+                member.server.backups,
+                member.server.shipper,
+                member.server.overview,
+            ),
+            server,
+        )
         url = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         await server.start()
         async with Client([member.url]) as whole, Client([url]) as client:

@@ -73,14 +73,14 @@ async def test_defragmenting_waits_until_pruned_history_is_deleted(tmp_path: Pat
         await server.history.set(HistoryBudget(bytes=0), "", 0)
         for _ in range(3):
             written = await member.kv.Put(pb.PutRequest(key=b"key", value=os.urandom(MIB)))
-        server.compactor.running = True  # as if the compactor were still busy with earlier history
+        server.replica.compactor.running = True  # as if the compactor were still busy with earlier history
         await member.kv.Compact(pb.CompactionRequest(revision=written.header.revision))
         await until(lambda: server.store.first_revision)
         defragmenting = asyncio.create_task(server.defragmenter.run())
         await asyncio.sleep(0)
         assert server.defragmenter.running
         assert not server.store.engine.merge_mode._must_clean_blobs, "RocksDB must not begin to merge yet"
-        server.compactor.running = False
-        server.housekeeper.wake_deletion_if_pending()
+        server.replica.compactor.running = False
+        server.replica.housekeeper.wake_deletion_if_pending()
         await defragmenting
-        assert server.compactor.done_revision == server.store.first_revision
+        assert server.replica.compactor.done_revision == server.store.first_revision

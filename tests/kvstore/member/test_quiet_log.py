@@ -27,7 +27,7 @@ async def test_bootstrap_election_restart_and_stop_log_no_warning(
             await leader.stop()
             await live.leader(healthy=False)
             await leader.start()
-            await leader.server.published.wait()
+            await leader.server.replica.published.wait()
             await asyncio.gather(*[member.server.hand_over() for member in live.running])
     assert "became leader" in [line["event"] for line in lines]
     assert warnings_in(lines) == []

@@ -36,7 +36,9 @@ async def member(tmp_path: Path) -> AsyncIterator[LiveMember]:
 
 async def back_up(member: LiveMember, task: str = "", attempt: int = 1, **arguments: object) -> dict:
     await member.kv.Put(PutRequest(key=b"so that the name differs"))
-    return await backup_job.BackupJob(member.server, task, attempt).run(**arguments)
+    return await backup_job.BackupJob(
+        member.server.replica, member.server.backups, member.server.shipper, task, attempt
+    ).run(**arguments)
 
 
 def names(folder: Path) -> set[str]:
@@ -111,7 +113,7 @@ async def test_job_reports_what_it_has_deleted(member: LiveMember, tmp_path: Pat
 
 async def test_retry_of_a_job_goes_to_another_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run(job: backup_job.BackupJob) -> dict:
-        tried.append(job._server.config.name)
+        tried.append(job._replica.config.name)
         if tried[-1] == tried[0]:
             raise BackupError("has vanished")
         return {}
@@ -147,7 +149,7 @@ async def test_member_without_the_key_refuses_to_add_an_unencrypted_backup(
 ) -> None:
     await back_up(member)
     other = {"backup_url": ""} if encrypted == "local" else {"backup_dir": tmp_path / "empty"}
-    member.server.config = replace(member.config, backup_key_file=None, **other)
+    member.server.replica.config = replace(member.config, backup_key_file=None, **other)
     with pytest.raises(BackupError, match="this member has no --backup-key-file"):
         await back_up(member)
     assert len(names(tmp_path / encrypted)) == 1
@@ -158,7 +160,9 @@ async def test_member_without_the_key_adds_no_backup_beside_the_encrypted_log_of
 ) -> None:
     encrypted = Path((await back_up(member))["file"])
     Timeline.of(Bucket(tmp_path / "other"), new_name(1, DAY)).bucket.upload(Base(1, 1, DAY).name, encrypted)
-    member.server.config = replace(member.config, backup_key_file=None, backup_dir=tmp_path / "other", backup_url="")
+    member.server.replica.config = replace(
+        member.config, backup_key_file=None, backup_dir=tmp_path / "other", backup_url=""
+    )
     with pytest.raises(BackupError, match="this member has no --backup-key-file"):
         await back_up(member)
 
@@ -223,10 +227,10 @@ async def test_each_schedule_keeps_its_own_backups(member: LiveMember, tmp_path:
 async def test_backups_of_the_same_time_and_revision_have_different_names(
     member: LiveMember, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now = member.server.agreed_time()
-    monkeypatch.setattr(type(member.server), "agreed_time", lambda _: now)
+    now = member.server.replica.agreed_time()
+    monkeypatch.setattr(type(member.server.replica), "agreed_time", lambda _: now)
     for job in ("daily@1", "hourly@1"):
-        await backup_job.BackupJob(member.server, job, 1).run()
+        await backup_job.BackupJob(member.server.replica, member.server.backups, member.server.shipper, job, 1).run()
     first, _ = [one.header for one in list_backups(Bucket(tmp_path / "remote"))]
     assert replace(first, member="other").file_name != first.file_name
     by_time = [replace(first, time_ns=DAY + 1000 * number, revision=number).file_name for number in range(20)]

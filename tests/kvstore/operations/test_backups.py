@@ -66,7 +66,7 @@ async def test_backup_contains_every_row_of_the_store(member: LiveMember, kvctl:
     code, out, err = await kvctl("backup", "create", "a.db", "--key-file=key", "-w", "json")
     assert (code, err) == (0, "")
     made = json.loads(out)
-    assert (made["revision"], made["cluster_id"], made["encrypted"]) == (4, member.server.cluster_id, True)
+    assert (made["revision"], made["cluster_id"], made["encrypted"]) == (4, member.server.replica.cluster_id, True)
     assert made["size"] == Path("a.db").stat().st_size
     assert b"secret" not in Path("a.db").read_bytes()
     with Path("a.db").open("rb") as file:
@@ -189,7 +189,9 @@ async def test_backup_job_without_a_quorum_fails_and_leaves_no_file(
 ) -> None:
     folder = tmp_path / "backups"
     async with Live(tmp_path, 2, backup_dir=folder) as live:
-        job = BackupJob(live.members["m1"].server)
+        job = BackupJob(
+            live.members["m1"].server.replica, live.members["m1"].server.backups, live.members["m1"].server.shipper
+        )
         await job.run(keep=1)
         good = sorted(folder.glob("*.db"))
         monkeypatch.setattr("kvstore.store.replica.CONFIRM_SECONDS", 0.05)
@@ -205,7 +207,7 @@ async def test_a_scheduled_backup_runs_while_the_store_is_full(tmp_path: Path) -
         await until(lambda: server.store.feature_level >= levels.DELIVERY)
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=AlarmType.NOSPACE)
         await client.tasks.set_schedule("often", Task(queue="kvstore/backup", name="backup"), every=1)
-        await server.propose_one(Op.ALARM, alarm.SerializeToString())
+        await server.replica.propose_one(Op.ALARM, alarm.SerializeToString())
         await until(lambda: any((tmp_path / "backups").glob("kvstore-*.db")))
 
 
@@ -229,7 +231,7 @@ async def test_backup_is_cancelled_even_if_its_quorum_read_has_just_completed(
         async with member.server.backups.frozen_copy():
             pass
 
-    monkeypatch.setattr(member.server, "linearizable", linearizable)
+    monkeypatch.setattr(member.server.replica, "linearizable", linearizable)
     loop = asyncio.get_running_loop()
     task = asyncio.create_task(back_up())
     await asyncio.wait([task])

@@ -32,7 +32,7 @@ async def leak(client: Client, members: list[LiveMember]) -> None:
         await client.put("other", secrets.token_bytes(6000))  # keeps the blob file in use
         await client.txn([txn.value(key).equals(SECRET)], [], [txn.put("failed", "x")])
         for member in members:
-            await member.server.linearizable()
+            await member.server.replica.linearizable()
             await member.server.node.compact(await member.server.store.flush())
     await client.put("s/small", SECRET)
     await client.put("s/large", "harmless")
@@ -88,7 +88,7 @@ async def test_member_that_was_down_performs_the_erasure_when_it_returns(
         leader = await live.leader()
         async with Client(leader.url) as client:
             await leak(client, live.running)
-            await down.server.linearizable()
+            await down.server.replica.linearizable()
             await down.stop()
             monkeypatch.setattr(leftovers, "CATCH_UP_SECONDS", 0 if by_snapshot else 60)
             await client.erase_history("s/", prefix=True)
@@ -113,7 +113,7 @@ async def test_erasure_waits_for_disk_space_open_reads_and_frozen_copies(
             return any(text in one.problem + one.activity for one in (await client.erasures()).pending(1))
 
         await leak(client, [member])
-        frozen = await server.snapshots.take()
+        frozen = await server.replica.snapshots.take()
         view = server.store.view()
         with monkeypatch.context() as patch:
             patch.setattr(headroom, "free_disk_bytes", lambda _: 1000)

@@ -28,7 +28,16 @@ async def test_lease_renewal_that_completes_after_its_job_raises_no_error(
     asked: list[Any] = []
     async with RunningMember(tmp_path / "state") as member:
         member.server.leases.keep_alive = lambda _, done: asked.append(done)  # type: ignore[method-assign]
-        keeping = asyncio.create_task(jobs.MemberJobs(member.server)._keep(7))  # type: ignore[arg-type]
+        keeping = asyncio.create_task(
+            jobs.MemberJobs(
+                member.server.replica,
+                member.server.tasks,
+                member.server.leases,
+                member.server.corruption,
+                member.server.backups,
+                member.server.shipper,
+            )._keep(7)
+        )  # type: ignore[arg-type]
         while not asked:
             await asyncio.sleep(0.001)
         keeping.cancel()
@@ -45,7 +54,7 @@ async def test_newer_task_hash_request_cancels_the_older_one(tmp_path: Path, mon
 
     monkeypatch.setattr(task_hashes, "hash_tasks", slow)
     async with RunningMember(tmp_path / "state") as member:
-        hashes = TaskHashes(member.server, SimpleNamespace(methods={}), SimpleNamespace(is_suspect=False))  # type: ignore[arg-type]
+        hashes = TaskHashes(member.server.replica, SimpleNamespace(methods={}), SimpleNamespace(is_suspect=False))  # type: ignore[arg-type]
         hashes.marked(1)
         waiting = asyncio.create_task(hashes.own(1))
         await asyncio.sleep(0)
@@ -62,7 +71,9 @@ async def test_member_runs_jobs_after_installing_a_snapshot(tmp_path: Path, monk
     async with RunningMember(tmp_path / "state") as member, Client(member.url, timeout=20) as client:
         await client.get("started")
         member.server.tasks.ledger.load()  # as installing a snapshot does
-        await client.tasks.submit([Task(id="1", name="none", queue=f"{jobs.MEMBER_QUEUE}{member.server.member_id:x}")])
+        await client.tasks.submit(
+            [Task(id="1", name="none", queue=f"{jobs.MEMBER_QUEUE}{member.server.replica.member_id:x}")]
+        )
         assert (await client.tasks.get("1", wait=True)).error == "unknown built-in job 'none'"
 
 

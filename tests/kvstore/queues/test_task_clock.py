@@ -20,7 +20,7 @@ class Rig:
     def __init__(self, server: FakeServer, client: Client) -> None:
         self.server = server
         self.tasks = client.tasks
-        self.clock = timers.TaskClock(server, server.tasks)  # type: ignore[arg-type]
+        self.clock = timers.TaskClock(server.replica, server.tasks)  # type: ignore[arg-type]
 
     async def poll(self) -> None:
         self.clock._poll()

@@ -86,7 +86,7 @@ class LiveMember:
         await self._rpc.start([self.url])
 
     async def _watch(self) -> None:
-        self.failed = await self.server.wait_failed()
+        self.failed = await self.server.replica.wait_failed()
 
     async def stop(self) -> None:
         if not self.running:
@@ -123,7 +123,7 @@ class LiveMember:
 
     @property
     def leads(self) -> bool:
-        return self.running and self.server.leader_id == self.id
+        return self.running and self.server.replica.leader_id == self.id
 
 
 def drop_entries(leader: LiveMember, to: int = 0) -> Callable[[], None]:
@@ -131,7 +131,7 @@ def drop_entries(leader: LiveMember, to: int = 0) -> Callable[[], None]:
 
     Heartbeats and reads still get through. Returns a function that restores normal delivery.
     """
-    transport = leader.server.transport
+    transport = leader.server.replica.transport
     send = transport.send
 
     def is_lost(message: Message) -> bool:
@@ -195,8 +195,8 @@ class Live:
         """Return whether all members have published. Only `instance` shows that, as names exist from the bootstrap."""
         running = self.running
         return all(
-            len(one.server.cluster.members()) == len(running)
-            and all(row.instance for row in one.server.cluster.members())
+            len(one.server.replica.cluster.members()) == len(running)
+            and all(row.instance for row in one.server.replica.cluster.members())
             for one in running
         )
 
@@ -214,7 +214,7 @@ class Live:
 
         def agreed() -> bool:
             found[:] = [member for member in self.running if member.leads]
-            known = {member.server.leader_id for member in self.running}
+            known = {member.server.replica.leader_id for member in self.running}
             agreed = len(found) == 1 and known == {found[0].id}
             return agreed and (not healthy or found[0].server.membership.is_healthy())
 
@@ -223,7 +223,7 @@ class Live:
 
     async def follower(self) -> LiveMember:
         leader = await self.leader()
-        return next(member for member in self.running if member is not leader and not member.server.is_learner)
+        return next(member for member in self.running if member is not leader and not member.server.peers.is_learner)
 
     async def add(self, name: str, *, learner: bool = False, via: LiveMember | None = None) -> LiveMember:
         """Add a member, start it, and wait until it has published itself."""
@@ -233,5 +233,5 @@ class Live:
         member = self.members[name] = LiveMember(self.config(name, peer_url, initial_cluster_state="existing"))
         await member.start()
         assert member.id == answer.member.ID
-        await member.server.published.wait()
+        await member.server.replica.published.wait()
         return member

@@ -63,7 +63,7 @@ async def restart(live: Live, skews: dict[str, int]) -> None:
 
 
 async def published(live: Live) -> None:
-    await until(lambda: all(member.server.published.is_set() for member in live.running), "all have published")
+    await until(lambda: all(member.server.replica.published.is_set() for member in live.running), "all have published")
 
 
 @pytest.mark.slow
@@ -88,7 +88,7 @@ async def test_leader_with_a_wrong_clock_does_not_move_cluster_time(tmp_path: Pa
             await lead(live, live.members["m2"])
             await lead(live, wrong)
             assert await hours_ahead(wrong) == 0
-            assert abs(wrong.server.agreed_time() - time.time_ns()) < HOUR
+            assert abs(wrong.server.replica.agreed_time() - time.time_ns()) < HOUR
     assert {line["member"] for line in logged if line.get("ahead_seconds")} == {"m3"}
 
 
@@ -169,7 +169,7 @@ async def wake_after_a_night(live: Live) -> LiveMember:
     for member in live.running:
         member.server.clocks._entry_clock._agreed_term = sys.maxsize  # or an election would correct the time
         member.skew_ns += 8 * HOUR
-    await until(lambda: all(member.server.agreed_time() > time.time_ns() + 7 * HOUR for member in live.running))
+    await until(lambda: all(member.server.replica.agreed_time() > time.time_ns() + 7 * HOUR for member in live.running))
     return await live.follower()
 
 
@@ -203,7 +203,9 @@ async def test_idle_followers_learn_that_the_time_was_set_forward(tmp_path: Path
         follower = await wake_after_a_night(live)
         async with Client(follower.url, timeout=30) as client:
             await client.correct_time()
-        await until(lambda: all(member.server.log_time() > time.time_ns() + 7 * HOUR for member in live.running))
+        await until(
+            lambda: all(member.server.replica.log_time() > time.time_ns() + 7 * HOUR for member in live.running)
+        )
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -241,7 +243,7 @@ async def test_schedules_that_an_earlier_version_has_left_stuck_fire_again(tmp_p
         for name, next_ms in stuck.items():
             schedule = TaskSchedule(name=name, every_ms=1000, next_ms=next_ms, task=Task(queue="default"))
             command = TaskCommand(set_schedule={"schedule": schedule})
-            await member.server.propose_one(Op.TASK, command.SerializeToString())
+            await member.server.replica.propose_one(Op.TASK, command.SerializeToString())
         await restart(live, {"m1": 0})
         rows = TaskRows(member.server.store)
         await until(lambda: all((read_schedule(rows, name) or schedule).last_id for name in stuck), "all have fired")
@@ -262,7 +264,7 @@ async def test_time_correction_survives_backup_and_restore(tmp_path: Path) -> No
         async with Client(member.url) as client:
             await client.correct_time()
         offset = read_offset(member.server.store)
-        made = await BackupJob(member.server).run()
+        made = await BackupJob(member.server.replica, member.server.backups, member.server.shipper).run()
         url = member.config.initial_advertise_peer_urls[0]
         await member.stop()
         command = [

@@ -42,7 +42,7 @@ async def test_calls_authorized_outside_the_log_wait_for_the_newest_permissions(
         assert not lagging.server.auth.is_on
         heal()
         assert [await refused(call) for call in calls] == [errors.USER_EMPTY] * len(calls)
-        assert len(leader.server.cluster.members()) == 3
+        assert len(leader.server.replica.cluster.members()) == 3
 
 
 @pytest.mark.slow
@@ -66,7 +66,7 @@ async def test_lagging_member_authorizes_every_call_by_the_acknowledged_permissi
             [("token", (await auth.Authenticate(pb.AuthenticateRequest(name=name, password="x"))).token)]
             for name in ("root", "gone", "promoted")
         ]
-        await lagging.server.linearizable()
+        await lagging.server.replica.linearizable()
         create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
         watch = rpc_pb2_grpc.WatchStub(lagging._channel).Watch(metadata=promoted)
         await watch.write(create)

@@ -49,4 +49,4 @@ async def test_forwarding_learner_serves_clients_like_a_follower(tmp_path: Path)
             assert (await client.get("k")).value == b"v"
             assert (await anext(watch.events())).kv.mod_revision == put.header.revision
             assert [one.is_learner for one in (await client.member_list()).members].count(True) == 1
-        assert learner.server.is_learner
+        assert learner.server.peers.is_learner

@@ -116,7 +116,7 @@ async def test_erasure_and_maintenance_finish_despite_stalled_streams(
         revision = (await client.put("last", "write")).header.revision
         await client.set_history_retention(size=0)
         await member.kv.Compact(pb.CompactionRequest(revision=revision, physical=True))
-        await until(lambda: server.compactor.done_revision >= revision, "pruning")
+        await until(lambda: server.replica.compactor.done_revision >= revision, "pruning")
         await member.maintenance.Defragment(pb.DefragmentRequest())
         await client.erase_history("secret")
         await until(lambda: server.eraser.finished, lambda: server.eraser.local._activity)
@@ -154,7 +154,7 @@ async def test_events_queued_for_a_stalled_follow_stream_count_towards_the_memor
     async with AsyncExitStack() as stack, Client(member.url) as client:
         follower = await stall(stack, member, "/kvstore.v1.History/Follow", request, 1)
         reading = asyncio.ensure_future(anext(follower))
-        await until(lambda: member.server.hub.watcher_count)
+        await until(lambda: member.server.replica.hub.watcher_count)
         for value in values:
             await client.put("new", value)
         assert budget.used > 300_000

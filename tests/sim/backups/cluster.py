@@ -98,7 +98,7 @@ class Cluster:
         return [one for one in self.members if one.is_published and not one.process.paused]
 
     def leader(self) -> "Member | None":
-        return next((one for one in self.serving() if one.server.leads), None)
+        return next((one for one in self.serving() if one.server.replica.leads), None)
 
     async def write(self) -> None:
         while not self.env.calm:
@@ -111,7 +111,7 @@ class Cluster:
 
     async def _put(self, server: KvServer, key: bytes) -> None:
         with suppress(KvError):
-            result = await server.propose_one(Op.PUT, PutRequest(key=key, value=key).SerializeToString())
+            result = await server.replica.propose_one(Op.PUT, PutRequest(key=key, value=key).SerializeToString())
             self.writes.append(Write(key, result.revision, server.store.applied_index, self.now))
 
     async def replace_member(self) -> None:
@@ -143,7 +143,7 @@ class Cluster:
             await asyncio.sleep(1)
             if (leader := self.leader()) is None:
                 continue
-            rows = leader.server.cluster.members()
+            rows = leader.server.replica.cluster.members()
             row = next((one for one in rows if one.peer_urls == urls), None)
             if (row is not None or op != MemberChange.PROMOTE) and is_done(row):
                 return

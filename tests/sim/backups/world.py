@@ -206,7 +206,7 @@ class World(Environment):
         elif kind == "transfer":
             member.process.spawn(member.server.hand_over())
         else:
-            own = member.server.member_id
+            own = member.server.replica.member_id
             links = [link for peer in cluster.network.ends if peer != own for link in ((own, peer), (peer, own))]
             cluster.network.cut(links)
             self.loop.call_later(seconds, cluster.network.mend, links)
@@ -356,7 +356,11 @@ class World(Environment):
     async def _run_job(self, member: Member, attempt: int) -> bool:
         self.note("job", f"{member.job}, attempt {attempt}", member=member.name)
         with suppress(BackupError, KvError, OSError):
-            return member.serves and bool(await backup_job.BackupJob(member.server, member.job, attempt).run(KEEP))
+            return member.serves and bool(
+                await backup_job.BackupJob(
+                    member.server.replica, member.server.backups, member.server.shipper, member.job, attempt
+                ).run(KEEP)
+            )
         return False
 
     async def _job_step(self, work: Callable[[], Any]) -> Any:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final
 from unittest.mock import patch
 
-from kvstore.member.server import _watch_limits
+from kvstore.store.replica import _watch_limits
 from tests.sim.member.options import Options
 
 _WATCHES: Final = {
@@ -20,7 +20,7 @@ _WATCHES: Final = {
     "catch_up_revisions": 4,
 }
 _KNOBS: Final = {
-    "kvstore.member.server._watch_limits": lambda config: replace(_watch_limits(config), **_WATCHES),
+    "kvstore.store.replica._watch_limits": lambda config: replace(_watch_limits(config), **_WATCHES),
     "kvstore.store.data.sharing.PIECE_BYTES": 2048,
     "kvstore.store.state.mvcc.deletes.BIG_DELETE": 1,
     "kvstore.store.state.mvcc.deletes._CHUNK": 1,

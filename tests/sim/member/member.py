@@ -352,7 +352,7 @@ class Member:
 
     @property
     def is_published(self) -> bool:
-        return self.serves and self.server.published.is_set()
+        return self.serves and self.server.replica.published.is_set()
 
     @property
     def leads(self) -> bool:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
 
 from kvstore.errors import TIMEOUT, TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.member.server import KvServer
 from kvstore.store.membership.leader_calls import LeaderCalls
+from kvstore.store.replica import Replica
 from raft import timeouts
 from raft.errors import PeerRefused
 from raft.messages import Message
@@ -313,7 +313,7 @@ def _fail(answer: "asyncio.Future[Any]", reason: str) -> None:
 
 @final
 class SimLeaderCalls(LeaderCalls):
-    def __init__(self, host: KvServer, network: Network, transport: SimTransport) -> None:
+    def __init__(self, host: Replica, network: Network, transport: SimTransport) -> None:
         super().__init__(host)
         self._network = network
         self._transport = transport

@@ -67,7 +67,7 @@ class Phases:
         if not done:
             lines = [f"{workload.name} awaits {workload.awaited}" for workload in self._workloads if workload.awaited]
             for member in self._world.members:
-                lines.append(f"{member.name} {member.server.status() if member.serves else 'is down'}")
+                lines.append(f"{member.name} {member.server.replica.status() if member.serves else 'is down'}")
             lines += self._testbed.waiting_lines()
             raise Violation("\n".join([f"{what} did not finish within {TIMEOUT_SECONDS:.0f} s without faults", *lines]))
         done.pop().result()
@@ -107,7 +107,7 @@ class Phases:
             async with Client(member.address, **settings) as client:
 
                 async def write(member: Member = member, client: Client = client) -> None:
-                    if not (member.serves and member.server.is_learner):
+                    if not (member.serves and member.server.peers.is_learner):
                         await client.put("probe")
 
                 await persistently(write)
@@ -135,7 +135,9 @@ class Phases:
     def _are_level(self) -> bool:
         """Return whether all members have applied their whole logs, and have pruned equally far."""
         servers = [member.server for member in self._world.members]
-        indexes = {index for server in servers for index in (server.store.applied_index, server.status().last_index)}
+        indexes = {
+            index for server in servers for index in (server.store.applied_index, server.replica.status().last_index)
+        }
         return len(indexes) == len({server.store.first_prunable_revision for server in servers}) == 1
 
 
@@ -145,4 +147,4 @@ def _has_pruned(member: Member) -> bool:
 
 def _waiting(member: Member) -> int:
     """A member must drop a request at its own deadline, even if the client is gone."""
-    return member.server.waiting_requests + member.server.reads._caller_count
+    return member.server.replica.waiting_requests + member.server.replica.reads._caller_count

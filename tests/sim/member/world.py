@@ -90,7 +90,7 @@ class World(Environment):
         """Hook into a member's server, to check invariants and set coverage marks."""
         machine = server.node._state_machine
         apply = machine.apply
-        applied = server._sinks.applied
+        applied = server.replica.sinks.applied
 
         async def observed_apply(entries: list[Entry]) -> None:
             if member.before_apply is not None:
@@ -123,7 +123,7 @@ class World(Environment):
             server.leases.changed(changes)
 
         machine._applier._lease_sink = observed_leases
-        registry = server.hub._registry
+        registry = server.replica.hub._registry
         cut = registry.mark_unsynced
 
         def observed_cut(watcher: Any, next_revision: int) -> None:
@@ -136,7 +136,7 @@ class World(Environment):
         self._observe_results(member, server)
         self._observe_snapshots(server)
         machine.apply = observed_apply  # type: ignore[method-assign]
-        server._sinks.applied = observed_applied  # type: ignore[method-assign]
+        server.replica.sinks.applied = observed_applied  # type: ignore[method-assign]
         server.node.on_change.append(lambda status: self._changed(member, status))
         if member.boots > 1 and server.store.applied_index < max(self.log, default=0):
             self.mark("replayed")
@@ -159,7 +159,7 @@ class World(Environment):
 
     def _observe_results(self, member: Member, server: KvServer) -> None:
         """The RPC server would hide a second result."""
-        propose = server.propose
+        propose = server.replica.propose
 
         def once(callbacks: list[Callable[[object], None]], result: object) -> None:
             assert callbacks, f"{member.name} has a second result for one request: {result!r}"
@@ -170,13 +170,13 @@ class World(Environment):
                 proposal.done = partial(once, [proposal.done])
             propose(proposals)
 
-        server.propose = observed
+        server.replica.propose = observed
 
     def _mark_pipelining(self, server: KvServer) -> None:
         node = server.node
         if node._raw is not None and len(node._raw.raft.uncommitted) > 1:
             self.mark("entries_pipelined")
-        if len(server.reads._rounds) > 1 and len(set(node._reads._asked.values())) > 1:
+        if len(server.replica.reads._rounds) > 1 and len(set(node._reads._asked.values())) > 1:
             self.mark("reads_pipelined")
 
     def _observe_autopilot(self, member: Member, server: KvServer) -> None:
@@ -192,7 +192,7 @@ class World(Environment):
             if not plan.demote:
                 if silent and not plan.replaces:
                     self.complain(f"{member.name} adds a vote while a voter is unreachable")
-                if server.status().progress[plan.member].match_index < applied[-2]:
+                if server.replica.status().progress[plan.member].match_index < applied[-2]:
                     self.complain(f"{member.name} gives a vote to a learner that lags")
                 self.mark("autopilot_replaced" if plan.replaces else "autopilot_promoted")
                 await carry_out(plan, seen)

@@ -6,6 +6,6 @@ kvstore/store/state/mvcc/store.py), by the RPC servers (kvstore/rpc/server/count
 Some totals are gauges (proposals_committed_total, keys_total), as in etcd, because dashboards rely on that.
 """
 
-from kvstore.operations.gateway.metrics.collector import CONTENT_TYPE, Metrics
+from kvstore.operations.gateway.metrics.collector import CONTENT_TYPE, Metrics, Scrape
 
-__all__ = ["CONTENT_TYPE", "Metrics"]
+__all__ = ["CONTENT_TYPE", "Metrics", "Scrape"]

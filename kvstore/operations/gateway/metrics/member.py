@@ -8,9 +8,10 @@ from typing import Final
 
 from prometheus_client.metrics_core import Metric
 
-from kvstore.member.server import KvServer
 from kvstore.operations.gateway.health import Health
 from kvstore.operations.gateway.metrics.families import counters, gauge, gauges, short_counter
+from kvstore.store.membership.versions import ClusterVersions
+from kvstore.store.replica import Replica
 from kvstore.version import ETCD_VERSION
 
 ALPHA: Final = "ALPHA"  # the maturity label that etcd gives to these feature gates
@@ -39,12 +40,12 @@ def health_metrics(health: Health) -> Iterable[Metric]:
     )
 
 
-def identity_metrics(server: KvServer) -> Iterable[Metric]:
+def identity_metrics(replica: Replica, versions: ClusterVersions) -> Iterable[Metric]:
     yield gauges(
         "etcd_server_id",
         "Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.",
         ("server_id",),
-        {(f"{server.member_id:x}",): 1},
+        {(f"{replica.member_id:x}",): 1},
     )
     yield gauges(
         "etcd_server_version",
@@ -52,14 +53,14 @@ def identity_metrics(server: KvServer) -> Iterable[Metric]:
         ("server_version",),
         {(ETCD_VERSION,): 1},
     )
-    major_and_minor, _, _ = server.versions.cluster.rpartition(".")
+    major_and_minor, _, _ = versions.cluster.rpartition(".")
     yield gauges(
         "etcd_cluster_version",
         "Which version is running. 1 for 'cluster_version' label with current cluster version",
         ("cluster_version",),
         {(major_and_minor,): 1},
     )
-    config = server.config
+    config = replica.config
     yield gauges(
         "etcd_server_feature_enabled",
         "Whether or not a feature is enabled. 1 is enabled, 0 is not.",

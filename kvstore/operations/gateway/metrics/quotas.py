@@ -4,27 +4,30 @@ from collections.abc import Iterable
 
 from prometheus_client.metrics_core import Metric
 
-from kvstore.member.server import KvServer
 from kvstore.operations.gateway.metrics.families import counter, counters, gauge, gauges
+from kvstore.queues.space.reserve import Reserve
 from kvstore.queues.state.tasks.admission.quotas import kept_bytes
 from kvstore.queues.state.tasks.ledger.assignment import Ledger
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.access.user_quotas import UserQuotas
+from kvstore.store.replica import Replica
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.mvcc.quotas import QuotaTable
 from kvstore.store.state.quota_commands import EVERYONE
 
 
-def space_metrics(server: KvServer) -> Iterable[Metric]:
+def space_metrics(replica: Replica, tasks: Tasks, quota: Quota, reserve: Reserve) -> Iterable[Metric]:
     yield gauge(
         "kvstore_auto_compaction_at_quota",
         "1 if this member compacts when its store is nearly full, and lets the cluster reclaim space.",
-        server.quota.reclaims,
+        quota.reclaims,
     )
     yield counter(
         "kvstore_reserve_refusals_total",
         "Requests for queues and topics that this member has refused for lack of space.",
-        server.reserve.refusals,
+        reserve.refusals,
     )
-    yield from _prefix_quota_metrics(server.store.quotas, server.tasks.ledger)
+    yield from _prefix_quota_metrics(replica.store.quotas, tasks.ledger)
 
 
 def _prefix_quota_metrics(table: QuotaTable, ledger: Ledger) -> Iterable[Metric]:

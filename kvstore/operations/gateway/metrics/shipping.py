@@ -4,12 +4,11 @@ from collections.abc import Iterable
 
 from prometheus_client.metrics_core import Metric
 
-from kvstore.member.server import KvServer
 from kvstore.operations.gateway.metrics.families import counter, gauge
+from kvstore.operations.recovery.shipper import LogShipper
 
 
-def shipping_metrics(server: KvServer) -> Iterable[Metric]:
-    shipper = server.shipper
+def shipping_metrics(shipper: LogShipper) -> Iterable[Metric]:
     yield gauge(
         "kvstore_log_shipping_lag_seconds",
         "Age of the oldest write that the shipped log cannot restore; 0 if there is none or shipping is off.",

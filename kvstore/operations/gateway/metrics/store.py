@@ -5,14 +5,18 @@ from collections.abc import Iterable
 
 from prometheus_client.metrics_core import Metric
 
-from kvstore.member.server import KvServer
+from kvstore.operations.defragment import Defragmenter
 from kvstore.operations.gateway.metrics.families import counter, counters, gauge, gauges, histogram
-from kvstore.store.space.alarms import name_of
+from kvstore.operations.retention.history_pruning import HistoryPruner
+from kvstore.store.leases.leases import Leases
+from kvstore.store.replica import Replica
+from kvstore.store.space.alarms import Alarms, name_of
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.mvcc.history.records import first_known
 
 
-def size_metrics(server: KvServer) -> Iterable[Metric]:
-    store = server.store
+def size_metrics(replica: Replica) -> Iterable[Metric]:
+    store = replica.store
     # Freed space is reused immediately, so etcd's two sizes (total and in use) are always equal here.
     for name in ("size", "size_in_use"):
         yield gauge(
@@ -25,7 +29,7 @@ def size_metrics(server: KvServer) -> Iterable[Metric]:
         "Size in bytes of the store on disk, including the history retained after compaction.",
         store.engine.size_bytes(),
     )
-    disk = shutil.disk_usage(server.config.data_dir)
+    disk = shutil.disk_usage(replica.config.data_dir)
     yield gauge("kvstore_disk_size_bytes", "Size in bytes of the data directory's file system.", disk.total)
     yield gauge("kvstore_disk_free_bytes", "Free bytes on the data directory's file system.", disk.free)
     now = store.log_time()
@@ -36,12 +40,12 @@ def size_metrics(server: KvServer) -> Iterable[Metric]:
     )
 
 
-def history_metrics(server: KvServer) -> Iterable[Metric]:
-    store = server.store
+def history_metrics(replica: Replica, history: HistoryPruner) -> Iterable[Metric]:
+    store = replica.store
     yield gauge(
         "kvstore_history_bytes",
         "Size in bytes of the history retained after compaction. The retention policy applies to it.",
-        server.history.bytes,
+        history.bytes,
     )
     yield gauge(
         "kvstore_history_kept_bytes",
@@ -51,24 +55,26 @@ def history_metrics(server: KvServer) -> Iterable[Metric]:
     yield gauge(
         "kvstore_history_unread_bytes",
         "Size in bytes of the history kept beyond the retention policy for subscriptions. 0 except on the leader.",
-        server.history.held_bytes,
+        history.held_bytes,
     )
     yield gauge(
         "kvstore_history_unread_limit_bytes",
         "The limit of kvstore_history_unread_bytes, beyond which publishers are refused.",
-        server.history.unread_bytes,
+        history.unread_bytes,
     )
     yield gauge("kvstore_history_first_revision", "The oldest revision retained in history.", first_known(store))
     yield gauge(
         "kvstore_history_disk_full_seconds",
         "Seconds until the disk is full at the last day's growth of the history that is never pruned, or 0.",
-        server.history.full_seconds(),
+        history.full_seconds(),
     )
 
 
-def state_metrics(server: KvServer, keys: int) -> Iterable[Metric]:
-    store = server.store
-    yield gauge("etcd_server_quota_backend_bytes", "Current backend storage quota size in bytes.", server.quota.flag)
+def state_metrics(
+    replica: Replica, alarms: Alarms, quota: Quota, defragmenter: Defragmenter, keys: int
+) -> Iterable[Metric]:
+    store = replica.store
+    yield gauge("etcd_server_quota_backend_bytes", "Current backend storage quota size in bytes.", quota.flag)
     yield gauge("etcd_debugging_mvcc_current_revision", "The current revision of store.", store.current_revision)
     yield gauge(
         "etcd_debugging_mvcc_compact_revision",
@@ -80,23 +86,23 @@ def state_metrics(server: KvServer, keys: int) -> Iterable[Metric]:
     yield gauge(
         "etcd_server_snapshot_apply_in_progress_total",
         "1 if the server is applying the incoming snapshot. 0 if none.",
-        server.snapshots.installing,
+        replica.snapshots.installing,
     )
     yield gauge(
         "etcd_disk_defrag_inflight",
         "Whether or not defrag is active on the member. 1 means active, 0 means not.",
-        server.defragmenter.running,
+        defragmenter.running,
     )
     yield gauges(
         "etcd_debugging_server_alarms",
         "Active alarms of all members.",
         ("server_id", "alarm_type"),
-        {(f"{alarm.memberID:x}", name_of(alarm)): 1 for alarm in server.alarms.active},
+        {(f"{alarm.memberID:x}", name_of(alarm)): 1 for alarm in alarms.active},
     )
 
 
-def change_metrics(server: KvServer) -> Iterable[Metric]:
-    totals = server.store.totals
+def change_metrics(replica: Replica) -> Iterable[Metric]:
+    totals = replica.store.totals
     yield counter("etcd_mvcc_put_total", "Total number of puts seen by this member.", totals.puts)
     yield counter("etcd_mvcc_delete_total", "Total number of deletes seen by this member.", totals.deletes)
     yield counter("etcd_mvcc_txn_total", "Total number of txns seen by this member.", totals.txns)
@@ -105,21 +111,20 @@ def change_metrics(server: KvServer) -> Iterable[Metric]:
         "The total size in bytes of the rows written by changes on this member.",
         totals.rows_bytes,
     )
-    yield gauge("etcd_disk_wal_write_bytes_total", "Total number of bytes written in WAL.", server.log.written_bytes)
+    yield gauge("etcd_disk_wal_write_bytes_total", "Total number of bytes written in WAL.", replica.log.written_bytes)
     yield counter(
         "etcd_debugging_mvcc_db_compaction_keys_total",
         "Total number of db keys compacted.",
-        server.compactor.removed,
+        replica.compactor.removed,
     )
     yield gauge(
         "etcd_debugging_mvcc_db_compaction_last",
         "The unix time of the last db compaction. Resets to 0 on start.",
-        int(server.housekeeper.compacted_at),
+        int(replica.housekeeper.compacted_at),
     )
 
 
-def lease_metrics(server: KvServer) -> Iterable[Metric]:
-    leases = server.leases
+def lease_metrics(leases: Leases) -> Iterable[Metric]:
     lessor = leases.lessor
     granted = sum(lessor.ttls.counts)
     yield counter("etcd_debugging_lease_granted_total", "The total number of granted leases.", granted)
@@ -131,18 +136,18 @@ def lease_metrics(server: KvServer) -> Iterable[Metric]:
     yield counter("etcd_debugging_server_lease_expired_total", "The total number of expired leases.", leases.expired)
 
 
-def watch_metrics(server: KvServer) -> Iterable[Metric]:
-    hub = server.hub
+def watch_metrics(replica: Replica) -> Iterable[Metric]:
+    hub = replica.hub
     yield gauge("etcd_debugging_mvcc_watch_stream_total", "Total number of watch streams.", len(hub.streams))
     yield gauge("etcd_debugging_mvcc_watcher_total", "Total number of watchers.", hub.watcher_count)
     yield gauge("etcd_debugging_mvcc_slow_watcher_total", "Total number of unsynced slow watchers.", hub.unsynced_count)
     yield counter("etcd_debugging_mvcc_events_total", "Total number of events sent by this member.", hub.sent_events)
 
 
-def idempotency_metrics(server: KvServer) -> Iterable[Metric]:
+def idempotency_metrics(replica: Replica) -> Iterable[Metric]:
     """Yield the metrics of idempotency keys. Do not sum them over members, since each applies every request."""
-    receipts = server.receipts
-    stored_bytes = server.store.receipt_bytes
+    receipts = replica.receipts
+    stored_bytes = replica.store.receipt_bytes
     yield gauge("kvstore_idempotency_bytes", "Size of the remembered idempotency keys and responses.", stored_bytes)
     yield counter(
         "kvstore_idempotency_repeats_total",

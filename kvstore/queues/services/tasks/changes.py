@@ -12,7 +12,6 @@ from typing import Any, final
 
 from kvstore.auth.table import NOBODY, Identity
 from kvstore.errors import Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import TaskState
 from kvstore.queues.services.tasks.checks import (
@@ -39,16 +38,21 @@ from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.tables.consumer_groups import is_subscription, message_offset
 from kvstore.queues.state.tasks.tables.message_copies import has_copy
 from kvstore.queues.state.tasks.tables.schedules import read_schedule, stored_name
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND
 from kvstore.queues.state.topics.gaps import GAP_SUB
 from kvstore.queues.timers.cron import first_time
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.store.access import Auth
+from kvstore.store.replica import Replica
 from kvstore.store.requests.idempotency_tags import idempotency_tag_of, part_tag
 from kvstore.store.requests.proposal import Proposal
 from kvstore.store.services.calls import parsed
 from kvstore.store.services.refusals import encode_refusal
 from kvstore.store.services.writes import Writes, request_id_of
+from kvstore.store.space.alarms import Alarms
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.checks import check_txn
 from kvstore.store.state.command import Op
 from kvstore.store.state.mvcc import schema
@@ -57,12 +61,14 @@ from kvstore.store.state.mvcc.history.time_corrections import read_offset
 from kvstore.store.state.mvcc.store import MvccStore
 
 
-def register_changes(rpc: RpcServer, server: KvServer, writes: Writes) -> None:
+def register_changes(
+    rpc: RpcServer, replica: Replica, auth: Auth, tasks: Tasks, alarms: Alarms, quota: Quota, writes: Writes
+) -> None:
     def add(name: str, command_field: str, message: Any, prepare: Callable[[Any], None]) -> None:
-        method = ChangeMethod(server, writes, command_field, message.FromString, prepare)
+        method = ChangeMethod(replica, auth, tasks, alarms, quota, writes, command_field, message.FromString, prepare)
         rpc.add_calls(f"/kvstore.v1.Tasks/{name}", method.handle_after_barrier if name == "Retry" else method.handle)
 
-    max_ops = server.config.max_txn_ops
+    max_ops = replica.config.max_txn_ops
     add("Submit", "submit", pb.TaskSubmitRequest, partial(prepare_submit, max_ops))
     add("Complete", "complete", pb.TaskCompleteRequest, partial(prepare_complete, max_ops))
     add("CompleteMany", "complete", pb.TaskCompleteManyRequest, partial(prepare_complete_many, max_ops))
@@ -70,7 +76,7 @@ def register_changes(rpc: RpcServer, server: KvServer, writes: Writes) -> None:
     add("Cancel", "cancel", pb.TaskCancelRequest, check_task_reference)
     add("Retry", "retry", pb.TaskRetryRequest, check_task_reference)
     add("SetQueue", "set_queue", pb.TaskSetQueueRequest, check_set_queue)
-    add("SetSchedule", "set_schedule", pb.TaskSetScheduleRequest, partial(_prepare_set_schedule, server))
+    add("SetSchedule", "set_schedule", pb.TaskSetScheduleRequest, partial(_prepare_set_schedule, replica))
     add("DeleteSchedule", "delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule)
 
 
@@ -83,13 +89,21 @@ class ChangeMethod:
 
     def __init__(
         self,
-        server: KvServer,
+        replica: Replica,
+        auth: Auth,
+        tasks: Tasks,
+        alarms: Alarms,
+        quota: Quota,
         writes: Writes,
         command_field: str,
         parse: Callable[[bytes], Any],
         prepare: Callable[[Any], None],
     ) -> None:
-        self._server = server
+        self._replica = replica
+        self._auth = auth
+        self._tasks = tasks
+        self._alarms = alarms
+        self._quota = quota
         self._writes = writes
         self._command_field = command_field  # the field of TaskCommand that carries the request
         self._parse = parse
@@ -105,11 +119,11 @@ class ChangeMethod:
                 for call in calls:
                     call.fail(error)
 
-        self._server.when_linearizable(done)
+        self._replica.when_linearizable(done)
 
     def handle(self, calls: list[Call]) -> None:
         valid = parsed(calls, self._parse, self._prepare)
-        fitting = admit_to_quota(self._server, valid, self._commands_of)
+        fitting = admit_to_quota(self._replica, self._alarms, self._quota, valid, self._commands_of)
 
         limits = self._writes.limits
         ready: list[tuple[Call, Any]] = []
@@ -135,11 +149,11 @@ class ChangeMethod:
         return [pb.TaskCommand(**{self._command_field: request})]
 
     def _propose(self, admitted: list[tuple[Call, Any]]) -> None:
-        server = self._server
+        replica = self._replica
         proposals: list[Proposal] = []
         for call, request in admitted:
             try:
-                who = server.auth.identify(call) if server.store.auth.enabled else NOBODY
+                who = self._auth.identify(call) if replica.store.auth.enabled else NOBODY
                 if isinstance(request, pb.TaskCompleteManyRequest):
                     proposals += self._completion_proposals(call, request, who)
                 else:
@@ -147,24 +161,24 @@ class ChangeMethod:
             except KvError as error:
                 call.fail(error)
         if proposals:
-            server.propose(proposals)
+            replica.propose(proposals)
 
     def _single_proposal(self, call: Call, request: Any, who: Identity) -> Proposal:
-        store = self._server.store
+        store = self._replica.store
         request_id = request_id_of(call)
         done = partial(self._writes.respond, call)
         tag = idempotency_tag_of(call, self._command_field.encode(), call.request)
         try:
             if self._command_field == "retry":
                 _check_redeliverable(store, who, request.id)
-                _check_has_stopped(self._server, who, request)
+                _check_has_stopped(self._replica, self._tasks, who, request)
             elif self._command_field == "set_queue":
-                check_queue_takes_limits(self._server.tasks.ledger, request)
+                check_queue_takes_limits(self._tasks.ledger, request)
         except KvError as error:
             return Proposal(Op.REFUSAL, encode_refusal(error, tag), done, who.user, who.revision, tag=tag)
 
         if self._command_field == "submit" and request.is_under_way:
-            request.is_under_way = may_be_under_way(self._server, request, who)
+            request.is_under_way = may_be_under_way(self._replica, self._tasks, request, who)
         [command] = self._commands_of(request)
         return Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision, request_id, tag)
 
@@ -190,16 +204,16 @@ class ChangeMethod:
         return proposals
 
 
-def _prepare_set_schedule(server: KvServer, request: pb.TaskSetScheduleRequest) -> None:
+def _prepare_set_schedule(replica: Replica, request: pb.TaskSetScheduleRequest) -> None:
     """Validate the schedule and fill in the time of its next run. Raises KvError."""
     schedule = request.schedule
     prepare_schedule(schedule)
     if request.owner:
         check_name("the name of an app", request.owner)
 
-    replaced = _replaced_schedule(server.store, schedule)
-    now = server.log_time()
-    offset = read_offset(server.store)  # how far the log's time is ahead of the cluster's
+    replaced = _replaced_schedule(replica.store, schedule)
+    now = replica.log_time()
+    offset = read_offset(replica.store)  # how far the log's time is ahead of the cluster's
     schedule.next_ms = first_time(schedule, replaced, now // MILLISECOND, offset // MILLISECOND)
 
 
@@ -216,15 +230,15 @@ def _replaced_schedule(store: MvccStore, schedule: pb.TaskSchedule) -> pb.TaskSc
     return stored
 
 
-def _check_has_stopped(server: KvServer, who: Identity, request: pb.TaskRetryRequest) -> None:
+def _check_has_stopped(replica: Replica, tasks: Tasks, who: Identity, request: pb.TaskRetryRequest) -> None:
     """Raise KvError if the task is cancelled, but still holds its key. Apply would ignore the retry without a word."""
-    store = server.store
+    store = replica.store
     try:
         task_id = request.id if request.is_exact else id_to_read(store, who, request.id)
     except KvError:
         return  # apply looks the id up again, in a state that cannot be stale
     rows = TaskRows(store)
-    delivery = server.tasks.ledger.read(rows, task_id)
+    delivery = tasks.ledger.read(rows, task_id)
     if delivery is None or not delivery.task.is_cancelled:
         return
     task = read_options(rows, task_id)

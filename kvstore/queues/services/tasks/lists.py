@@ -19,7 +19,6 @@ from typing import Final, final
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import qualifier_of
 from kvstore.errors import CANNOT_USE, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.tasks_pb2 import (
     DONE,
     FAILED,
@@ -42,7 +41,10 @@ from kvstore.queues.state.tasks.ledger import index
 from kvstore.queues.state.tasks.reads import list_tasks, queue_of, read_options, read_status
 from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.base import Call
+from kvstore.store.access import Auth
+from kvstore.store.replica import Replica
 from kvstore.store.services.permissions import check, check_unchanged
 from kvstore.store.state.mvcc.store import MvccStore
 
@@ -60,28 +62,30 @@ _FINISHED_BY_NAME: Final = [index.state_rows(state) + index.BY_NAME for state in
 
 @final
 class Lists:
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
-        self._store = server.store
+    def __init__(self, replica: Replica, auth: Auth, tasks: Tasks) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._tasks = tasks
+        self._store = replica.store
         self._cursors = Cursors()
 
     async def tasks(self, call: Call, request: TaskListRequest) -> TaskListResponse:
         if len(request.text) > TEXT_LENGTH_MAX:
             raise bad_request(f"the text to search for can have at most {TEXT_LENGTH_MAX} characters")
-        await self._server.linearizable()
+        await self._replica.linearizable()
         auth = self._store.auth
-        who = self._server.auth.identify(call)
+        who = self._auth.identify(call)
         if request.queue:
             check(refuse_reading_queue(auth, who, request.queue))
         else:
             check(auth.refuse_stale(who))
 
-        query = ListQuery(self._server, call, request, who, examined_max=LOOKED_MAX)
+        query = ListQuery(self._replica, self._tasks, call, request, who, examined_max=LOOKED_MAX)
         if _needs_index(request):
             response = await self._newest_first(query)
         else:
             response = await self._by_id(query)
-        check_unchanged(self._server, auth)  # if the permissions have changed meanwhile, the client must retry
+        check_unchanged(self._replica, auth)  # if the permissions have changed meanwhile, the client must retry
         return response
 
     # From the index
@@ -95,16 +99,16 @@ class Lists:
 
     async def names(self, call: Call) -> TaskNamesResponse:
         """List the names of finished tasks. The index has only their hashes, so one task is read for each name."""
-        await self._server.linearizable()
+        await self._replica.linearizable()
         auth = self._store.auth
         budget = self._store.budget()
-        who = self._server.auth.identify(call)
+        who = self._auth.identify(call)
         check(auth.refuse_stale(who))
         may_read = queue_permissions(auth, who)
         await self._wait_for_index()
 
         names = set[str]()
-        async with search(self._server) as task_index:
+        async with search(self._replica, self._tasks) as task_index:
             for prefix in _FINISHED_BY_NAME:
                 for newest in task_index.stored_series(prefix):  # one task for each name and queue
                     name = self._visible_name(newest, may_read)
@@ -113,7 +117,7 @@ class Lists:
                     if len(names) > LISTED_MAX or call.cancelled:
                         break  # each remaining prefix then stops after its first task
                     await budget.pause_if_spent()
-        check_unchanged(self._server, auth)
+        check_unchanged(self._replica, auth)
         return TaskNamesResponse(names=sorted(names)[:LISTED_MAX], more=len(names) > LISTED_MAX)
 
     def _visible_name(self, head: SeriesHead, may_read: Callable[[str], bool]) -> str | None:
@@ -128,7 +132,7 @@ class Lists:
     async def _wait_for_index(self) -> None:
         """Wait briefly until the index is built. Raises KvError."""
         for _ in range(INDEX_POLLS):
-            if has_index(self._server.tasks.ledger.totals, self._store.feature_level):
+            if has_index(self._tasks.ledger.totals, self._store.feature_level):
                 return
             await asyncio.sleep(POLL_SECONDS)
         raise _no_index_error("the cluster is still indexing the tasks from before its upgrade")

@@ -11,7 +11,6 @@ from google.protobuf.message import Message
 
 from kvstore.auth.table import Identity
 from kvstore.errors import TOO_MANY_REQUESTS
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.queues.services.tasks.changes import register_changes
 from kvstore.queues.services.tasks.checks import (
@@ -31,15 +30,19 @@ from kvstore.queues.state.tasks.reads import NO_TASK, PAGE_BYTES, PRUNED, no_jou
 from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.tables.journals import read_entries, read_head
 from kvstore.queues.state.tasks.tables.message_copies import read_copy
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.tasks.timer_rows import MILLISECOND
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
-from kvstore.store.access import Login
+from kvstore.store.access import Auth, Login
 from kvstore.store.background import Background
 from kvstore.store.periodic import seconds_to_beat
+from kvstore.store.replica import Replica
 from kvstore.store.services.calls import fail_on_error, parsed
 from kvstore.store.services.permissions import check, check_unchanged
 from kvstore.store.services.writes import Writes
+from kvstore.store.space.alarms import Alarms
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.mvcc.history.time_corrections import read_offset
 from raft.fitness.rule import Condition
 
@@ -50,16 +53,29 @@ TICK_SECONDS: Final = 0.5
 
 @final
 class TaskService:
-    def __init__(self, server: KvServer, writes: Writes, background: Background) -> None:
-        self._server = server
-        self._workers = Workers(server)
+    def __init__(
+        self,
+        replica: Replica,
+        auth: Auth,
+        tasks: Tasks,
+        alarms: Alarms,
+        quota: Quota,
+        writes: Writes,
+        background: Background,
+    ) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._tasks = tasks
+        self._alarms = alarms
+        self._quota = quota
+        self._workers = Workers(replica, auth, tasks)
         self._writes = writes
-        self._waiters = TaskWaiters(server, self._check_readable)
-        self._lists = Lists(server)
+        self._waiters = TaskWaiters(replica, tasks, self._check_readable)
+        self._lists = Lists(replica, auth, tasks)
         self._background = background
 
     def register(self, rpc: RpcServer) -> None:
-        register_changes(rpc, self._server, self._writes)
+        register_changes(rpc, self._replica, self._auth, self._tasks, self._alarms, self._quota, self._writes)
         self.add_method(rpc, "Get", pb.TaskGetRequest, self._get)
         self.add_method(rpc, "Journal", pb.TaskJournalRequest, self._journal)
         self.add_method(rpc, "List", pb.TaskListRequest, self._list)
@@ -84,14 +100,14 @@ class TaskService:
         rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
     def reply(self, call: Call, response: Message) -> None:
-        call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
+        call.reply(self._replica.header(self._replica.store.current_revision) + response.SerializeToString())
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(seconds_to_beat(TICK_SECONDS))
             self._workers.tick(loop.time())
-            if self._server.node.fitness.condition is Condition.STALLED:
+            if self._replica.node.fitness.condition is Condition.STALLED:
                 # A stalled member would not see the tasks finish, so respond to all waiting calls now. When the clients
                 # call again, they are sent to other members.
                 self._waiters.release(before=loop.time())
@@ -103,23 +119,25 @@ class TaskService:
     async def _get(self, call: Call, request: pb.TaskGetRequest) -> None:
         if request.wait and request.with_key_holders:
             raise bad_request("with_key_holders cannot be combined with wait")
-        await self._server.linearizable()
-        login = Login(self._server.auth, call)
+        await self._replica.linearizable()
+        login = Login(self._auth, call)
         if not request.is_exact:
             # Look the id up in the user's queues. If the client has explicitly set `is_exact` to false, an id that
             # matches several tasks is an error.
             must_be_unique = request.HasField("is_exact")
-            request.id = id_to_read(self._server.store, login.identity(), request.id, must_be_unique)
-        status = read_status(self._server.store, request.id)
+            request.id = id_to_read(self._replica.store, login.identity(), request.id, must_be_unique)
+        status = read_status(self._replica.store, request.id)
         if status is None:
             raise NO_TASK.fresh()
         self._check_readable(login.identity(), status)
-        if status.state == pb.FAILED and (copy := read_copy(self._server.store, request.id)) is not None:
+        if status.state == pb.FAILED and (copy := read_copy(self._replica.store, request.id)) is not None:
             status.change.CopyFrom(copy)
         if request.with_key_holders and status.waits_for_key:
-            table = self._server.store.auth
-            await add_key_holders(self._server, call, status)  # they are in the same queue, which the caller may read
-            check_unchanged(self._server, table)
+            table = self._replica.store.auth
+            await add_key_holders(
+                self._replica, self._tasks, call, status
+            )  # they are in the same queue, which the caller may read
+            check_unchanged(self._replica, table)
 
         if status.state in FINISHED_STATES or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
@@ -129,16 +147,16 @@ class TaskService:
             self._waiters.add(request.id, call, login)
 
     def _check_readable(self, who: Identity, status: pb.TaskStatus) -> None:
-        check(refuse_reading_task(self._server.store.auth, who, status.task, self._server.store))
+        check(refuse_reading_task(self._replica.store.auth, who, status.task, self._replica.store))
         # A replaced task has no result that a client could miss.
         if status.is_pruned and not status.keeps_result and status.state == pb.DONE:
             raise PRUNED.fresh()
 
     async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:
-        await self._server.linearizable()
-        store = self._server.store
+        await self._replica.linearizable()
+        store = self._replica.store
         rows = TaskRows(store)
-        request.id = id_to_read(store, self._server.auth.identify(call), request.id)
+        request.id = id_to_read(store, self._auth.identify(call), request.id)
         journal = read_head(rows, request.id)
         if journal is None:
             self._check_task_visible(call, rows, request.id)  # its errors take precedence
@@ -157,7 +175,7 @@ class TaskService:
             offset_ms=read_offset(store) // MILLISECOND,
         )
         if delivery := Ledger.read(rows, request.id):
-            describe_refusals(response, self._server.tasks.ledger, store.feature_level, delivery)
+            describe_refusals(response, self._tasks.ledger, store.feature_level, delivery)
         self.reply(call, response)
 
     def _check_task_visible(self, call: Call, rows: TaskRows, task_id: str) -> None:
@@ -165,7 +183,7 @@ class TaskService:
         queue = queue_of(rows, task_id)
         if queue is None:
             raise NO_TASK.fresh()
-        check(refuse_reading_queue(self._server.store.auth, self._server.auth.identify(call), queue))
+        check(refuse_reading_queue(self._replica.store.auth, self._auth.identify(call), queue))
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
         self.reply(call, await self._lists.tasks(call, request))
@@ -174,13 +192,13 @@ class TaskService:
         self.reply(call, await self._lists.names(call))
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
-        await self._server.linearizable()
-        store = self._server.store
-        who = self._server.auth.identify(call)
+        await self._replica.linearizable()
+        store = self._replica.store
+        who = self._auth.identify(call)
         table = store.auth
         check(table.refuse_stale(who))
         schedules, more = await visible_schedules(store, who, request)
-        check_unchanged(self._server, table)
+        check_unchanged(self._replica, table)
 
         offset_ms = read_offset(store) // MILLISECOND
         for schedule in schedules:
@@ -189,12 +207,12 @@ class TaskService:
         self.reply(call, pb.TaskSchedulesResponse(schedules=schedules, more=more))
 
     async def _queues(self, call: Call, request: pb.TaskQueuesRequest) -> None:
-        await self._server.linearizable()
-        table = self._server.store.auth
-        ledger = self._server.tasks.ledger
+        await self._replica.linearizable()
+        table = self._replica.store.auth
+        ledger = self._tasks.ledger
         if len(request.names) > QUEUES_MAX:
             raise bad_request(f"{len(request.names)} names of queues; at most {QUEUES_MAX} are allowed")
-        who = self._server.auth.identify(call)
+        who = self._auth.identify(call)
         check(table.refuse_stale(who))
         for name in request.names:
             check(refuse_reading_queue(table, who, name))

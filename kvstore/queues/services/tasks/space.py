@@ -18,54 +18,57 @@ from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.common.transactions import txn_of
 from kvstore.errors import NO_SPACE
-from kvstore.member.server import KvServer
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskSubmitRequest
-from kvstore.queues.space.demand import key_cost, schedule_growth
+from kvstore.queues.space.demand import schedule_growth
 from kvstore.queues.state.tasks.admission.permissions import refuse_taking_tasks
 from kvstore.queues.state.tasks.commands.attempts import is_completed
 from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.base import Call
+from kvstore.store.replica import Replica
+from kvstore.store.space.alarms import Alarms
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.mvcc import schema
-from kvstore.store.state.space_cost import task_cost
+from kvstore.store.state.space_cost import key_cost, task_cost
 
 Calls = list[tuple[Call, Any]]  # each call with its parsed request
 CommandsOf = Callable[[Any], list[TaskCommand]]  # returns the commands that a request puts into the log
 
 
-def admit_to_quota(server: KvServer, calls: Calls, commands_of: CommandsOf) -> Calls:
+def admit_to_quota(replica: Replica, alarms: Alarms, quota: Quota, calls: Calls, commands_of: CommandsOf) -> Calls:
     """Return the calls that fit, and fail the others."""
-    is_near_quota = server.quota.tight
-    if not is_near_quota and not server.alarms.active:
+    is_near_quota = quota.tight
+    if not is_near_quota and not alarms.active:
         return calls
-    if server.quota.has_alarm:
-        return _admit_during_alarm(server, calls, commands_of)
+    if quota.has_alarm:
+        return _admit_during_alarm(replica, calls, commands_of)
     if is_near_quota:
-        return server.quota.admit(calls, lambda request: _written_key_bytes(server, commands_of(request)))
+        return quota.admit(calls, lambda request: _written_key_bytes(replica, commands_of(request)))
     return calls  # the active alarm is not about space
 
 
-def may_be_under_way(server: KvServer, request: TaskSubmitRequest, who: Identity) -> bool:
+def may_be_under_way(replica: Replica, tasks: Tasks, request: TaskSubmitRequest, who: Identity) -> bool:
     """Whether the submission may count as work under way. A mere producer must not get past a quota like that.
 
     A user who may work on a queue gains nothing, since a completion could carry the same tasks.
     """
     if request.HasField("part"):
         return False
-    table = server.store.auth
+    table = replica.store.auth
     if not table.enabled:
         return True
     readable = table.readable(who.user, QUEUE_KEYS, schema.after(QUEUE_KEYS))
     # If the user may work on any queue, the first such queue is at the start of one of these ranges.
     starts = [start for start, _ in readable + table.writable(who.user) if start.startswith(QUEUE_KEYS)]
     queues = [start.removeprefix(QUEUE_KEYS).decode(errors="replace") for start in starts]
-    return any(refuse_taking_tasks(table, who, [queue], server.tasks.ledger) is None for queue in queues)
+    return any(refuse_taking_tasks(table, who, [queue], tasks.ledger) is None for queue in queues)
 
 
-def _admit_during_alarm(server: KvServer, calls: Calls, commands_of: CommandsOf) -> Calls:
+def _admit_during_alarm(replica: Replica, calls: Calls, commands_of: CommandsOf) -> Calls:
     admitted = []
     for call, request in calls:
         commands = commands_of(request)
-        adds_data = any(_adds_data(server, command) for command in commands)
+        adds_data = any(_adds_data(replica, command) for command in commands)
         if not adds_data or _can_leave_decision_to_apply(call, commands):
             admitted.append((call, request))
         else:
@@ -89,19 +92,19 @@ def _is_charged_by_apply(command: TaskCommand) -> bool:
     return task_cost(command) > 0
 
 
-def _adds_data(server: KvServer, command: TaskCommand) -> bool:
+def _adds_data(replica: Replica, command: TaskCommand) -> bool:
     if command.HasField("set_schedule"):
-        return schedule_growth(server.store, command.set_schedule.schedule) > 0
+        return schedule_growth(replica.store, command.set_schedule.schedule) > 0
     if not command.HasField("complete"):
         return _is_charged_by_apply(command)
 
     follow_up_tasks = command.complete.tasks
     if not follow_up_tasks and not _is_charged_by_apply(command):
         return False
-    is_repeated = is_completed(TaskRows(server.store), command.complete)
+    is_repeated = is_completed(TaskRows(replica.store), command.complete)
     return not is_repeated
 
 
-def _written_key_bytes(server: KvServer, commands: list[TaskCommand]) -> int:
+def _written_key_bytes(replica: Replica, commands: list[TaskCommand]) -> int:
     """Return the space that the commands' txns need. The txn of a repeated completion does not run again."""
-    return sum([key_cost(txn_of(command)) for command in commands if _adds_data(server, command)])
+    return sum([key_cost(txn_of(command)) for command in commands if _adds_data(replica, command)])

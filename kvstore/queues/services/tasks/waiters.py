@@ -10,13 +10,13 @@ from typing import Final, NamedTuple, final
 
 from kvstore.auth.table import Identity
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import TaskState
 from kvstore.queues.state.tasks.reads import NO_TASK, read_status
-from kvstore.queues.state.tasks.tasks import TaskEvents
+from kvstore.queues.state.tasks.tasks import TaskEvents, Tasks
 from kvstore.rpc.server.base import Call
 from kvstore.store.access import Login
+from kvstore.store.replica import Replica
 
 FINISHED_STATES: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
@@ -31,13 +31,15 @@ class Waiter(NamedTuple):
 class TaskWaiters:
     """`check_readable` raises KvError if a status must not be sent to a user."""
 
-    def __init__(self, server: KvServer, check_readable: Callable[[Identity, pb.TaskStatus], None]) -> None:
-        self._server = server
+    def __init__(
+        self, replica: Replica, tasks: Tasks, check_readable: Callable[[Identity, pb.TaskStatus], None]
+    ) -> None:
+        self._replica = replica
         self._check_readable = check_readable
         self._waiting: dict[str, list[Waiter]] = {}  # by task id
         self.count = 0  # the number of waiting calls
-        server.tasks.on_events.append(self._on_events)
-        server.store.on_swap.append(self._on_snapshot_installed)
+        tasks.on_events.append(self._on_events)
+        replica.store.on_swap.append(self._on_snapshot_installed)
 
     def add(self, task_id: str, call: Call, login: Login) -> None:
         call.leave_place()
@@ -50,7 +52,7 @@ class TaskWaiters:
         for id_, waiters in list(self._waiting.items()):
             overdue = [waiter for waiter in waiters if waiter.since < before]
             if overdue:
-                self._respond_to(overdue, read_status(self._server.store, id_))
+                self._respond_to(overdue, read_status(self._replica.store, id_))
             waiters[:] = [waiter for waiter in waiters if waiter.since >= before and not waiter.call.cancelled]
             if not waiters:
                 del self._waiting[id_]
@@ -60,7 +62,7 @@ class TaskWaiters:
         if self._waiting:
             for id_ in events.ended:
                 if id_ in self._waiting:
-                    self._respond_to(self._take_waiters(id_), read_status(self._server.store, id_))
+                    self._respond_to(self._take_waiters(id_), read_status(self._replica.store, id_))
 
     def _on_snapshot_installed(self) -> None:
         """After a snapshot has replaced the state, respond to the calls whose tasks have finished in it.
@@ -68,7 +70,7 @@ class TaskWaiters:
         Installing a snapshot produces no task events.
         """
         for id_ in list(self._waiting):
-            status = read_status(self._server.store, id_)
+            status = read_status(self._replica.store, id_)
             if status is None or status.state in FINISHED_STATES:
                 self._respond_to(self._take_waiters(id_), status)
 
@@ -86,7 +88,7 @@ class TaskWaiters:
             for waiter in waiters:
                 waiter.call.fail(NO_TASK)
             return
-        header = self._server.header(self._server.store.current_revision)
+        header = self._replica.header(self._replica.store.current_revision)
         response = header + pb.TaskGetResponse(status=status).SerializeToString()
         for call, login, _ in waiters:
             try:

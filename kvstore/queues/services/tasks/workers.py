@@ -15,38 +15,41 @@ has two seconds to reconnect. An expired token does not close a stream.
 
 from typing import Final, final
 
-from kvstore.member.server import KvServer
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.services.tasks.worker.attempt_encoder import AttemptEncoder
 from kvstore.queues.services.tasks.worker.cleanup import WorkerCleanup
 from kvstore.queues.services.tasks.worker.connection import WorkerConnection
 from kvstore.queues.services.tasks.worker.stream import WorkerStream
-from kvstore.queues.state.tasks.tasks import TaskEvents
+from kvstore.queues.state.tasks.tasks import TaskEvents, Tasks
 from kvstore.rpc.server.base import Stream
+from kvstore.store.access import Auth
+from kvstore.store.replica import Replica
 
 MESSAGE_BYTES: Final = 1 << 20  # the size limit of a response; sending pauses while this much is unread
 
 
 @final
 class Workers:
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth, tasks: Tasks) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._tasks = tasks
         self._streams: dict[int, WorkerStream] = {}  # each worker's newest stream, keyed by its lease id
-        self._cleanup = WorkerCleanup(server)
-        server.auth.on_change.append(self._close_unauthorized)
-        server.tasks.on_assigned.append(self._on_assigned)
-        server.tasks.on_events.append(self._on_events)
-        server.store.on_swap.append(self._on_snapshot_installed)
+        self._cleanup = WorkerCleanup(replica, tasks)
+        auth.on_change.append(self._close_unauthorized)
+        tasks.on_assigned.append(self._on_assigned)
+        tasks.on_events.append(self._on_events)
+        replica.store.on_swap.append(self._on_snapshot_installed)
 
     def open(self, stream: Stream) -> WorkerStream:
         """Return the handler of a new stream, which adds itself to `_streams` once its worker is registered."""
-        connection = WorkerConnection(self._server, self._cleanup, stream)
-        return WorkerStream(self._server, connection, self._streams, response_bytes=MESSAGE_BYTES)
+        connection = WorkerConnection(self._replica, self._auth, self._tasks, self._cleanup, stream)
+        return WorkerStream(self._replica, self._tasks, connection, self._streams, response_bytes=MESSAGE_BYTES)
 
     def _on_assigned(self, assigned: list[Delivery]) -> None:
         if not self._streams:
             return
-        encoder = AttemptEncoder(self._server.store, self._server.tasks)
+        encoder = AttemptEncoder(self._replica.store, self._tasks)
         by_worker: dict[int, list[Delivery]] = {}
         for delivery in assigned:
             worker_id = delivery.holder

@@ -10,8 +10,10 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.member.server import KvServer
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.quotas import first_exceeded_quota, limits_of
+from kvstore.store.replica import Replica
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.mvcc.quotas import QuotaChanges
 
 log = structlog.get_logger(__name__)
@@ -22,9 +24,18 @@ UNDELIVERABLE_MAX: Final = 50
 
 @final
 class Backpressure:
-    def __init__(self, server: KvServer, queue_name: str, subscription_name: str, batch_bytes_max: int) -> None:
-        self._server = server
-        self._ledger = server.tasks.ledger
+    def __init__(
+        self,
+        replica: Replica,
+        tasks: Tasks,
+        quota: Quota,
+        queue_name: str,
+        subscription_name: str,
+        batch_bytes_max: int,
+    ) -> None:
+        self._replica = replica
+        self._quota = quota
+        self._ledger = tasks.ledger
         self._queue_name = queue_name
         self._subscription_name = subscription_name
         self._batch_bytes_max = batch_bytes_max
@@ -32,7 +43,7 @@ class Backpressure:
 
     def is_store_nearly_full(self) -> bool:
         """Whether the store is too full for the largest possible batch of messages."""
-        return self._server.reserve.is_crowded(self._batch_bytes_max)
+        return self._quota.is_crowded(self._batch_bytes_max)
 
     def poll_suspended(self, deferred_messages: int) -> bool:
         """Return whether dispatch is suspended, and log a warning if dead letters have begun to exceed a quota.
@@ -42,7 +53,7 @@ class Backpressure:
         if self.is_store_nearly_full() and not self._consumers_need_messages(deferred_messages):
             return True
 
-        store = self._server.store
+        store = self._replica.store
         queue = self._ledger.queues.get(self._queue_name)
         if not store.quotas.prefixes or queue is None:
             return False

@@ -10,11 +10,13 @@ from typing import Any, Final, final
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.tasks_pb2 import Subscription, TaskCancelRequest, TaskCommand
 from kvstore.queues.state.tasks.reads import NO_TASK
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.offsets import stored_offset
 from kvstore.rpc.server.base import Call
+from kvstore.store.access import Auth
+from kvstore.store.replica import Replica
 from kvstore.store.requests.proposal import Answer, Proposal
 from kvstore.store.state.applier import AppliedResult
 from kvstore.store.state.command import Op
@@ -25,23 +27,25 @@ CLEARING_POLLS: Final = 40  # maximum number of polls while waiting for old mess
 
 @final
 class Catalog:
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth, tasks: Tasks) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._tasks = tasks
 
     def get(self, name: str) -> Subscription | None:
-        return self._server.tasks.ledger.subscriptions.get(SUBSCRIPTION_QUEUE + name)
+        return self._tasks.ledger.subscriptions.get(SUBSCRIPTION_QUEUE + name)
 
     def is_unregistered(self, name: str) -> bool:
-        return self.get(name) is None and stored_offset(self._server.store, name) is not None
+        return self.get(name) is None and stored_offset(self._replica.store, name) is not None
 
     async def propose(self, call: Call, command: TaskCommand, tag: bytes) -> AppliedResult:
         """Propose the call's command with its idempotency tag. Raises KvError."""
-        who = self._server.auth.identify(call)
-        return await self._server.propose_one(Op.TASK, command.SerializeToString(), who.user, who.revision, tag=tag)
+        who = self._auth.identify(call)
+        return await self._replica.propose_one(Op.TASK, command.SerializeToString(), who.user, who.revision, tag=tag)
 
     async def cancel(self, call: Call, ids: list[str]) -> None:
         """Cancel messages together. Raises the KvError of the first one that is refused."""
-        who = self._server.auth.identify(call)
+        who = self._auth.identify(call)
         futures: list[asyncio.Future[Any]] = []
         proposals = []
         for id_ in ids:
@@ -49,7 +53,7 @@ class Catalog:
             future = asyncio.get_running_loop().create_future()
             futures.append(future)
             proposals.append(Proposal(Op.TASK, command.SerializeToString(), Answer(future), who.user, who.revision))
-        self._server.propose(proposals)
+        self._replica.propose(proposals)
 
         results = await asyncio.gather(*futures)
         for result in results:
@@ -59,7 +63,7 @@ class Catalog:
     async def wait_for_old_messages_removed(self, name: str) -> None:
         """Wait briefly until old messages are removed, so that a list right after a seek does not show them."""
         for _ in range(CLEARING_POLLS):
-            queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+            queue = self._tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
             if queue is None or not queue.row.clearing:
                 return
             await asyncio.sleep(CLEARING_POLL_SECONDS)

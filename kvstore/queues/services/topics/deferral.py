@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, final
 
-from kvstore.member.server import KvServer
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import DeferredKey
 from kvstore.queues.services.topics.feed import Feed
@@ -28,7 +27,9 @@ from kvstore.queues.services.topics.messages import (
 )
 from kvstore.queues.services.topics.stalls import StallDetector
 from kvstore.queues.space.unread import queued
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.gaps import row_after
+from kvstore.store.replica import Replica
 
 QUOTA_POLL_SECONDS: Final = 0.25
 
@@ -42,15 +43,16 @@ class KeyDeferral:
 
     def __init__(
         self,
-        server: KvServer,
+        replica: Replica,
+        tasks: Tasks,
         feed: Feed,
         stalls: StallDetector,
         awaited_messages: dict[str, asyncio.Event],
         *,
         keys_max: int,
     ) -> None:
-        self._server = server
-        self._ledger = server.tasks.ledger
+        self._replica = replica
+        self._ledger = tasks.ledger
         self._feed = feed
         self._subscription = feed.subscription
         self._stalls = stalls
@@ -71,7 +73,7 @@ class KeyDeferral:
 
     async def defer_busy_keys(self) -> list[bytes]:
         """Defer the keys with the most queued messages. Return their digests, for each of which `follow` must run."""
-        store = self._server.store
+        store = self._replica.store
         subscription = self._subscription
         async with self._feed.offsets_lock:
             messages = queued(store, subscription.name, store.budget())

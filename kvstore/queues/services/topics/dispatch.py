@@ -15,7 +15,6 @@ from contextlib import aclosing, contextmanager
 from typing import Final, final
 
 from kvstore.common.offsets import END_OF_REVISION
-from kvstore.member.server import KvServer
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.services.topics.deferral import KeyDeferral
@@ -26,8 +25,11 @@ from kvstore.queues.services.topics.messages import (
 from kvstore.queues.services.topics.stalls import StallDetector
 from kvstore.queues.services.topics.window import Window, queue_length
 from kvstore.queues.state.tasks.tables.consumer_groups import OFFSET_ADVANCED, next_revision
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.gaps import row_after
+from kvstore.store.replica import Replica
 from kvstore.store.services.history.spans import Span, new_spans
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.mvcc import schema
 
 WINDOW: Final = 1000  # maximum number of messages in a group's queue; it is refilled when half empty
@@ -44,8 +46,10 @@ _OLDEST_RETAINED: Final = 0  # a read from this revision begins at the oldest ch
 class DispatcherRegistry:
     """The state that the dispatchers of one member share."""
 
-    def __init__(self, server: KvServer) -> None:
-        self.server = server
+    def __init__(self, replica: Replica, tasks: Tasks, quota: Quota) -> None:
+        self.replica = replica
+        self.tasks = tasks
+        self.quota = quota
         self.dispatcher_count = 0
         self.waiting_for_room: dict[str, Dispatcher] = {}  # by the name of the queue
         self.awaited_messages: dict[str, asyncio.Event] = {}  # by id; the event is set when that message has finished
@@ -71,11 +75,19 @@ class Dispatcher:
 
     def __init__(self, registry: DispatcherRegistry, queue_name: str, subscription: Subscription) -> None:
         self._registry = registry
-        self._server = registry.server
-        self._ledger = registry.server.tasks.ledger
+        self._replica = registry.replica
+        self._ledger = registry.tasks.ledger
         self._queue_name = queue_name
         self._subscription = subscription  # a reference into the ledger, so apply keeps it up to date
-        self._feed = Feed(self._server, queue_name, subscription, registry.read_slots, full_batch=FED_MAX)
+        self._feed = Feed(
+            self._replica,
+            registry.tasks,
+            registry.quota,
+            queue_name,
+            subscription,
+            registry.read_slots,
+            full_batch=FED_MAX,
+        )
 
         # The messages of deferred keys are exempt from the window. Each such key may have filled a whole window.
         self._window = Window(self._ledger, queue_name, size=WINDOW, exempt_max=DEFERRED_MAX * WINDOW)
@@ -85,7 +97,12 @@ class Dispatcher:
         self._room_or_stall = asyncio.Event()  # wakes `_wait_for_room`, which then finds out which of the two it is
 
         self._deferral = KeyDeferral(
-            self._server, self._feed, self._stalls, registry.awaited_messages, keys_max=DEFERRED_MAX
+            self._replica,
+            registry.tasks,
+            self._feed,
+            self._stalls,
+            registry.awaited_messages,
+            keys_max=DEFERRED_MAX,
         )
         self._key_followers = asyncio.TaskGroup()  # has a task for each deferred key
 
@@ -105,7 +122,7 @@ class Dispatcher:
         subscription = self._subscription
         start_revision = next_revision(subscription.place)
         # A span is a run of new revisions. It is empty if none of them changes the subscribed keys.
-        spans = new_spans(self._server.hub, subscription.key, subscription.range_end, start_revision)
+        spans = new_spans(self._replica.hub, subscription.key, subscription.range_end, start_revision)
         async with aclosing(spans):
             async for span in spans:
                 if not span.is_empty:

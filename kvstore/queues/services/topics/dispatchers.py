@@ -6,13 +6,15 @@ from typing import Final, final
 import structlog
 
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.services.topics.dispatch import Dispatcher, DispatcherRegistry
-from kvstore.queues.state.tasks.tasks import TaskEvents
+from kvstore.queues.space.subscription_catch_up import SubscriptionCatchUp
+from kvstore.queues.state.tasks.tasks import TaskEvents, Tasks
 from kvstore.queues.state.topics.gaps import row_after
 from kvstore.store.background import Background
 from kvstore.store.periodic import seconds_to_beat
+from kvstore.store.replica import Replica
+from kvstore.store.space.quota import Quota
 
 log = structlog.get_logger(__name__)
 
@@ -25,14 +27,18 @@ RETRY_SECONDS_MAX: Final = 10.0  # the backoff's limit, for lasting failures suc
 class Dispatchers:
     """Runs a dispatcher for each consumer group while this member leads, and wakes those that wait."""
 
-    def __init__(self, server: KvServer, background: Background) -> None:
-        self._server = server
-        self._registry = DispatcherRegistry(server)
+    def __init__(
+        self, replica: Replica, tasks: Tasks, quota: Quota, catch_up: SubscriptionCatchUp, background: Background
+    ) -> None:
+        self._replica = replica
+        self._tasks = tasks
+        self._catch_up = catch_up
+        self._registry = DispatcherRegistry(replica, tasks, quota)
         self._leads = False  # whether this member was the leader at the last `_start_and_stop`
         # By queue: the subscription's id and the asyncio task of its dispatcher.
         self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}
         self._background = background
-        server.tasks.on_events.append(self._on_events)
+        tasks.on_events.append(self._on_events)
 
     async def run(self) -> None:
         while True:
@@ -43,8 +49,8 @@ class Dispatchers:
 
     def _start_and_stop(self) -> None:
         """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""
-        ledger = self._server.tasks.ledger
-        leads = self._server.leads
+        ledger = self._tasks.ledger
+        leads = self._replica.leads
         changed = ledger.changed_subscriptions
         ledger.changed_subscriptions = set()
         if leads != self._leads:
@@ -74,7 +80,7 @@ class Dispatchers:
             task.cancel()
 
     def _on_events(self, events: TaskEvents) -> None:
-        if self._dispatchers or self._server.tasks.ledger.subscriptions:
+        if self._dispatchers or self._tasks.ledger.subscriptions:
             self._start_and_stop()
         # Wake the dispatchers whose full queues have changed, and those that wait for a certain message to finish.
         if self._registry.waiting_for_room:
@@ -88,9 +94,8 @@ class Dispatchers:
     async def _dispatch(self, queue: str, subscription_id: int) -> None:
         """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
         retry_seconds = RETRY_SECONDS
-        retention = self._server.history.subscriptions
         while True:
-            subscription = self._server.tasks.ledger.subscriptions.get(queue)
+            subscription = self._tasks.ledger.subscriptions.get(queue)
             # A subscription gets a new id with each change, and `_start_and_stop` then starts another dispatcher.
             if subscription is None or subscription.id != subscription_id:
                 return
@@ -98,8 +103,8 @@ class Dispatchers:
             progress_before = _progress(subscription)
             try:
                 # If the history has been pruned beyond the offset, move the offset first.
-                if retention.is_behind(subscription):
-                    await retention.catch_up(queue)
+                if self._catch_up.is_behind(subscription):
+                    await self._catch_up.catch_up(queue)
                 await Dispatcher(self._registry, queue, subscription).run()
             except* KvError as errors:
                 reason = str(errors.exceptions[0])

@@ -16,7 +16,6 @@ from contextlib import aclosing
 from typing import Final, NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
-from kvstore.member.server import KvServer
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import DeferredKey, DeferredKeys, Subscription, TaskCommand, TasksFeed
 from kvstore.queues.services.topics.backpressure import Backpressure
@@ -28,7 +27,10 @@ from kvstore.queues.services.topics.messages import (
 )
 from kvstore.queues.state.tasks.ledger.index import TASK_BYTES
 from kvstore.queues.state.tasks.tables.consumer_groups import OFFSET_ADVANCED
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.gaps import row_after
+from kvstore.store.replica import Replica
+from kvstore.store.space.quota import Quota
 from kvstore.store.state.command import Op
 from kvstore.store.state.mvcc.history.log import events_of
 
@@ -49,14 +51,16 @@ class Feed:
 
     def __init__(
         self,
-        server: KvServer,
+        replica: Replica,
+        tasks: Tasks,
+        quota: Quota,
         queue_name: str,
         subscription: Subscription,
         read_slots: asyncio.Semaphore,
         *,
         full_batch: int,
     ) -> None:
-        self._server = server
+        self._replica = replica
         self._queue_name = queue_name
         self._read_slots = read_slots
         self.subscription = subscription  # a reference into the ledger, so apply keeps it up to date
@@ -66,7 +70,7 @@ class Feed:
         self.offsets_lock = asyncio.Lock()  # offsets and deferred keys are changed only under this lock
         self.full_batch = full_batch  # the number of messages in a batch while the store has room
         batch_bytes_max = full_batch * (TASK_BYTES + KEY_BYTES_MAX)
-        self.backpressure = Backpressure(server, queue_name, subscription.name, batch_bytes_max)
+        self.backpressure = Backpressure(replica, tasks, quota, queue_name, subscription.name, batch_bytes_max)
 
     def batch_size_max(self) -> int:
         if self.backpressure.is_store_nearly_full():
@@ -87,7 +91,7 @@ class Feed:
                 await asyncio.sleep(0)  # yield, so that the subscriptions do not all read in one turn of the loop
             if offset.revision:  # retention may have moved the offset, and pruned the revisions before it
                 start_row = max(start_row, row_after(offset))
-            async with aclosing(events_of(self._server.store, *key_range, start_row, end_row)) as chunks:
+            async with aclosing(events_of(self._replica.store, *key_range, start_row, end_row)) as chunks:
                 events = await anext(chunks, None)
                 if events is None:
                     return [], end_row
@@ -115,7 +119,7 @@ class Feed:
             deferrals=subscription.deferrals,  # the version number of the list of deferred keys
             deferred=None if deferred_keys is None else DeferredKeys(keys=deferred_keys),
         )
-        await self._server.propose_one(Op.TASK, TaskCommand(feed=command).SerializeToString())
+        await self._replica.propose_one(Op.TASK, TaskCommand(feed=command).SerializeToString())
         if deferred_keys is not None:  # apply has counted this dispatcher's own update
             self._expected_version = self._expected_version._replace(deferrals=command.deferrals + 1)
 

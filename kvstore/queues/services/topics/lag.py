@@ -18,14 +18,15 @@ from typing import Final, NamedTuple, final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.topics import UNREAD_MAX
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.queues.services.tasks.service import queue_info
 from kvstore.queues.services.topics import dispatch
 from kvstore.queues.services.topics.read_position import ReadPosition
 from kvstore.queues.services.topics.window import queue_length
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.gaps import has_open_gap
 from kvstore.queues.state.topics.offsets import offset_of, subscribers, unregistered
+from kvstore.store.replica import Replica
 from kvstore.store.state.mvcc import schema
 from kvstore.store.state.mvcc.history.log import events_of
 
@@ -62,8 +63,9 @@ def _loop_time() -> float:
 
 @final
 class LagMeter:
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, tasks: Tasks) -> None:
+        self._replica = replica
+        self._tasks = tasks
         self._counts: dict[str, _Count] = {}  # by the name of the subscription
         self._measuring = asyncio.Lock()
 
@@ -74,8 +76,8 @@ class LagMeter:
 
         `is_listed` filters the names. The default accepts every name that is not empty.
         """
-        store = self._server.store
-        ledger = self._server.tasks.ledger
+        store = self._replica.store
+        ledger = self._tasks.ledger
         # Release 0.1 has stored only the offset of an ordered subscription, without its definition.
         stored_by_name = {stored.name: stored for stored in await unregistered(store, ledger)}
         stored_by_name.update({stored.name: stored for stored in ledger.subscriptions.values()})
@@ -99,10 +101,10 @@ class LagMeter:
 
     def _copy_with_state(self, stored: Subscription) -> Subscription:
         subscription = Subscription()
-        ledger = self._server.tasks.ledger
+        ledger = self._tasks.ledger
         queue = SUBSCRIPTION_QUEUE + stored.name
         subscription.CopyFrom(stored)
-        subscription.place.CopyFrom(offset_of(self._server.store, stored))
+        subscription.place.CopyFrom(offset_of(self._replica.store, stored))
         if stored.is_ordered and has_open_gap(stored, subscription.place):
             subscription.missed_revision = stored.gap.last_revision + 1
         if queue in ledger.queues:
@@ -110,7 +112,7 @@ class LagMeter:
         return subscription
 
     async def _fill_in_subscribers(self, subscription: Subscription) -> None:
-        locks = await subscribers(self._server.store, subscription.name)
+        locks = await subscribers(self._replica.store, subscription.name)
         subscription.queue.workers = len(locks)
         if locks:  # the first lock is that of the active subscriber
             text = locks[0].value.decode(errors="replace")[:CONSUMER_LENGTH_MAX]
@@ -123,14 +125,14 @@ class LagMeter:
         """
         if subscription.is_ordered:
             return bool(subscription.key)  # without a definition, its keys are unknown
-        queued = queue_length(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + subscription.name)
+        queued = queue_length(self._tasks.ledger, SUBSCRIPTION_QUEUE + subscription.name)
         refill_threshold = dispatch.WINDOW // 2
         return queued > refill_threshold or bool(subscription.deferred)
 
     async def _fill_in_unread(self, subscriptions: Sequence[Subscription]) -> None:
         """Count unread changes until the time is up, beginning with the counts that have waited longest."""
         deadline = _loop_time() + MEASURE_SECONDS
-        budget = self._server.store.budget()
+        budget = self._replica.store.budget()
         for subscription in sorted(subscriptions, key=self._last_counted):
             subscription.has_more_unread = True  # unless the count finishes below
             if _loop_time() < deadline:
@@ -147,11 +149,11 @@ class LagMeter:
 
     async def _continue_count(self, subscription: Subscription, deadline: float) -> bool:
         """Continue the count, and return whether its result is exact."""
-        position = ReadPosition(self._server.store, subscription)
+        position = ReadPosition(self._replica.store, subscription)
         count = self._resume_count(subscription, position)
         count.continued_at = _loop_time()
 
-        end = schema.event_from(self._server.store.current_revision + 1)
+        end = schema.event_from(self._replica.store.current_revision + 1)
         while count.next_row < end:
             if count.must_stop(deadline):
                 return False
@@ -162,7 +164,7 @@ class LagMeter:
 
     async def _count_stride(self, count: _Count, position: ReadPosition, end: bytes, deadline: float) -> bool:
         """Advance the count to the row `end`. Returns False if it had to stop."""
-        async with aclosing(events_of(self._server.store, *position.key_range, count.next_row, end)) as batches:
+        async with aclosing(events_of(self._replica.store, *position.key_range, count.next_row, end)) as batches:
             async for events in batches:
                 count.unread += position.count_unread(events)
                 last_row, _ = events[-1]
@@ -184,7 +186,7 @@ class LagMeter:
 
     def _end_of_stride(self, start: bytes, end: bytes) -> bytes:
         # A stride begins at an event, because a restore may have skipped any number of revisions.
-        rows = self._server.store.scan(start, end).keys(1)
+        rows = self._replica.store.scan(start, end).keys(1)
         if not rows:
             return end
         revision, _ = schema.split_event(rows[0])

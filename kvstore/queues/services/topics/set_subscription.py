@@ -10,7 +10,6 @@ from typing import final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.topics import foreign_syntax
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.queues.services.tasks.checks import bad_request
@@ -24,7 +23,10 @@ from kvstore.queues.state.tasks.admission.permissions import (
 )
 from kvstore.queues.state.tasks.rows import TaskRows
 from kvstore.queues.state.tasks.tables.consumer_groups import updated
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.base import Call
+from kvstore.store.access import Auth
+from kvstore.store.replica import Replica
 from kvstore.store.requests.idempotency_tags import idempotency_tag_of
 from kvstore.store.services.permissions import check
 from kvstore.store.services.refusals import refuse_unless_applied
@@ -33,9 +35,11 @@ from kvstore.store.state.applier import AppliedResult
 
 @final
 class SubscriptionSetter:
-    def __init__(self, server: KvServer, tasks: TaskService, catalog: Catalog) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth, tasks: Tasks, service: TaskService, catalog: Catalog) -> None:
+        self._replica = replica
+        self._auth = auth
         self._tasks = tasks
+        self._service = service
         self._catalog = catalog
 
     async def set_ordered(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
@@ -59,21 +63,21 @@ class SubscriptionSetter:
         # Any other request has no start to resolve and no doubtful pattern, and apply checks its permissions.
         needs_current_state = has_start or has_foreign_wildcards
         if needs_current_state:
-            await self._server.linearizable()
+            await self._replica.linearizable()
             # Check the permissions first, because the other errors reveal something about the keys.
             self._check_permissions(call, request)
             try:
                 self._check_pattern(subscription)
-                resolve_start(self._server, request, self._catalog.get(subscription.name))
+                resolve_start(self._replica, request, self._catalog.get(subscription.name))
             except KvError as error:
-                await refuse_unless_applied(self._server, error, self._server.auth.identify(call), tag)
+                await refuse_unless_applied(self._replica, error, self._auth.identify(call), tag)
 
     def _check_permissions(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
-        store = self._server.store
-        ledger = self._server.tasks.ledger
+        store = self._replica.store
+        ledger = self._tasks.ledger
         if store.auth.enabled:
             command = TaskCommand(set_subscription=request)
-            check(refuse_command_basic(store.auth, self._server.auth.identify(call), command, TaskRows(store), ledger))
+            check(refuse_command_basic(store.auth, self._auth.identify(call), command, TaskRows(store), ledger))
 
     def _check_pattern(self, subscription: Subscription) -> None:
         """Refuse a new pattern that looks like another system's wildcards, unless a topic has exactly that name."""
@@ -92,29 +96,29 @@ class SubscriptionSetter:
         is_literal_pattern = subscription.key.endswith(subscription.pattern.encode() + b"/")
         if not is_literal_pattern:
             return False
-        scan = self._server.store.scan_latest(subscription.key, subscription.range_end)
+        scan = self._replica.store.scan_latest(subscription.key, subscription.range_end)
         # A scan stops early if it meets many keys of a revoked lease. Those keys also show that the topic exists.
         return bool(scan.rows(1)) or not scan.done
 
     async def _propose_and_reply(self, call: Call, request: pb.TaskSetSubscriptionRequest, tag: bytes) -> None:
-        server = self._server
+        replica = self._replica
         name = request.subscription.name
         command = TaskCommand(set_subscription=request)
         existing = self._catalog.get(name)
         warning = warning_for(request, existing)
-        checks_start = not warning and starts_in_history(server.store, request, existing)
+        checks_start = not warning and starts_in_history(replica.store, request, existing)
         subscription = updated(existing, request.subscription)
 
         result = await self._catalog.propose(call, command, tag)
         if checks_start:  # only now are the permissions checked, and does the subscription hold its history
-            warning = await missed_changes_warning(server.store, subscription, request.from_revision)
+            warning = await missed_changes_warning(replica.store, subscription, request.from_revision)
         # A seek discards the queued messages in the background. A list right after the reply should not show them.
         await self._catalog.wait_for_old_messages_removed(name)
         call.reply(self._encode_response(name, result, warning))
 
     def _encode_response(self, name: str, result: AppliedResult, warning: str) -> bytes:
         """Join the encoded parts of the response. Concatenated protobuf messages are parsed as one."""
-        response = self._server.header(result.revision)
+        response = self._replica.header(result.revision)
         if result.body:  # only an ordered subscription's result has one
             response += result.body + self._encode_pause(name)
         response += pb.TaskSetSubscriptionResponse(warning=warning).SerializeToString()
@@ -122,7 +126,7 @@ class SubscriptionSetter:
 
     def _encode_pause(self, name: str) -> bytes:
         """Return the encoded response field that tells a new subscriber that its queue is paused, or b""."""
-        queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+        queue = self._tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
         if queue is None or not queue.row.paused:
             return b""
         paused = Subscription(queue=pb.TaskQueue(paused=True))

@@ -10,8 +10,8 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final
 
-from kvstore.member.server import KvServer
 from kvstore.pb import history_pb2 as pb
+from kvstore.store.replica import Replica
 from kvstore.store.services.history.follow import follow
 from kvstore.store.services.history.heartbeats import with_heartbeats
 from kvstore.store.services.history.requests import invalid_argument, is_empty_range
@@ -33,11 +33,11 @@ CHECKED_CHANGES_MAX: Final = 10_000  # bounds the check of the beginning, so tha
 
 
 async def read_changes(
-    server: KvServer, request: pb.ReadHistoryRequest, readable_ranges: list[Bounds]
+    replica: Replica, request: pb.ReadHistoryRequest, readable_ranges: list[Bounds]
 ) -> AsyncGenerator[pb.ReadHistoryResponse, None]:
     """Stream the changes between two revisions or times. If a bound is given in both forms, the tighter counts."""
-    store = server.store
-    header = server.header_message(store.current_revision)
+    store = replica.store
+    header = replica.header_message(store.current_revision)
     _resolve_end(store, request)
     _check_end_is_retained(store, request, readable_ranges)
     # `after` is the last change that the client received before it had to reconnect. In a backward read, it limits the
@@ -103,21 +103,21 @@ async def _read(
 
 
 async def follow_changes(
-    server: KvServer, request: pb.FollowRequest, readable_ranges: list[Bounds]
+    replica: Replica, request: pb.FollowRequest, readable_ranges: list[Bounds]
 ) -> AsyncGenerator[pb.FollowResponse, None]:
     """Stream the changes from a revision or a time on, until cancelled."""
-    store = server.store
+    store = replica.store
     restore_warning = snapshot_warning(store, request.from_revision, request.from_time, request.user)
     _resolve_start(store, request)
     if is_empty_range(request.key, request.range_end):
         raise invalid_argument(EMPTY_RANGE)
 
     if restore_warning:
-        yield pb.FollowResponse(header=server.header_message(store.current_revision), warning=restore_warning)
-    async with aclosing(with_heartbeats(follow(server.hub, request, readable_ranges))) as responses:
+        yield pb.FollowResponse(header=replica.header_message(store.current_revision), warning=restore_warning)
+    async with aclosing(with_heartbeats(follow(replica.hub, request, readable_ranges))) as responses:
         async for update in responses:
             response = update or pb.FollowResponse()  # a heartbeat is an empty response
-            response.header.CopyFrom(server.header_message(store.current_revision))
+            response.header.CopyFrom(replica.header_message(store.current_revision))
             yield response
 
 

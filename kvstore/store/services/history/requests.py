@@ -11,10 +11,10 @@ from typing import Any, Final, TypeVar
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.key_ranges import range_bounds
 from kvstore.errors import KEY_NOT_PROVIDED, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import history_pb2 as pb
 from kvstore.rpc.server.generated import ContextCaller
-from kvstore.store.access import Login
+from kvstore.store.access import Auth, Login
+from kvstore.store.replica import Replica
 from kvstore.store.services.permissions import check, identify
 from kvstore.store.state.mvcc.history.changes import Bounds
 
@@ -31,21 +31,22 @@ Response = TypeVar("Response")
 
 
 async def authorized_stream(
-    query: Callable[[KvServer, Request, list[Bounds]], AsyncGenerator[Response, None]],
-    server: KvServer,
+    query: Callable[[Replica, Request, list[Bounds]], AsyncGenerator[Response, None]],
+    replica: Replica,
+    auth: Auth,
     request: Request,
     context: Any,
 ) -> AsyncGenerator[Response, None]:
     """Yield the responses of `query` for the readable parts. Raises KvError, also if those parts change meanwhile."""
-    login = Login(server.auth, ContextCaller(context))
+    login = Login(auth, ContextCaller(context))
     _validate(request)
     if _needs_read_barrier(request):
-        await server.linearizable()
+        await replica.linearizable()
 
-    parts = _readable_parts(server.auth.table, identify(server, context), request)
-    async with aclosing(query(server, request, parts)) as responses:
+    parts = _readable_parts(auth.table, identify(auth, context), request)
+    async with aclosing(query(replica, request, parts)) as responses:
         async for response in responses:
-            if _readable_parts(server.auth.table, login.identity(), request) != parts:
+            if _readable_parts(auth.table, login.identity(), request) != parts:
                 raise PERMISSIONS_CHANGED.fresh()
             yield response
 

@@ -11,9 +11,9 @@ from itertools import starmap
 from typing import TypeVar
 
 from kvstore.errors import FUTURE_REVISION
-from kvstore.member.server import KvServer
 from kvstore.pb import history_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.replica import Replica
 from kvstore.store.services.history.heartbeats import limited_with_heartbeats
 from kvstore.store.services.history.requests import invalid_argument
 from kvstore.store.state.mvcc.encoding import without_value
@@ -33,14 +33,14 @@ T = TypeVar("T")
 
 
 async def read_state(
-    server: KvServer, request: pb.StateAtRequest, parts: list[Bounds]
+    replica: Replica, request: pb.StateAtRequest, parts: list[Bounds]
 ) -> AsyncGenerator[pb.StateAtResponse, None]:
     """Stream the keys as they were at a revision or a time."""
-    store = server.store
+    store = replica.store
     revision = _resolve_revision(store, parts, request.revision, request.time)
     make_response = partial(
         pb.StateAtResponse,
-        header=server.header_message(store.current_revision),
+        header=replica.header_message(store.current_revision),
         revision=revision,
         time=time_of(store, revision),
     )
@@ -55,17 +55,17 @@ async def read_state(
 
 
 async def read_diff(
-    server: KvServer, request: pb.DiffRequest, parts: list[Bounds]
+    replica: Replica, request: pb.DiffRequest, parts: list[Bounds]
 ) -> AsyncGenerator[pb.DiffResponse, None]:
     """Stream the keys that differ between two revisions or times. The `from` side may be the later one."""
     if not request.from_revision and not request.from_time:
         raise invalid_argument("a diff needs from_revision or from_time")
-    store = server.store
+    store = replica.store
     from_revision = _resolve_revision(store, parts, request.from_revision, request.from_time)
     to_revision = _resolve_revision(store, parts, request.to_revision, request.to_time)
     make_response = partial(
         pb.DiffResponse,
-        header=server.header_message(store.current_revision),
+        header=replica.header_message(store.current_revision),
         from_revision=from_revision,
         to_revision=to_revision,
         from_time=time_of(store, from_revision),

@@ -10,11 +10,13 @@ from typing import Final, final
 from kvstore.common.histogram import Histogram
 from kvstore.common.memory_budget import STALE_SECONDS
 from kvstore.errors import RESPONSE_MEMORY_FULL, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.waiting.room import WaitingRoom
 from kvstore.rpc.server.waiting.tickets import Ticket
+from kvstore.store.access import Auth
 from kvstore.store.background import Background
+from kvstore.store.replica import Replica
 from kvstore.store.services.calls import fail_on_error
 from kvstore.store.services.reads.read_requests import Query, Read, check_read, record_latency
 from kvstore.store.state.mvcc.reads.meter import Meter
@@ -27,16 +29,18 @@ MEMORY_WAIT_SECONDS: Final = 2 * STALE_SECONDS
 MEMORY_POLL_SECONDS: Final = 0.1
 
 
-def long_read_turn(server: KvServer, call: Call) -> Ticket:
+def long_read_turn(waiting_room: WaitingRoom, call: Call) -> Ticket:
     """Move a call to the lane of long reads. They run in slices, so the short calls of their methods need not wait."""
     call.leave_place()
-    return server.waiting_room.lane("long reads", calls_max=LONG_READS_MAX).turn(call, call.time_remaining)
+    return waiting_room.lane("long reads", calls_max=LONG_READS_MAX).turn(call, call.time_remaining)
 
 
 @final
 class LongReads:
-    def __init__(self, server: KvServer, background: Background) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth, waiting_room: WaitingRoom, background: Background) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._waiting_room = waiting_room
         self._background = background
         self._memory_wait_lock = asyncio.Lock()
 
@@ -70,9 +74,9 @@ class LongReads:
 
     async def _try_read_from_view(self, call: Call, request: Query) -> bool:
         """Serve the read from a view. Returns False if other responses leave no memory for it. Raises KvError."""
-        async with long_read_turn(self._server, call):
+        async with long_read_turn(self._waiting_room, call):
             await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
-            meter = Meter(self._server.store.responses, is_cancelled=lambda: call.cancelled)
+            meter = Meter(self._replica.store.responses, is_cancelled=lambda: call.cancelled)
             try:
                 # Nobody will read the response of a cancelled call.
                 parts = [b""] if call.cancelled else await self._build_response(call, request, meter)
@@ -90,11 +94,11 @@ class LongReads:
 
     async def _build_response(self, call: Call, request: Query, meter: Meter) -> list[bytes]:
         """Return the response in parts."""
-        with self._server.store.view() as view:
-            if view.auth.enabled or self._server.auth.is_on:
-                check_read(view.auth, self._server.auth.identify(call), request)
+        with self._replica.store.view() as view:
+            if view.auth.enabled or self._auth.is_on:
+                check_read(view.auth, self._auth.identify(call), request)
             if isinstance(request, RangeRequest):
                 ranged = await range_(view, request, meter)
-                return await response_parts(self._server.header(view.current_revision), ranged, view.budget())
+                return await response_parts(self._replica.header(view.current_revision), ranged, view.budget())
             result = await read_txn(view, request, meter)
-            return [self._server.header(result.revision) + result.body]
+            return [self._replica.header(result.revision) + result.body]

@@ -19,10 +19,12 @@ import structlog
 from kvstore.common.histogram import RANGES, REQUESTS, Histogram
 from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.rpc.server.base import UNEXPECTED, Call
+from kvstore.rpc.server.waiting.room import WaitingRoom
+from kvstore.store.access import Auth
 from kvstore.store.background import Background
+from kvstore.store.replica import Replica
 from kvstore.store.services.calls import fail_on_error
 from kvstore.store.services.reads.long_reads import LongReads
 from kvstore.store.services.reads.read_requests import Read, Reads, check_read, record_latency, single_key
@@ -53,10 +55,11 @@ class _Turn:
 
 @final
 class SmallReads:
-    def __init__(self, server: KvServer, background: Background) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth, waiting_room: WaitingRoom, background: Background) -> None:
+        self._replica = replica
+        self._auth = auth
         self._background = background
-        self._long_reads = LongReads(server, background)
+        self._long_reads = LongReads(replica, auth, waiting_room, background)
         self._pacing_lock = asyncio.Lock()  # lets one postponed read run per turn, however many lists have some
 
     def serve(self, reads: Reads, arrived: float, *, assume_cached: bool = False) -> None:
@@ -64,8 +67,8 @@ class SmallReads:
 
         assume_cached: skip the check for a cold cache. Reads that come back here after that check must set it.
         """
-        store = self._server.store
-        turn = _Turn(self._server.header(store.current_revision), arrived)
+        store = self._replica.store
+        turn = _Turn(self._replica.header(store.current_revision), arrived)
         start = 0
         chunk_size = FIRST_READS
         while start < len(reads):
@@ -87,8 +90,8 @@ class SmallReads:
 
     def _serve_chunk(self, reads: Reads, turn: _Turn) -> None:
         """Serve some reads. The keys of their plain gets are fetched together, which is faster."""
-        store = self._server.store
-        has_auth = self._server.auth.is_on
+        store = self._replica.store
+        has_auth = self._auth.is_on
         plain_gets = [read for _, read in reads if isinstance(read, bytes)]
         prefetched = store.read_unexpired(plain_gets)
         for call, request in reads:
@@ -97,7 +100,7 @@ class SmallReads:
                 continue
             try:
                 if has_auth:
-                    check_read(store.auth, self._server.auth.identify(call), request)
+                    check_read(store.auth, self._auth.identify(call), request)
                 if isinstance(request, bytes) and request in prefetched:
                     call.reply(point_response(turn.header, prefetched[request]))
                     turn.answered += 1
@@ -113,7 +116,7 @@ class SmallReads:
 
     def _try_reply(self, call: Call, request: Read, turn: _Turn) -> bool:
         """Serve one read. Returns False if it may be long, or if there is no memory for its response yet."""
-        store = self._server.store
+        store = self._replica.store
         if isinstance(request, bytes):  # a plain get that was not prefetched
             response = point_response(turn.header, store.get_unexpired(request))
         elif isinstance(request, RangeRequest):
@@ -143,7 +146,7 @@ class SmallReads:
 
     def _serve_with_cold_cache(self, reads: Reads, arrived: float) -> None:
         """Serve the reads whose rows are in memory, and start tasks for the other reads."""
-        store = self._server.store
+        store = self._replica.store
         at_once: Reads = []
         waiting: Reads = []
         rows: list[bytes] = []
@@ -166,15 +169,15 @@ class SmallReads:
         This is checked before any wait for the disk, because a delayed refusal would reveal that the key exists.
         """
         try:
-            if self._server.store.auth.enabled:
-                check_read(self._server.store.auth, self._server.auth.identify(call), request)
+            if self._replica.store.auth.enabled:
+                check_read(self._replica.store.auth, self._auth.identify(call), request)
         except KvError:
             return True
         return False
 
     async def _load_rows_and_serve(self, reads: Reads, rows: list[bytes], arrived: float) -> None:
         try:
-            await self._server.store.engine.cold.warm(rows)
+            await self._replica.store.engine.cold.warm(rows)
             self.serve(reads, arrived, assume_cached=True)
         except Exception:  # in a background task, nothing else would fail the calls
             log.exception("read failed")

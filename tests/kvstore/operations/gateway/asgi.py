@@ -4,7 +4,9 @@ from collections.abc import Iterable
 
 from starlette.applications import Starlette
 
-from kvstore.operations.gateway.app import Pages, make_app
+from kvstore.member.http import make_pages
+from kvstore.operations.gateway.app import make_app
+from kvstore.rpc.server.counts import Counts
 from tests.kvstore.store.live import LiveMember
 
 
@@ -58,4 +60,4 @@ def metrics_of(text: str) -> dict[str, float]:
 
 
 def app_of(member: LiveMember, **options: bool) -> Starlette:
-    return make_app(Pages(member.server), **options)
+    return make_app(make_pages(member.server, Counts()), **options)

@@ -67,7 +67,7 @@ async def test_member_without_a_quorum_is_healthy_only_for_a_serializable_check(
     for member in live.running:
         if member is not survivor:
             await member.stop()
-    await until(lambda: not survivor.server.has_leader, "the leader is missed")
+    await until(lambda: not survivor.server.replica.has_leader, "the leader is missed")
     answer = await ask(app, "/health")
     assert answer.short == (503, '{"health":"false","reason":"RAFT NO LEADER"}\n')
     assert (await ask(app, "/health?serializable=true")).short == HEALTHY
@@ -86,12 +86,12 @@ async def test_health_check_fails_if_a_linearizable_read_fails_or_hangs(
     async def fails() -> None:
         raise TIMEOUT.fresh()
 
-    monkeypatch.setattr(leader.server, "linearizable", fails)
+    monkeypatch.setattr(leader.server.replica, "linearizable", fails)
     assert (await ask(app, "/health")).short == (
         503,
         '{"health":"false","reason":"RANGE ERROR:etcdserver: request timed out"}\n',
     )
-    monkeypatch.setattr(leader.server, "linearizable", asyncio.Event().wait)
+    monkeypatch.setattr(leader.server.replica, "linearizable", asyncio.Event().wait)
     monkeypatch.setattr(type(leader.config), "request_timeout", 0.01)
     assert (await ask(app, "/health")).short == (
         503,
@@ -117,7 +117,7 @@ async def test_metrics_reflect_the_state_of_the_member(live: Live) -> None:
     assert found["etcd_server_has_leader"] == found["etcd_server_is_leader"] == 1
     assert found["etcd_server_is_learner"] == 0
     assert found["etcd_server_proposals_applied_total"] == server.store.applied_index
-    assert found["etcd_server_proposals_committed_total"] == server.status().commit
+    assert found["etcd_server_proposals_committed_total"] == server.replica.status().commit
     assert found["etcd_debugging_mvcc_current_revision"] == 2
     assert found["etcd_debugging_mvcc_keys_total"] == 1
     assert found["etcd_debugging_mvcc_watch_stream_total"] == found["etcd_debugging_mvcc_watcher_total"] == 1
@@ -125,7 +125,8 @@ async def test_metrics_reflect_the_state_of_the_member(live: Live) -> None:
     assert found[f'etcd_server_id{{server_id="{leader.id:x}"}}'] == 1
     assert found['etcd_cluster_version{cluster_version="3.7"}'] == 1
     peers = {
-        f'etcd_network_active_peers{{Local="{leader.id:x}",Remote="{one:x}"}}' for one in server.transport.connected()
+        f'etcd_network_active_peers{{Local="{leader.id:x}",Remote="{one:x}"}}'
+        for one in server.replica.transport.connected()
     }
     assert len(peers) == 2
     assert peers <= set(found)
@@ -138,7 +139,7 @@ async def test_metrics_reflect_the_state_of_the_member(live: Live) -> None:
     found = metrics_of((await ask(other, "/metrics")).body.decode())
     assert (found["etcd_server_has_leader"], found["etcd_server_is_leader"]) == (1, 0)
     changes = found["etcd_server_leader_changes_seen_total"]
-    await leader.server.move_leader(follower.id)
+    await leader.server.leadership.move_to(follower.id)
     await until(lambda: follower.leads, "it leads")
     found = metrics_of((await ask(other, "/metrics")).body.decode())
     assert found["etcd_server_leader_changes_seen_total"] == changes + 1
@@ -164,7 +165,7 @@ async def test_proposal_that_never_commits_is_counted_as_failed(live: Live) -> N
         if member is not leader:
             await member.stop()
     put = asyncio.ensure_future(leader.kv.Put(pb.PutRequest(key=b"k", value=b"v"), timeout=30))
-    await until(lambda: leader.server.waiting_requests, "it waits for a quorum that is gone")
+    await until(lambda: leader.server.replica.waiting_requests, "it waits for a quorum that is gone")
     assert metrics_of((await ask(app, "/metrics")).body.decode())["etcd_server_proposals_pending"] == 1
     await until(put.done, "it has waited long enough")
     assert put.exception() is not None
@@ -196,7 +197,7 @@ async def test_livez_and_readyz_report_each_check(live: Live, monkeypatch: pytes
     assert (await ask(app, "/livez", "POST")).status == 405
     assert (await ask(app, "/livez/linearizable_read")).status == 404
 
-    monkeypatch.setattr("kvstore.operations.gateway.health.alarms", lambda server: ["CORRUPT"])
+    monkeypatch.setattr("kvstore.operations.gateway.health.alarm_names", lambda server: ["CORRUPT"])
     corrupt = whole.replace("[+]data_corruption ok", "[-]data_corruption failed: alarm activated: CORRUPT")
     assert (await ask(app, "/readyz")).short == (503, f"{corrupt}\n")
     assert (await ask(app, "/livez")).status == 200
@@ -207,8 +208,8 @@ async def test_livez_and_readyz_report_each_check(live: Live, monkeypatch: pytes
     async def fails() -> None:
         raise TIMEOUT.fresh()
 
-    monkeypatch.setattr(survivor.server, "linearizable", fails)
-    monkeypatch.setattr(type(survivor.server), "is_learner", True)
+    monkeypatch.setattr(survivor.server.replica, "linearizable", fails)
+    monkeypatch.setattr(type(survivor.server.peers), "is_learner", True)
     answer = await ask(app, "/readyz?exclude=data_corruption")
     assert answer.short == (
         503,
@@ -271,7 +272,7 @@ async def test_metrics_count_applied_requests(live: Live) -> None:
     await leader.kv.Compact(pb.CompactionRequest(revision=leader.server.store.current_revision, physical=True))
     await leader.server.history.set(HistoryBudget(bytes=0), "", 0)
     await leader.server.space.prune_history()
-    compactors = [member.server.compactor for member in live.running]
+    compactors = [member.server.replica.compactor for member in live.running]
     await until(lambda: all(one.removed and not one.running for one in compactors), "all have done it")
     for member in (leader, follower):
         await member.maintenance.Hash(pb.HashRequest())

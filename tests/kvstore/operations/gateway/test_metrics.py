@@ -135,7 +135,7 @@ async def test_snapshot_transfers_are_counted_by_sender_and_receiver(tmp_path: P
         leader = await live.leader()
         for _ in range(60):
             await leader.kv.Put(pb.PutRequest(key=b"k", value=VALUE))
-        await until(lambda: leader.server.status().first_index > 1, "the log is compacted")
+        await until(lambda: leader.server.replica.status().first_index > 1, "the log is compacted")
         new = await live.add("m2", learner=True)
         for member, way, label in (
             (leader, "send", f'{{To="{new.id:x}"}}'),

@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 from starlette.applications import Starlette
 
+from kvstore.member.http import make_handovers
 from kvstore.operations.gateway import ui
-from kvstore.operations.gateway.app import Handovers
 from kvstore.settings.config import resolve
 from tests.kvstore.operations.gateway.asgi import ask
 from tests.kvstore.store.services.member import RunningMember
@@ -45,7 +45,7 @@ async def test_paths_other_than_ui_files_return_404() -> None:
 async def test_web_ui_can_be_disabled(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member:
         for flags, status in (({}, 200), ({"enable-ui": "false"}, 404), ({"enable-grpc-gateway": "false"}, 404)):
-            handovers = Handovers(resolve(flags, {}), member.server, member.local)  # type: ignore[arg-type]
+            handovers = make_handovers(resolve(flags, {}), member.server, member.local)
             assert (await ask(handovers.clients.app, "/ui/")).status == status
             assert (await ask(handovers.metrics.app, "/ui/")).status == 404
             assert (await ask(handovers.clients.app, "/")).short == NOT_FOUND
@@ -55,7 +55,7 @@ async def test_metrics_can_be_kept_off_the_client_port(tmp_path: Path, monkeypat
     monkeypatch.setattr("kvstore.operations.gateway.metrics.Metrics.exposition", AsyncMock(return_value=b""))
     async with RunningMember(tmp_path / "state") as member:
         for flags, status in (({}, 200), ({"enable-client-metrics": "false"}, 404)):
-            handovers = Handovers(resolve(flags, {}), member.server, member.local)  # type: ignore[arg-type]
+            handovers = make_handovers(resolve(flags, {}), member.server, member.local)
             response = await ask(handovers.clients.app, "/metrics")
             assert response.status == status
             if status == 404:

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from kvstore.member.http import make_handovers
 from kvstore.operations.gateway import ui_bulk
-from kvstore.operations.gateway.app import Handovers
 from kvstore.rpc.server.http1 import Http1Listener
 from kvstore.settings.config import resolve
 from tests.kvstore.operations.gateway.json_client import begin, line, post
@@ -29,7 +29,7 @@ async def member(tmp_path):
 @pytest.fixture
 async def port(member):
     """The port of a member that has the waiting tasks IDS, of 1,000 bytes each."""
-    handover = Handovers(resolve({}, {}), member.server, member.local).clients
+    handover = make_handovers(resolve({}, {}), member.server, member.local).clients
     listener = Http1Listener(handover)
     [url] = await listener.start(["http://127.0.0.1:0"])
     port = int(url.rpartition(":")[2])

@@ -192,13 +192,13 @@ async def test_several_members_below_the_level_wait_while_one_holds_it(
             while not all("without --hold-feature-level" in member.server.floor.problem for member in members):
                 await asyncio.sleep(0.02)
         with pytest.raises(KvError, match="waiting for feature level 12"):
-            await other.server.propose_one(Op.PUT, put)
+            await other.server.replica.propose_one(Op.PUT, put)
 
         await holder.stop()
         holder.config = replace(holder.config, hold_feature_level=False)
         await holder.start()
-        await asyncio.wait_for(asyncio.gather(*[member.server.published.wait() for member in members]), 60)
-        assert (await other.server.propose_one(Op.PUT, put)).revision > earlier.election
+        await asyncio.wait_for(asyncio.gather(*[member.server.replica.published.wait() for member in members]), 60)
+        assert (await other.server.replica.propose_one(Op.PUT, put)).revision > earlier.election
     finally:
         await live.__aexit__()
 

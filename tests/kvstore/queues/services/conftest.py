@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.operations.retention.jobs import SpaceJobs
-from kvstore.queues.space.meter import REPORT_SECONDS
+from kvstore.operations.retention.meter import REPORT_SECONDS
 from tests.kvstore.queues.services.topics import Measure
 from tests.kvstore.store.services.conftest import client, member
 
@@ -15,7 +15,9 @@ __all__ = ["client", "member"]
 
 @pytest.fixture
 def limiter(member: Any) -> SpaceJobs:
-    return SpaceJobs(member.server, member.server.quota, member.server.history)
+    return SpaceJobs(
+        member.server, member.server.tasks, member.server.limits, member.server.quota, member.server.history
+    )
 
 
 @pytest.fixture

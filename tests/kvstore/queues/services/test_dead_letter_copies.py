@@ -119,11 +119,11 @@ async def test_an_erasure_deletes_the_copies_that_it_covers_and_admits_no_late_o
     await prune(member, client)
     store = member.server.store
     change = read_copy(store, letter.id)
-    await delete_erased_copies(member.server, Erasure(key=b"other", revision=store.current_revision))
+    await delete_erased_copies(member.server.replica, Erasure(key=b"other", revision=store.current_revision))
     assert read_copy(store, letter.id) == change
-    await delete_erased_copies(member.server, Erasure(key=KEY, revision=store.current_revision))
+    await delete_erased_copies(member.server.replica, Erasure(key=KEY, revision=store.current_revision))
     late = TasksCopy(copies=[MessageCopy(id=letter.id, change=change.SerializeToString())], erasures=store.erasures + 1)
-    await member.server.propose_one(Op.TASK, TaskCommand(copy=late).SerializeToString())
+    await member.server.replica.propose_one(Op.TASK, TaskCommand(copy=late).SerializeToString())
     assert [one.message async for one in client.dead_letters("mail")] == [None]
     with pytest.raises(errors.PreconditionFailed, match="pruned or erased"):
         await client.tasks.retry(letter.id)

@@ -77,7 +77,7 @@ async def test_subscription_to_a_topic_pattern_is_read_and_listed_with_its_lag(
         [one] = await client.tasks.subscriptions()
         assert (one.is_ordered, one.topic, one.consumers) == (ordered, "orders.??", 1)
         assert (one.waiting + one.running, bool(one.active_consumer)) == (4, ordered)
-    lag, partial, _ = subscription_metrics(await LagMeter(member.server).measure())
+    lag, partial, _ = subscription_metrics(await LagMeter(member.server.replica, member.server.tasks).measure())
     assert ([one.value for one in partial.samples], one.has_more) == ([0], False)
     assert [(one.labels["kind"], one.value) for one in lag.samples] == [("ordered" if ordered else "group", 4)]
     async with reader(client, ordered) as opened:
@@ -91,7 +91,7 @@ async def test_unfinished_count_of_the_lag_is_marked(
 ) -> None:
     await client.set_subscription("mail", topic="orders.*", ordered=True)
     monkeypatch.setattr(f"kvstore.queues.services.topics.lag.{limit[0]}", limit[1])
-    lag, partial, _ = subscription_metrics(await LagMeter(member.server).measure())
+    lag, partial, _ = subscription_metrics(await LagMeter(member.server.replica, member.server.tasks).measure())
     assert [one.value for one in (*lag.samples, *partial.samples)] == [limit[1], 1]
     [found] = await client.tasks.subscriptions()
     assert f"mail: {limit[1]}+ waiting" in _line(found)

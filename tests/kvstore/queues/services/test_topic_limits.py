@@ -195,7 +195,7 @@ async def test_values_of_dropped_keys_are_freed_once_their_deletion_is_beyond_th
             await read(client, kind, 1)
         member.server.clock += 100
         await SpaceJobs(
-            member.server, member.server.quota, member.server.history
+            member.server.replica, member.server.tasks, member.server.limits, member.server.quota, member.server.history
         ).drop_messages()  # as after a leader change
         await prune(member, client)
     events = member.server.store.scan(schema.EVENT, schema.after(schema.EVENT)).rows(1000)

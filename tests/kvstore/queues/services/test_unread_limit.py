@@ -74,7 +74,13 @@ async def test_a_second_backlog_is_refused_without_admitting_the_first(member, c
 async def test_a_new_leader_goes_on_refusing_and_loses_nothing(member, client):
     await abandon(member, client)
     server = member.server
-    server.space = SpaceJobs(server, server.quota, HistoryPruner(server))
+    server.space = SpaceJobs(
+        server.replica,
+        server.tasks,
+        server.limits,
+        server.quota,
+        HistoryPruner(server.replica, server.tasks, server.limits),
+    )
     await prune(member, client)
     with pytest.raises(errors.NoSpace):
         await publish(client, range(1))

@@ -303,4 +303,4 @@ async def test_altered_csv_cells_are_reported(client: Client, capsys: pytest.Cap
         with csv_rows(BytesIO()) as add:
             async for change in client.history("a"):
                 add(change)
-        assert ("formulas" in capsys.readouterr().err) == (value == "=1")
+        assert ("to stay text" in capsys.readouterr().err) == (value == "=1")

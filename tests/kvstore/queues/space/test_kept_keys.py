@@ -48,7 +48,7 @@ async def test_a_comparison_that_overtakes_the_deletion_in_the_log_saves_the_key
         return await propose_one(*arguments)
 
     await client.publish("transfers", "", key="1")
-    keys = TopicKeys(member.server)
+    keys = TopicKeys(member.server.replica)
     size = await keys.measure()
     monkeypatch.setattr(member.server, "propose_one", compare_first)
     assert await keys.delete_oldest(size) == 1
@@ -60,7 +60,7 @@ async def test_the_oldest_keys_go_first_also_after_the_jump_of_a_restore(member,
     monkeypatch.setattr(topic_keys, "PERIODS_MAX", periods_max)
     for key in "hgfedcba":
         await client.publish("clicks", "", key=key)
-    keys = TopicKeys(member.server, revision=2 * 10**14)
+    keys = TopicKeys(member.server.replica, revision=2 * 10**14)
     await keys.delete_oldest(await keys.measure() // 4)
     left = (await client.get("kvstore/topics/clicks/", prefix=True)).kvs
     assert b"".join(kv.key[-1:] for kv in left) == b"abcdef"

@@ -151,7 +151,7 @@ async def test_reclaimed_topic_keys_do_not_block_pruning_or_cause_a_gap(tmp_path
         server: Any = member.server
         for key in ("old", "changed"):
             await client.publish("orders", "first", key=key)
-        keys = TopicKeys(server)
+        keys = TopicKeys(server.replica)
         size = await keys.measure()
         await client.publish("orders", "second", key="changed")
         await client.set_subscription("view", topic="orders", only_new=True, ordered=True)

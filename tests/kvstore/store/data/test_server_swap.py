@@ -39,13 +39,13 @@ async def test_snapshot_times_out_the_requests_it_covers_and_reloads_the_members
     answers: dict[int, Result] = {}
     for number in (1, 2, 3):
         raw = PutRequest(key=b"k").SerializeToString()
-        server.propose([Proposal(Op.PUT, raw, lambda result, number=number: answers.update({number: result}))])
+        server.replica.propose([Proposal(Op.PUT, raw, lambda result, number=number: answers.update({number: result}))])
     added = Member(id=77, peer_urls=("http://127.0.0.1:3",), name="c")
     other = await snapshot(tmp_path / "other", [*member.cluster.members(), added], identity.member_id, identity.boot, 2)
     member.store.swap(other).close()
     assert answers == {1: errors.TIMEOUT, 2: errors.TIMEOUT}
-    assert server.waiting_requests == 1
-    assert (server.store.current_revision, server.hub.revision) == (7, 7)
+    assert server.replica.waiting_requests == 1
+    assert (server.store.current_revision, server.replica.hub.revision) == (7, 7)
     assert server.peers.name_of(77) == "c"
     await server.leases.loaded()
     member.storage.close()

@@ -89,14 +89,14 @@ async def test_three_members_bootstrap_a_fourth_joins_and_a_wiped_member_is_refu
         assert not done
         await asyncio.gather(*halves, start(live, third))
         await until(live.all_published, "all published")
-        assert len({one.server.cluster_id for one in live.running}) == 1
+        assert len({one.server.replica.cluster_id for one in live.running}) == 1
         # A fourth member starts with the same flags.
         [fourth] = configs(live, "m4")
         url = fourth.listen_peer_urls[0]
         fourth = live.config("m4", url, join=first.join, bootstrap_expect=3, initial_advertise_peer_urls=())
         new = await start(live, fourth)
-        assert new.server.cluster_id == live.members["m1"].server.cluster_id
-        assert new.server.is_learner
+        assert new.server.replica.cluster_id == live.members["m1"].server.replica.cluster_id
+        assert new.server.peers.is_learner
         # An initial member that has lost its data must not bootstrap again.
         await live.members["m3"].stop()
         shutil.rmtree(third.data_dir)
@@ -124,7 +124,7 @@ async def test_member_that_crashed_after_its_promise_completes_the_bootstrap(
             await start(live, late)
         await asyncio.gather(start(live, late), *waiting)
         await until(live.all_published, "all published")
-        assert len({one.server.cluster_id for one in live.running}) == 1
+        assert len({one.server.replica.cluster_id for one in live.running}) == 1
 
 
 def test_member_never_promises_to_bootstrap_a_second_cluster() -> None:

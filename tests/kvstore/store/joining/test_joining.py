@@ -42,7 +42,7 @@ async def live_member(live: Live, config: ServerConfig) -> LiveMember:
 
 async def joined(live: Live, config: ServerConfig) -> LiveMember:
     member = await live_member(live, config)
-    await member.server.published.wait()
+    await member.server.replica.published.wait()
     return member
 
 
@@ -77,8 +77,8 @@ async def test_member_joins_through_a_follower_and_restarts_without_the_join_add
         # The new member detects its own peer URL
         config = joining(live, "m4", peer_url(follower), initial_advertise_peer_urls=())
         new = await joined(live, config)
-        assert new.server.is_learner
-        assert new.server.cluster_id == follower.server.cluster_id
+        assert new.server.peers.is_learner
+        assert new.server.replica.cluster_id == follower.server.replica.cluster_id
         await has(new, b"before")
         await new.stop()
         await follower.kv.Put(pb.PutRequest(key=b"between"))
@@ -97,7 +97,7 @@ async def test_several_learners_join_while_a_voter_is_down(tmp_path: Path) -> No
         await down.stop()
         for name in ("m4", "m5", "m6"):
             await joined(live, joining(live, name, "http://127.0.0.1:1", peer_url(leader)))
-        assert sum([one.is_learner for one in leader.server.cluster.members()]) == 3
+        assert sum([one.is_learner for one in leader.server.replica.cluster.members()]) == 3
 
 
 async def test_repeated_join_before_the_first_start_gets_the_same_member_id(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ async def test_join_error_explains_each_kind_of_wrong_address(tmp_path: Path) ->
         assert "the leader m1 cannot reach the new member at http://127.0.0.1:1" in nowhere
         many = tuple(f"http://127.0.0.1:{port}" for port in range(1, 6))
         assert "at most 4 peer URLs" in await why_not(replace(config, initial_advertise_peer_urls=many))
-        assert len(leader.server.cluster.members()) == 1
+        assert len(leader.server.replica.cluster.members()) == 1
 
 
 async def test_a_member_of_another_cluster_or_without_its_data_is_refused(tmp_path: Path) -> None:
@@ -141,9 +141,9 @@ async def test_a_member_of_another_cluster_or_without_its_data_is_refused(tmp_pa
         new = await joined(live, joining(live, "m2", peer_url(leader)))
         await new.stop()
         elsewhere = replace(new.config, join=(peer_url(stranger),))
-        assert f"leads to cluster {stranger.server.cluster_id:x}" in await why_not(elsewhere)
+        assert f"leads to cluster {stranger.server.replica.cluster_id:x}" in await why_not(elsewhere)
         taken = replace(joining(live, "m3", peer_url(leader)), initial_advertise_peer_urls=(peer_url(stranger),))
-        assert f"another cluster, {stranger.server.cluster_id:x}" in await why_not(taken)
+        assert f"another cluster, {stranger.server.replica.cluster_id:x}" in await why_not(taken)
         shutil.rmtree(new.config.data_dir)
         assert f"kvctl member remove {new.id:x}" in await why_not(new.config)
 
@@ -161,7 +161,7 @@ async def test_removed_member_cannot_rejoin_with_its_old_data(tmp_path: Path) ->
         await until(lambda: again.failed is not None, "it ends")
         assert "removed from the cluster, for ever" in str(again.failed)
         assert (config.data_dir / REMOVED_FILE).exists()
-        assert [one.id for one in leader.server.cluster.members()] == [leader.id]
+        assert [one.id for one in leader.server.replica.cluster.members()] == [leader.id]
 
 
 async def test_with_authentication_a_newcomer_needs_a_certificate_or_a_token(tmp_path: Path) -> None:
@@ -177,7 +177,9 @@ async def test_join_token_admits_only_one_member_and_expires(tmp_path: Path) -> 
     async with Live(tmp_path, 2) as live:
         asked = await live.follower()
         tokens = [(await PeersStub(asked._channel).Invite(InviteRequest(seconds=60))).token for _ in range(2)]
-        assert not [row for row in asked.server.cluster.invitations() if row in [token.encode() for token in tokens]]
+        assert not [
+            row for row in asked.server.replica.cluster.invitations() if row in [token.encode() for token in tokens]
+        ]
         added = joining(live, "by-hand", peer_url(asked), join_token=tokens[0])
         by_hand = pb.MemberAddRequest(peerURLs=added.listen_peer_urls, isLearner=True)
         await asked.cluster.MemberAdd(by_hand)
@@ -191,9 +193,9 @@ async def test_join_token_admits_only_one_member_and_expires(tmp_path: Path) -> 
             assert new.id == invited_id(tokens[0])
             other = joining(live, "m4", peer_url(asked), join_token=tokens[0])
             assert "has been used by another member" in await why_not(other)
-            late = asked.server.cluster.invitations()[token_hash(tokens[1])] * 10**9
+            late = asked.server.replica.cluster.invitations()[token_hash(tokens[1])] * 10**9
             for one in live.running:
-                one.server.agreed_time = lambda: late
+                one.server.replica.agreed_time = lambda: late
             assert "has expired" in await why_not(replace(other, join_token=tokens[1]))
         finally:
             for one in live.running:
@@ -239,7 +241,7 @@ async def test_disabled_autopilot_promotes_no_learner(tmp_path: Path, monkeypatc
         new = await joined(live, joining(live, "m2", peer_url(leader), vote_after=0.1))
         await until(lambda: any(plan.promote for plan in leader.server.autopilot.plans), "it would promote m2")
         await asyncio.sleep(0.2)  # lets the autopilot poll a few more times
-        assert new.server.is_learner
+        assert new.server.peers.is_learner
 
 
 @pytest.mark.slow
@@ -254,7 +256,7 @@ async def test_standby_learner_replaces_an_unreachable_voter(tmp_path: Path, mon
             "it is a standby learner",
         )
         await lost.stop()
-        await until(lambda: not spare.server.is_learner, "the spare has the vote")
+        await until(lambda: not spare.server.peers.is_learner, "the spare has the vote")
         assert [one.id for one in leader.server.peers.table() if one.is_learner] == [lost.id]
         # Without the replacement, stopping a second member would lose the quorum.
         other = next(one for one in live.running if one not in (leader, spare))
@@ -263,14 +265,14 @@ async def test_standby_learner_replaces_an_unreachable_voter(tmp_path: Path, mon
         await other.start()
         await lost.start()
         await has(lost, b"two of three")
-        assert lost.server.is_learner
+        assert lost.server.peers.is_learner
         await until(lambda: leader.server.peers.connected_since(lost.id) is not None, "it is back")
-        await lost.server.published.wait()
+        await lost.server.replica.published.wait()
         await lost.kv.Put(pb.PutRequest(key=b"its clients still have its address"))
         # The demoted member can be promoted again manually.
         await caught_up(live, lost)
         await leader.cluster.MemberPromote(pb.MemberPromoteRequest(ID=lost.id))
-        await until(lambda: not lost.server.is_learner, "it votes again")
+        await until(lambda: not lost.server.peers.is_learner, "it votes again")
 
 
 @pytest.mark.slow
@@ -290,7 +292,7 @@ async def test_surplus_voter_becomes_a_standby_learner(tmp_path: Path, monkeypat
         await answered(lambda: spare.kv.Put(pb.PutRequest(key=b"k")))  # the demoted member still serves its clients
         lost = next(one for one in live.running if one not in (first, spare) and not one.leads)
         await lost.stop()
-        await until(lambda: not spare.server.is_learner, "the spare has the vote of a lost one")
+        await until(lambda: not spare.server.peers.is_learner, "the spare has the vote of a lost one")
         await until(
             lambda: [one.id for one in first.server.peers.table() if one.is_learner] == [lost.id], "one vote each"
         )
@@ -298,7 +300,7 @@ async def test_surplus_voter_becomes_a_standby_learner(tmp_path: Path, monkeypat
         assert (await PeersStub(spare._channel).List(ListPeersRequest())).voters_wanted == 3
         peers = PeersStub(first._channel)
         await answered(lambda: peers.SetVoters(SetVotersRequest()))
-        assert first.server.cluster.voters_wanted() == 0
+        assert first.server.replica.cluster.voters_wanted() == 0
         assert "at most 100 voters" in (await refused(peers.SetVoters(SetVotersRequest(voters=101)))).message
 
 

@@ -68,7 +68,7 @@ async def through_two_leader_changes(live: Live) -> None:
             await asyncio.gather(*puts)
             kept += await asyncio.gather(*[stack.enter_async_context(user.lease_keep_alive(lease)) for lease in new])
             leases += new
-        await (await live.leader()).server.move_leader((await live.follower()).id)
+        await (await live.leader()).server.leadership.move_to((await live.follower()).id)
         renewals = [one.renewals for one in kept]
         await until(lambda: all(one.renewals > before for one, before in zip(kept, renewals, strict=True)), "renewals")
         await (await live.leader()).stop()
@@ -104,7 +104,7 @@ async def test_remaining_ttl_stays_valid_during_leader_changes(live: Live) -> No
 
         asking = [asyncio.create_task(ask()) for _ in range(3)]
         for _ in range(4):
-            await (await live.leader()).server.move_leader((await live.follower()).id)
+            await (await live.leader()).server.leadership.move_to((await live.follower()).id)
         moving = False
         assert sum(await asyncio.gather(*asking)) > 0
 
@@ -112,14 +112,14 @@ async def test_remaining_ttl_stays_valid_during_leader_changes(live: Live) -> No
 async def test_revocation_proposed_by_a_deposed_leader_has_no_effect(live: Live) -> None:
     """S-58: a leader stalls with a list of expired leases, and proposes their revocation after it was deposed."""
     old = await live.leader()
-    term = old.server.raft_term
+    term = old.server.replica.raft_term
     async with client(*live.running) as user:
         lease = (await user.lease_grant(60)).id
         await user.put("k", lease=lease)
-        await old.server.move_leader((await live.follower()).id)
+        await old.server.leadership.move_to((await live.follower()).id)
         await live.leader()
         revoke = LeaseRevoke(ids=[lease], term=term)
-        await old.server.propose_one(Op.LEASE_REVOKE, revoke.SerializeToString())
+        await old.server.replica.propose_one(Op.LEASE_REVOKE, revoke.SerializeToString())
         assert (await user.get("k")).value == b""
         assert (await user.lease_keep_alive_once(lease)).ttl == 60
         assert not old.server.leases.lessor.term
@@ -198,7 +198,9 @@ async def test_user_renews_a_lease_through_a_follower_while_no_member_applies(
             monkeypatch.setattr("kvstore.store.state.applier.fail_async", hold)
             put = asyncio.create_task(user.put("key", lease=lease))
             try:
-                await until(lambda: leader.server.status().commit > leader.server.store.applied_index, "the commit")
+                await until(
+                    lambda: leader.server.replica.status().commit > leader.server.store.applied_index, "the commit"
+                )
                 assert (await user.lease_keep_alive_once(lease)).ttl == 60
                 assert not put.done()
             finally:

@@ -39,7 +39,7 @@ async def test_debug_lists_only_live_keys(member, prefix):
 
 
 async def test_reclaiming_topic_keys_skips_revoked_keys(member):
-    found = TopicKeys(member.server)
+    found = TopicKeys(member.server.replica)
     assert await found.delete_oldest(await found.measure()) == 1
     assert member.server.store.get_latest(LIVE) is None
 

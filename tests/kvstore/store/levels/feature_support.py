@@ -14,7 +14,7 @@ from tests.support.waiting import until
 
 async def start(*members: LiveMember) -> None:
     await asyncio.gather(*[member.start() for member in members])
-    await asyncio.gather(*[member.server.published.wait() for member in members])
+    await asyncio.gather(*[member.server.replica.published.wait() for member in members])
     await connected(*members)
 
 

@@ -71,7 +71,7 @@ async def test_each_feature_can_be_first_used_while_a_member_is_down(live: Live)
 async def test_single_member_has_the_newest_feature_level_at_revision_1(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         [member] = live.running
-        await member.server.published.wait()
+        await member.server.replica.published.wait()
         store = member.server.store
         assert (store.feature_level, store.format, store.current_revision) == (
             NEWEST,
@@ -86,7 +86,7 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
     live: Live, all_restart: bool
 ) -> None:
     def hold_first_entry(server: KvServer) -> None:
-        server._batcher.poll_level_request = lambda: None
+        server.replica.batcher.poll_level_request = lambda: None
 
     for member in live.members.values():
         member.prepare = hold_first_entry
@@ -100,7 +100,7 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
             await member.stop()
             member.prepare = lambda _: None
         else:
-            member.server._batcher.poll_level_request = member.server._first_level.poll_request
+            member.server.replica.batcher.poll_level_request = member.server._first_level.poll_request
     if all_restart:
         await start(*others)
     await until(lambda: levels(live) == {NEWEST}, "the level")
@@ -177,11 +177,11 @@ async def test_bootstrap_expect_sets_the_feature_level(tmp_path: Path) -> None:
 async def test_an_older_release_cannot_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Live(tmp_path, 1) as live:
         [member] = live.running
-        await member.server.published.wait()
+        await member.server.replica.published.wait()
         monkeypatch.setattr(auto_join, "levels", OLDER_LEVELS)
         reason = await why_not(joining(live, "m2", peer_url(member)))
         assert f"the cluster is at feature level {NEWEST}" in reason
-        assert len(member.server.cluster.members()) == 1
+        assert len(member.server.replica.cluster.members()) == 1
 
 
 @pytest.mark.parametrize("was_listed", [True, False], ids=["had not started", "was not a member"])

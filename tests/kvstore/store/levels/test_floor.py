@@ -110,8 +110,13 @@ async def test_member_waits_for_an_older_one_and_says_so(live, view, reason):
         assert (error.code, expected in error.message) == (Code.UNAVAILABLE, True)
     assert await refused(new.kv.Put(pb.PutRequest(key=b"key"), metadata=[(GO_CLIENT, "3.7")])) == GO_DIVERTED
     with pytest.raises(KvError, match=expected):
-        await new.server.propose_one(Op.PUT, pb.PutRequest(key=b"key").SerializeToString())
-    assert expected in await Health(new.server)._linearizable_read()
+        await new.server.replica.propose_one(Op.PUT, pb.PutRequest(key=b"key").SerializeToString())
+    assert (
+        expected
+        in await Health(
+            new.server.replica, new.server.auth, new.server.peers, new.server.alarms, new.server.floor
+        )._linearizable_read()
+    )
 
     assert (await new.kv.Range(pb.RangeRequest(key=b"key", serializable=True))).count == 0
     statuses = (await peers.List(ListPeersRequest())).peers
@@ -119,7 +124,7 @@ async def test_member_waits_for_an_older_one_and_says_so(live, view, reason):
     assert levels(live) == {0}
 
     await old.stop()
-    await new.server.published.wait()
+    await new.server.replica.published.wait()
     await new.kv.Put(pb.PutRequest(key=b"key"))
     assert new.server.store.feature_level == FLOOR
 
@@ -129,9 +134,9 @@ async def test_waiting_leader_hands_over_to_the_older_member(live):
     act_as_older(old, OF_0_6)
     for new in await start_beside(live, old):
         await until(lambda: old.leads)
-        term = old.server.raft_term
+        term = old.server.replica.raft_term
         await old.server.node.transfer_leadership(new.id)
-        await until(lambda term=term: old.leads and old.server.raft_term > term, "the leadership to come back")
+        await until(lambda term=term: old.leads and old.server.replica.raft_term > term, "the leadership to come back")
 
 
 async def test_connected_member_that_does_not_respond_is_waited_for(live):
@@ -191,6 +196,6 @@ async def test_waiting_leader_hands_over_to_an_older_voter_that_it_does_not_wait
     await start_connected(live, learner)
     new = live.members["m2"]
     await until(lambda: of_0_7.leads and learner.config.name in new.server.floor.problem)
-    term = of_0_7.server.raft_term
+    term = of_0_7.server.replica.raft_term
     await of_0_7.server.node.transfer_leadership(new.id)
-    await until(lambda: of_0_7.leads and of_0_7.server.raft_term > term, "the leadership to come back")
+    await until(lambda: of_0_7.leads and of_0_7.server.replica.raft_term > term, "the leadership to come back")

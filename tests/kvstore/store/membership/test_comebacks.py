@@ -24,7 +24,7 @@ def free_url() -> str:
 async def restart(member: LiveMember) -> None:
     member.failed = None
     await member.start()
-    await until(member.server.published.is_set, "it serves")
+    await until(member.server.replica.published.is_set, "it serves")
 
 
 async def reset_to_older_copy(member: LiveMember, copy: Path) -> None:
@@ -57,13 +57,13 @@ async def test_rolled_back_member_exits_once_and_then_works_if_a_new_leader_catc
         leader = await live.leader()
         member = await live.follower()
         await reset_to_older_copy(member, tmp_path / "copy")
-        await leader.server.move_leader(next(one.id for one in live.running if one is not leader))
+        await leader.server.leadership.move_to(next(one.id for one in live.running if one is not leader))
         await member.start()
         await until(lambda: member.failed is not None, "it exits")
         assert isinstance(member.failed, RolledBack)
         assert "start it again" in str(member.failed)
         # The log has a publish entry from the start that was rolled back. The member must not take it for its own.
-        assert not member.server.published.is_set()
+        assert not member.server.replica.published.is_set()
         await member.stop()
         await restart(member)
         await member.kv.Put(pb.PutRequest(key=b"new"))

@@ -115,5 +115,5 @@ async def test_chosen_leader_knows_of_the_choice_when_the_transfer_returns(tmp_p
         # A call that came before the follower was listening makes the next ones fail until the channel has redialled.
         await until(lambda: is_answered(leader, follower), "the leader can call the follower")
         for chosen in (leader, follower):
-            await leader.server.move_leader(chosen.server.member_id)
+            await leader.server.leadership.move_to(chosen.server.replica.member_id)
             assert chosen.server.peers.views.chosen_term == chosen.server.node.term

@@ -40,7 +40,7 @@ async def test_learner_is_added_and_promoted_and_the_leader_is_removed(tmp_path:
         await put(asked, b"before")
         new = await live.add("m4", learner=True, via=asked)
         assert await names(asked) == ["m1", "m2", "m3", "m4?"]
-        assert new.server.is_learner
+        assert new.server.peers.is_learner
         assert (await new.maintenance.Status(pb.StatusRequest())).isLearner
         await put(asked, b"between")
         await caught_up(live)
@@ -71,7 +71,7 @@ async def test_new_learner_knows_its_role_before_it_has_applied_its_addition(tmp
         new = LiveMember(live.config("m2", peer_url, initial_cluster_state="existing"))
         await new.open()
         assert new.server.peers.own is None
-        assert new.server.is_learner
+        assert new.server.peers.is_learner
         new.member.store.close()
         new.member.release()
 
@@ -93,7 +93,7 @@ async def test_learner_serves_only_serializable_reads(tmp_path: Path) -> None:
         watch = new.stub_watch.Watch(iter([pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))]))
         assert await refused(watch.read()) == learner
         await leader.cluster.MemberPromote(pb.MemberPromoteRequest(ID=new.id))
-        await until(lambda: not new.server.is_learner, "the learner knows that it is a voter")
+        await until(lambda: not new.server.peers.is_learner, "the learner knows that it is a voter")
         assert (await new.kv.Range(pb.RangeRequest(key=b"k"))).count == 1
 
 
@@ -215,7 +215,7 @@ async def test_single_member_cluster_can_add_a_second_voter(tmp_path: Path) -> N
         third = await live.add("m3", via=second)
         await put(third, b"after")
         await caught_up(live)
-        assert first.server.cluster.members() == third.server.cluster.members()
+        assert first.server.replica.cluster.members() == third.server.replica.cluster.members()
 
 
 async def test_member_added_to_a_single_member_cluster_is_listed_before_it_starts(tmp_path: Path) -> None:
@@ -256,10 +256,10 @@ async def test_member_removed_while_down_exits_when_its_peers_refuse_it(tmp_path
         await until(lambda: again.failed is not None, "the removed member ends")
         assert REMOVED in str(again.failed)
         await starting
-        term = leader.server.raft_term
+        term = leader.server.replica.raft_term
         await again.stop()
         await put(await live.leader(), b"k")
-        assert leader.server.raft_term == term  # the removed member caused no election
+        assert leader.server.replica.raft_term == term  # the removed member caused no election
 
 
 @pytest.mark.slow
@@ -302,13 +302,13 @@ async def test_member_that_joins_after_log_compaction_gets_a_snapshot(tmp_path: 
         await leader.cluster.MemberPromote(pb.MemberPromoteRequest(ID=first.id))
         for number in range(60):
             await put(leader, b"k%d" % number, b"v" * 64_000)
-        await until(lambda: leader.server.status().first_index > 1, "the log is compacted")
+        await until(lambda: leader.server.replica.status().first_index > 1, "the log is compacted")
         new = await live.add("m3", learner=True)
-        assert new.server.status().first_index > 1
+        assert new.server.replica.status().first_index > 1
         assert await names(leader) == ["m1", "m2", "m3?"]
         await caught_up(live)
-        assert new.server.cluster.members() == leader.server.cluster.members()
-        assert [member.name for member in new.server.cluster.first()] == ["m1"]
+        assert new.server.replica.cluster.members() == leader.server.replica.cluster.members()
+        assert [member.name for member in new.server.replica.cluster.first()] == ["m1"]
         await leader.cluster.MemberPromote(pb.MemberPromoteRequest(ID=new.id))
         await (await live.leader()).cluster.MemberRemove(pb.MemberRemoveRequest(ID=first.id))
         await put(new, b"after")
@@ -391,7 +391,7 @@ async def test_member_exits_on_cluster_id_mismatches_but_not_on_member_id_mismat
                     where = f"{other.id:x} at {other.config.name}"
                     member.server.peers.rejections.on_refused(PeerRefused(f"{where} refused this node: {reason}"))
             member.server.peers.rejections.exit_if_rejected()
-            return member.server._failed.done()
+            return member.server.replica._failed.done()
 
         assert not told_by_all("FAILED_PRECONDITION: this node is 7, not 8")
         assert told_by_all("FAILED_PRECONDITION: this node belongs to cluster 7, not to 8")

@@ -33,7 +33,7 @@ async def overlap(leader: LiveMember, abandoned: MemberChange, second: MemberCha
     leader.skew_ns += 10**9  # a new member's ID depends on the second in which it is added
     later = asyncio.create_task(leader.server.membership.change(second))
     for _ in range(3):  # after these reads, the second change has passed its read barrier
-        await leader.server.linearizable()
+        await leader.server.replica.linearizable()
     heal()
     with pytest.raises(KvError) as raised:
         await later
@@ -50,7 +50,7 @@ async def test_a_learner_that_is_being_removed_is_not_promoted(live: Live) -> No
     removal, promotion = (MemberChange(op=op, member=learner) for op in (MemberChange.REMOVE, MemberChange.PROMOTE))
     assert await overlap(leader, removal, promotion) == errors.MEMBER_NOT_FOUND
     await leader.kv.Put(pb.PutRequest(key=b"after"))
-    assert len(leader.server.status().configuration.members()) == 3
+    assert len(leader.server.replica.status().configuration.members()) == 3
 
 
 async def test_a_repeated_addition_adds_one_member(live: Live) -> None:
@@ -58,7 +58,7 @@ async def test_a_repeated_addition_adds_one_member(live: Live) -> None:
     new = pb.Member(peerURLs=[f"http://127.0.0.1:{free_ports(1)[0]}"], isLearner=True)
     addition = MemberChange(op=MemberChange.ADD, member=new)
     assert await overlap(leader, addition, addition) == errors.PEER_URL_EXISTS
-    assert len(leader.server.cluster.members()) == 4
+    assert len(leader.server.replica.cluster.members()) == 4
 
 
 async def test_member_add_is_refused_for_a_peer_url_that_a_pending_update_takes(live: Live) -> None:
@@ -80,7 +80,7 @@ async def test_removed_member_promoted_by_an_earlier_release_can_be_removed_agai
         await leader.server.node.change_configuration(ConfigurationChange(voters=(gone,), context=context))
     assert f"{gone:x}" in [line.get("member") for line in logged if "remove it again" in line["event"]]
     await leader.cluster.MemberRemove(pb.MemberRemoveRequest(ID=gone))
-    assert len(leader.server.status().configuration.members()) == 3
+    assert len(leader.server.replica.status().configuration.members()) == 3
 
 
 async def test_leadership_transfer_fails_if_another_member_takes_over(live: Live) -> None:
@@ -88,9 +88,9 @@ async def test_leadership_transfer_fails_if_another_member_takes_over(live: Live
     lagging, other = [one for one in live.running if one is not leader]
     drop_entries(leader, lagging.id)
     await leader.kv.Put(pb.PutRequest(key=b"k"))
-    first = asyncio.create_task(leader.server.move_leader(lagging.id))
+    first = asyncio.create_task(leader.server.leadership.move_to(lagging.id))
     await asyncio.sleep(0)
-    await leader.server.move_leader(other.id)
+    await leader.server.leadership.move_to(other.id)
     with pytest.raises(KvError) as raised:
         await first
     assert raised.value == errors.LEADER_CHANGED

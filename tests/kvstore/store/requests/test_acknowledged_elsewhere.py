@@ -23,7 +23,7 @@ async def test_snapshot_hash_and_lease_list_wait_until_a_lagging_member_has_the_
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
         behind = await live.follower()
-        deliver = drop_entries(leader, behind.server.member_id)
+        deliver = drop_entries(leader, behind.server.replica.member_id)
         revision = (await leader.kv.Put(pb.PutRequest(key=b"acknowledged-key"))).header.revision
         lease = await leader.stub_lease.LeaseGrant(pb.LeaseGrantRequest(TTL=600))
 
@@ -35,7 +35,7 @@ async def test_snapshot_hash_and_lease_list_wait_until_a_lagging_member_has_the_
             behind.maintenance.HashKV(pb.HashKVRequest(revision=revision)),
             behind.stub_lease.LeaseLeases(pb.LeaseLeasesRequest()),
         )
-        await until(lambda: calls.done() or behind.server.reads._caller_count >= 3, "the calls wait")
+        await until(lambda: calls.done() or behind.server.replica.reads._caller_count >= 3, "the calls wait")
         deliver()
         file, hashed, listed = await calls
         assert b"acknowledged-key" in file
@@ -48,7 +48,7 @@ async def test_txn_of_comparisons_alone_sees_the_write_unless_it_has_only_serial
         leader = await live.leader()
         behind = await live.follower()
         await behind.kv.Put(pb.PutRequest(key=b"lock"))
-        deliver = drop_entries(leader, behind.server.member_id)
+        deliver = drop_entries(leader, behind.server.replica.member_id)
         deleted = await leader.kv.DeleteRange(pb.DeleteRangeRequest(key=b"lock"))
         is_held = [pb.Compare(key=b"lock", result="GREATER", version=0)]
         keys = KeysStub(behind._channel)
@@ -67,11 +67,13 @@ async def test_txn_of_comparisons_alone_sees_the_write_unless_it_has_only_serial
 async def test_follower_acknowledges_an_auth_change_only_after_asking_the_leader(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         follower = await live.follower()
-        transport = follower.server.transport
-        send = follower.server.transport.send
+        transport = follower.server.replica.transport
+        send = follower.server.replica.transport.send
         transport.send = lambda messages: send([one for one in messages if not isinstance(one, ReadIndex)])
         call = asyncio.ensure_future(AuthStub(follower._channel).RoleAdd(pb.AuthRoleAddRequest(name="r")))
-        await until(lambda: "r" in follower.server.auth.table.roles and follower.server.reads._caller_count, "it waits")
+        await until(
+            lambda: "r" in follower.server.auth.table.roles and follower.server.replica.reads._caller_count, "it waits"
+        )
         assert not call.done()
         transport.send = send
         await call

@@ -157,7 +157,7 @@ async def test_idempotency_key_survives_leader_changes_restarts_snapshots_and_re
         await leader.stop()
         await check(await live.leader(healthy=False))
         await leader.start()
-        await leader.server.published.wait()
+        await leader.server.replica.published.wait()
         await check(leader)
         (tmp_path / "backup").write_bytes(b"".join([part async for part, _ in leader.server.backups.stream()]))
 

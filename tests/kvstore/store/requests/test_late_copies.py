@@ -62,7 +62,7 @@ class Member:
         await self.call("Tasks/Submit", tasks=[{"id": id_, "queue": "q"} for id_ in ids])
         lease = await self.call("Lease/LeaseGrant", TTL=600)
         work = pb.TaskCommand(work={"worker": lease.ID, "queues": ["q"], "capacity": len(ids)})
-        await self.server.propose_one(Op.TASK, work.SerializeToString())
+        await self.server.replica.propose_one(Op.TASK, work.SerializeToString())
         return [{"id": attempt.item, "token": token} for token, attempt in self.server.tasks.ledger.running.items()]
 
     async def subscribe(self) -> dict[str, Any]:
@@ -106,7 +106,7 @@ async def test_late_submission_does_not_undo_a_cancellation(member: Member, fiel
     tasks = await member.call("Tasks/List")
     assert await member.call("Tasks/Submit", "k", **fields) == first
     assert await member.call("Tasks/List") == tasks
-    assert member.server.receipts.repeats == 1
+    assert member.server.replica.receipts.repeats == 1
 
 
 async def test_late_cancellation_and_deletion_spare_a_new_task_with_the_same_id(member: Member) -> None:

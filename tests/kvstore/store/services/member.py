@@ -17,6 +17,7 @@ from kvstore.operations.retention.jobs import SpaceJobs
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.queues.space.reserve import Reserve
+from kvstore.queues.space.subscription_catch_up import SubscriptionCatchUp
 from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.timers.timers import TaskClock
 from kvstore.rpc import make_server
@@ -91,7 +92,7 @@ class FakeNode(Node):
 
 
 class FakeServer:
-    """Stands in for KvServer. All waiting proposals are applied as one entry in the next turn of the loop."""
+    """Stands in for KvServer and its Replica. It applies all waiting proposals as one entry in the loop's next turn."""
 
     member_id = 0xA1
     cluster_id = 0xC1
@@ -125,7 +126,19 @@ class FakeServer:
             auto_compaction_at_quota=auto_compaction_at_quota,
             max_request_bytes=1536 * 1024,
         )
+        self.replica = self
         self.store = MvccStore.open(path)
+        self.tasks = Tasks(self.store)
+        self._applier = Applier(
+            self.store,
+            self.tasks,
+            self.member_id,
+            1,
+            self,
+            lease_sink=lambda changes: self.leases.changed(changes),  # noqa: PLW0108
+            token_sink=lambda changes: self.auth.changed(changes),  # noqa: PLW0108
+        )
+        self.receipts = self._applier.receipts
         self.headers = Headers(self.cluster_id, self.member_id, self.raft_term)
         self.hub = WatchHub(self.store, WatchLimits(progress_seconds=progress_seconds), self.header)
         self.compactor = Compactor(self.store)
@@ -138,8 +151,8 @@ class FakeServer:
         self.moved_to: list[int] = []
         self.proposed: list[Proposal] = []
         self.clock = 1000.0  # used by leases only
-        self.leader_calls = LocalCalls(self)  # type: ignore[arg-type]
-        self.leases = Leases(self, self.leader_calls)  # type: ignore[arg-type]
+        self.leader_calls = LocalCalls(self)
+        self.leases = Leases(self, self.leader_calls)
         rows = self.store.engine.batch()
         rows.put(b"cversion", b"3.7.0")
         self.store.write(rows)
@@ -149,46 +162,36 @@ class FakeServer:
             members=lambda: [Member(id=self.member_id, peer_urls=("http://p:1",), name="m1", client_urls=(self.url,))],
         )
         self.peers: Any = SimpleNamespace(listed=self.cluster.members, table=list, name_of=str, is_connected=bool)
-        self.versions = ClusterVersions(self, self.leader_calls, self.peers)  # type: ignore[arg-type]
+        self.versions = ClusterVersions(self, self.leader_calls, self.peers)
         self.published = asyncio.Event()
         self.published.set()
         self.floor: Any = SimpleNamespace(is_reached=True, problem="")
-        self.features = FeatureGate(self, self.leader_calls, self.peers, self.floor, self.published)  # type: ignore[arg-type]
+        self.features = FeatureGate(self, self.leader_calls, self.peers, self.floor, self.published)
         self.overview = SimpleNamespace(look=AsyncMock(return_value=[]))
+        self.peers.is_learner = self.peers.is_new = False
         self.peers.voters = self.cluster.members
-        self.clocks = Clocks(self, self.leader_calls, self.peers, lambda: int(self.clock * 1e9))  # type: ignore[arg-type]
-        self.alarms = Alarms(self)  # type: ignore[arg-type]
-        self.limits = LimitAgreement(self, self.leader_calls, self.peers, self.published)  # type: ignore[arg-type]
-        self.agreed_limits = self.limits.agreed
-        self.quota = Quota(self, self.alarms)  # type: ignore[arg-type]
-        self.defragmenter = Defragmenter(self, self.compactor)  # type: ignore[arg-type]
-        self.history = HistoryPruner(self)  # type: ignore[arg-type]
-        self.reserve = Reserve(self, self.quota)  # type: ignore[arg-type]
-        self.space = SpaceJobs(self, self.quota, self.history)  # type: ignore[arg-type]
+        self.clocks = Clocks(self, self.leader_calls, self.peers, lambda: int(self.clock * 1e9))
+        self.alarms = Alarms(self)
+        self.limits = LimitAgreement(self, self.leader_calls, self.peers, self.published)
+        self.quota = Quota(self, self.alarms)
+        self.defragmenter = Defragmenter(self, self.compactor)
+        self.history = HistoryPruner(self, self.tasks, self.limits)
+        self.reserve = Reserve(self, self.tasks, self.limits, self.quota)
+        self.space = SpaceJobs(self, self.tasks, self.limits, self.quota, self.history)
+        self.subscription_catch_up = SubscriptionCatchUp(self, self.tasks)
+        self.leadership: Any = SimpleNamespace(move_to=self.move_leader, changes=0)
+        self.membership = self.admission = self.corruption = self.backups = self.shipper = None
+        self.eraser = self.snapshot_files = None
         self.leases.role_changed(True, self.raft_term)
-        self.auth = Auth(self, auth)  # type: ignore[arg-type]
+        self.auth = Auth(self, auth)
         self.waiting_room = make_waiting_room(self, self.auth, Runtime())
         self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
-        self._applier = Applier(
-            self.store,
-            Tasks(self.store),
-            self.member_id,
-            1,
-            self,
-            lease_sink=self.leases.changed,
-            token_sink=self.auth.changed,
-        )
-        self.tasks = self._applier.queues
-        self.receipts = self._applier.receipts
         self._waiting: list[Proposal] = []
         self._asked: dict[int, Proposal] = {}
         self._sequence = 0
         self._applied = asyncio.Event()
         self.node = FakeNode(self)
         self._applying: asyncio.Task[None] | None = None
-
-    is_learner = False
-    is_new = False
 
     @property
     def has_leader(self) -> bool:
@@ -217,7 +220,7 @@ class FakeServer:
         return pb.PutResponse(header=self.header_message(revision)).SerializeToString()
 
     def propose(self, proposals: list[Proposal]) -> None:
-        proposals = self.reserve.admit(proposals) if self.reserve.may_refuse else proposals
+        proposals = self.reserve.admit(proposals) if self.quota.may_refuse_producers() else proposals
         self.proposed += proposals
         for proposal in proposals:
             if self.write_error is not None:
@@ -324,14 +327,14 @@ class RunningMember:
     async def __aenter__(self) -> "RunningMember":
         self._rpc = make_server(implementation=self._implementation)
         self.local = self._rpc.local
-        self._services = register(self._rpc, self.server)  # type: ignore[arg-type]
+        self._services = register(self._rpc, self.server)
         self._services.start()
         await self.server.leases.load()
         if self.server.store.feature_level < self.level:
             await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=self.level).SerializeToString())
             self.server.entries = 0
             self.server.proposed = []
-        clock = TaskClock(self.server, self.server.tasks, has_room=self.server.reserve.has_room)  # type: ignore[arg-type]
+        clock = TaskClock(self.server.replica, self.server.tasks, has_room=self.server.reserve.has_room)
         works = (self.server.leases.run_keep_alives(), self.server.leases.run_time(), clock.run())
         self._tasks = [asyncio.create_task(work) for work in works]
         [self.url] = await self._rpc.start(["http://127.0.0.1:0"])

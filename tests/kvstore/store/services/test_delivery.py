@@ -205,7 +205,7 @@ async def test_the_memory_of_watches_is_limited(tmp_path) -> None:
                 async with client.watch(b"b" * 1_000_000) as refused:
                     await anext(refused.events())
         async with client.watch(b"b" * 1_000_000):
-            assert member.server.hub.watcher_count == 1
+            assert member.server.replica.hub.watcher_count == 1
 
 
 async def test_long_keys_are_scanned_a_few_at_a_time(tmp_path) -> None:

@@ -149,7 +149,7 @@ def test_kvctl_supports_ttls_and_increments(address: str, tmp_path: Path) -> Non
 async def test_expiry_batches_shrink_under_writes_but_keep_up_with_new_ttls(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
         server = member.server
-        expiry = KeyExpiry(server, lambda: True)
+        expiry = KeyExpiry(server.replica, lambda: True)
         await client.txn(then=[txn.put(f"key/{number}", ttl=86_400) for number in range(7)])
         assert expiry._next_limit() == BUSY_KEYS + 7
         await expiry._propose(KeysExpiry())
@@ -176,7 +176,7 @@ async def test_leader_removes_cancelled_ttls_and_a_backlog_of_expired_keys(tmp_p
         await asyncio.gather(*[client.put(f"short/{number}", ttl=10) for number in range(200)])
         await client.txn(then=[txn.put(key, ttl=86_400) for key in ("deleted", "kept", "replaced")])
         await client.txn(then=[txn.delete("deleted"), txn.put("replaced")])
-        expiry = KeyExpiry(server, lambda: True)
+        expiry = KeyExpiry(server.replica, lambda: True)
         await expiry.sweep()
         server.clock += 10.5
         running = asyncio.create_task(expiry.run())

@@ -85,7 +85,7 @@ async def test_quota_flag_of_zero_means_the_default_and_negative_means_no_quota(
     def quota(flag: int) -> Quota:
         server: Any = RunningMember(tmp_path / f"{flag}", quota_backend_bytes=flag).server
         server.store.close()
-        return Quota(server, server.alarms)
+        return Quota(server.replica, server.alarms)
 
     assert (quota(0).flag, quota(0).tight) == (DEFAULT_BYTES, False)
     assert (quota(-1).flag, quota(-1).tight) == (-1, False)

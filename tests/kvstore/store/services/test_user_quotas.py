@@ -106,9 +106,9 @@ async def test_watches_are_limited_across_streams(member: RunningMember) -> None
                 with pytest.raises(errors.ClientError, match='user "ann" may have 2 open watches'):
                     await anext(await other.watch("ann/3").__aenter__())
                 assert [quota.watches for quota in (await one.quotas()).users] == [2]
-        await until(lambda: not member.server.hub.watcher_count, "the end of the watches")
+        await until(lambda: not member.server.replica.hub.watcher_count, "the end of the watches")
         async with other.watch("ann/3"), other.watch("ann/4"):
-            assert member.server.hub.watcher_count == 2
+            assert member.server.replica.hub.watcher_count == 2
 
 
 async def test_every_kind_of_stream_counts_as_a_watch(member: RunningMember) -> None:
@@ -226,7 +226,7 @@ async def test_new_leader_finishes_counting_the_keys_of_a_prefix_quota(
         await asyncio.gather(*[client.put(f"k/{number:02}", "v") for number in range(30)])
         assert (await client.set_prefix_quota("k/", max_keys=30)).counting
         first = await live.leader(healthy=False)
-        term = first.server.raft_term
+        term = first.server.replica.raft_term
         await first.stop()
         # Wait before changing STEP_KEYS. Otherwise the new leader could apply an old counting step with the new value,
         # and finish before its follower.

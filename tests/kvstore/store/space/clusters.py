@@ -46,7 +46,7 @@ async def restored(member, folder, *, is_complete, **settings):
 
 async def run_retention(live):
     for member in live.running:
-        await member.server.linearizable()
+        await member.server.replica.linearizable()
         await member.server.space.compact()
         await member.server.space.reclaim()
         await member.server.space.prune_history()

@@ -72,7 +72,7 @@ async def test_lowering_takes_the_settings_of_every_voter(tmp_path):
         await restart(follower, quota_backend_bytes=LARGE)
         await connected(*live.running)
         other = next(member for member in live.running if member is not follower)
-        await until(lambda: other.server.agreed_limits().quota_bytes == LARGE)
+        await until(lambda: other.server.limits.agreed().quota_bytes == LARGE)
         async with Client(other.url, timeout=60) as client:
             assert (await client.lower_cluster_limits()).quota_bytes == LARGE
             await follower.stop()
@@ -98,7 +98,7 @@ async def test_settings_of_a_learner_count_only_once_it_votes(tmp_path):
             await start(learner)
             await live.leader()
             await client.member_promote(learner.id)
-        await until(lambda: leader.server.agreed_limits().quota_bytes == LARGE)
+        await until(lambda: leader.server.limits.agreed().quota_bytes == LARGE)
 
 
 async def test_only_root_lowers_the_limits(tmp_path):

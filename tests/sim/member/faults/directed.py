@@ -40,7 +40,7 @@ async def old_revoke(world: World, rng: SimRng) -> None:
     old.note("old_revoke", "a lease is due: appends are held")
     holds = [world.network.hold(member.id, (AppendEntries,)) for member in world.members]
     if rng.chance(0.7):  # behind an entry in flight, the revocation waits to be forwarded later
-        process.call_soon(old.server.propose, [Proposal(Op.PUT, _PUT, lambda _: None)])
+        process.call_soon(old.server.replica.propose, [Proposal(Op.PUT, _PUT, lambda _: None)])
     await _until(world, 2.0, lambda: bool(_revoking(old)) or not old.leads)
     if world.calm:
         return
@@ -143,7 +143,7 @@ def _due_soon(world: World) -> bool:
     if leader is None or leader.server is None or len(world.members) < 3:
         return False
     lessor = leader.server.leases.lessor
-    now = leader.server.now()
+    now = leader.server.replica.now()
     return any(0 < lessor._schedule.expiry(lease) - now < _SOON_SECONDS for lease in lessor._leases.values())
 
 

@@ -341,7 +341,7 @@ async def _check_history(world: World, member: Member, model: Model) -> None:
     while pages is None:
         with suppress(AioRpcError):  # the leadership may move, or pruning may overtake the read
             pages = [page async for page in HistoryStub(member.link.channel()).Read(request)]
-        if member.server.is_learner:
+        if member.server.peers.is_learner:
             return
         await asyncio.sleep(0.1)
     kept = range(member.server.store.first_prunable_revision, model.revision + 1)

@@ -199,12 +199,12 @@ class Operator:
     def _check_acknowledged(self, listed: set[int]) -> None:
         world = self._world
         servers = [member.server for member in world.members if member.server is not None]
-        gone = {one for server in servers for one in server.cluster.removed()}
+        gone = {one for server in servers for one in server.replica.cluster.removed()}
         joined = {member.id for member in world.by_name.values() if member.id and member.config.join}
         for lost in sorted(((self._added | joined) - listed - gone) | (self._removed & listed)):
             world.complain(f"the addition or removal of {world.name_of(lost)} was acknowledged, but not made")
         for server in servers:
-            if returned := set(server.cluster.removed()) & set(server.status().configuration.members()):
+            if returned := set(server.replica.cluster.removed()) & set(server.replica.status().configuration.members()):
                 world.complain(f"the removed members {sorted(returned)} are in Raft's configuration")
 
     def _may_join(self, member: Member) -> bool:

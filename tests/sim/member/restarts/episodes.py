@@ -160,7 +160,10 @@ async def check_vacancy_is_shown(cluster: Cluster, wanted: int) -> None:
     await cluster.settle()
     member = cluster.rng.choice(cluster.votes.voters)
     expected = len(cluster.votes.voters), wanted
-    metrics = {metric.name: metric.samples[0].value for metric in raft_metrics(member.server)}
+    metrics = {
+        metric.name: metric.samples[0].value
+        for metric in raft_metrics(member.server.replica, member.server.peers, member.server.leadership)
+    }
     response = await _list_peers(member)
     shown = {
         "Peers": (sum(not peer.member.isLearner for peer in response.peers), response.voters_wanted),

@@ -181,7 +181,7 @@ class Run:
         if self._keys.random() < 0.5:
             return ""
         unique = str(self._keys.randrange(2000))  # a small range, so that some keys are reused for other requests
-        return self._keys.choice([unique, timed_key(server.log_time() // 10**6, unique)])
+        return self._keys.choice([unique, timed_key(server.replica.log_time() // 10**6, unique)])
 
     async def _ask(self, method: str, request: Message) -> bytes:
         package = "kvstore.v1" if method.startswith("Tasks") else "etcdserverpb"
@@ -233,7 +233,9 @@ class Run:
             await leader.restart(self._rng.choice([0, 61, 86_400, 8 * 86_400]))
         # Remove the users' quotas by a direct proposal. An RPC would need a login, which a rate limit could reject.
         for user in list(leader.server.store.quotas.users):
-            await leader.server.propose_one(Op.QUOTA, QuotaCommand(remove={"user": user}).SerializeToString(), "root")
+            await leader.server.replica.propose_one(
+                Op.QUOTA, QuotaCommand(remove={"user": user}).SerializeToString(), "root"
+            )
         if leader.server.auth.is_on:
             login = await self._ask("Auth/Authenticate", pb.AuthenticateRequest(name="root", password="root"))
             leader.token = pb.AuthenticateResponse.FromString(login).token

@@ -27,7 +27,7 @@ def scheduled_id(schedule: pb.TaskSchedule) -> str:
 
 
 def _cluster_queues(world: World) -> list[str]:
-    return ["kvstore/backup", f"kvstore/member/{world.member.server.member_id:x}"]
+    return ["kvstore/backup", f"kvstore/member/{world.member.server.replica.member_id:x}"]
 
 
 def _new_task(world: World, user: User, **fields: Any) -> pb.Task:

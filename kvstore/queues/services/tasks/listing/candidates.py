@@ -40,8 +40,8 @@ class CandidateFinder:
     def __init__(self, query: ListQuery, ids_max: int) -> None:
         self._query = query
         self._request = query.request
-        self._store = query.server.store
-        self._ledger = query.server.tasks.ledger
+        self._store = query.replica.store
+        self._ledger = query.tasks.ledger
         self._may_read = queue_permissions(self._store.auth, query.who)
         self._ids_max = ids_max  # if an index has more ids than this, the tasks are scanned instead
 
@@ -70,7 +70,9 @@ class CandidateFinder:
         def is_wanted(queue: str) -> bool:
             return self._may_read(queue) and not is_subscription(queue)
 
-        async with search(self._query.server, self._request.queue, self._request.state) as task_index:
+        async with search(
+            self._query.replica, self._query.tasks, self._request.queue, self._request.state
+        ) as task_index:
             ids = await task_index.ids(self._ids_max, is_wanted)
         if ids is None:  # there are too many to sort
             return _ALL_TASKS

@@ -5,14 +5,15 @@ from functools import cache
 from typing import Final, NamedTuple, final
 
 from kvstore.auth.table import AuthTable, Identity
-from kvstore.member.server import KvServer
 from kvstore.pb.tasks_pb2 import (
     TaskListRequest,
     TaskStatus,
 )
 from kvstore.queues.state.tasks.admission.permissions import refuse_reading_queue, refuse_reading_task
 from kvstore.queues.state.tasks.reads import PAGE_BYTES
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.base import Call
+from kvstore.store.replica import Replica
 
 LISTED_DEFAULT: Final = 100  # tasks per response if the request has no limit
 LISTED_MAX: Final = 1000  # maximum number of tasks or names per response
@@ -21,7 +22,8 @@ LISTED_MAX: Final = 1000  # maximum number of tasks or names per response
 class ListQuery(NamedTuple):
     """One call of Tasks.List."""
 
-    server: KvServer
+    replica: Replica
+    tasks: Tasks
     call: Call
     request: TaskListRequest
     who: Identity
@@ -32,7 +34,7 @@ class ListQuery(NamedTuple):
         return min(self.request.limit or LISTED_DEFAULT, LISTED_MAX)
 
     def may_see(self, status: TaskStatus) -> bool:
-        store = self.server.store
+        store = self.replica.store
         return not store.auth.enabled or refuse_reading_task(store.auth, self.who, status.task, store) is None
 
 

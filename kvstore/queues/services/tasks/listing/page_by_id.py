@@ -29,8 +29,8 @@ class IdScan:
         self._query = query
         self._cursors = cursors
         self._matches = matches
-        self._auth_table = query.server.store.auth
-        self._budget = query.server.store.budget()
+        self._auth_table = query.replica.store.auth
+        self._budget = query.replica.store.budget()
 
         last_visible_id, remembered_id = cursors.read(query.request.after)
         self._knows_cursor = remembered_id is not None
@@ -47,7 +47,7 @@ class IdScan:
                 if self._has_page_ended():
                     break
             batch = await self._next_batch(read_batch)
-            check_unchanged(self._query.server, self._auth_table)
+            check_unchanged(self._query.replica, self._auth_table)
 
         if not batch:
             return TaskListResponse(tasks=self._page.tasks, more=False, after=self._last_visible_id)

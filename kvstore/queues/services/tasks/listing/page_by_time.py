@@ -42,7 +42,7 @@ class NewestFirstScan:
     def __init__(self, query: ListQuery, matches: Matches) -> None:
         self._query = query
         self._request = query.request
-        self._store = query.server.store
+        self._store = query.replica.store
         self._matches = matches
         self._parent_run: JournalHead | None = None  # the workflow run whose children are requested
         self._examined = 0
@@ -58,7 +58,7 @@ class NewestFirstScan:
 
         response = TaskListResponse(is_newest_first=True)
         state = FAILED if request.only_astray else request.state
-        async with search(self._query.server, request.queue, state) as task_index:
+        async with search(self._query.replica, self._query.tasks, request.queue, state) as task_index:
             async for position in task_index.newest_first(_index_selection(request), low, high, may_read_queue):
                 if self._has_page_ended():
                     response.more = True

@@ -26,6 +26,7 @@ from typing import Final, NamedTuple, final
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, DONE, FAILED, RUNNING, WAITING
 from kvstore.queues.state.tasks.ledger import index
 from kvstore.queues.state.tasks.ledger.assignment import Ledger
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.store.replica import Replica
 from kvstore.store.state.mvcc import schema
 
@@ -80,8 +81,8 @@ def _parse_row(row: bytes) -> SeriesHead:
 class Search:
     """The tasks of one queue or of all queues, in one state or in all states."""
 
-    def __init__(self, replica: Replica, queue: str, state: int) -> None:
-        ledger = replica.tasks.ledger
+    def __init__(self, replica: Replica, tasks: Tasks, queue: str, state: int) -> None:
+        ledger = tasks.ledger
         self._view = replica.store.view()
         self._queue = queue
         self._budget = self._view.budget()
@@ -207,14 +208,16 @@ def id_at(position: bytes) -> str:
 
 
 @asynccontextmanager
-async def search(replica: Replica, queue: str = _ANY_QUEUE, state: int = _ANY_STATE) -> AsyncIterator[Search]:
+async def search(
+    replica: Replica, tasks: Tasks, queue: str = _ANY_QUEUE, state: int = _ANY_STATE
+) -> AsyncIterator[Search]:
     """Begin a search between two commits of the store, when the ledger in memory agrees with the store."""
     begun: asyncio.Future[Search] = asyncio.get_running_loop().create_future()
 
     def begin() -> None:
         if not begun.cancelled():
-            begun.set_result(Search(replica, queue, state))
+            begun.set_result(Search(replica, tasks, queue, state))
 
-    replica.tasks.when_committed(begin)
+    tasks.when_committed(begin)
     with closing(await begun) as started:
         yield started

@@ -13,10 +13,11 @@ from typing import Final, final
 
 from kvstore.auth.table import MEMBER, AuthTable, Identity
 from kvstore.errors import STOPPED, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.queues.state.tasks.admission.permissions import refuse_taking_tasks
 from kvstore.queues.state.tasks.ledger.queue_state import Worker
+from kvstore.queues.state.tasks.tasks import Tasks
+from kvstore.store.replica import Replica
 from kvstore.store.requests.proposal import Proposal
 from kvstore.store.state.applier import Result
 from kvstore.store.state.command import Op
@@ -28,20 +29,21 @@ DIVERTED_GONE_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = 1.0
 
 
-def propose_as_member(server: KvServer, command: pb.TaskCommand, done: Callable[[Result], None]) -> None:
-    server.propose([Proposal(Op.TASK, command.SerializeToString(), done, MEMBER.user, MEMBER.revision)])
+def propose_as_member(replica: Replica, command: pb.TaskCommand, done: Callable[[Result], None]) -> None:
+    replica.propose([Proposal(Op.TASK, command.SerializeToString(), done, MEMBER.user, MEMBER.revision)])
 
 
 @final
 class WorkerCleanup:
-    def __init__(self, server: KvServer) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, tasks: Tasks) -> None:
+        self._replica = replica
+        self._tasks = tasks
         # The auth table and the feature level at the leader's last check of all workers.
         self._checked_rules: tuple[AuthTable, int] | None = None
 
     def closed(self, worker_id: int, stream_id: int) -> None:
         """Stop assigning tasks to a worker whose stream has closed. Its tasks are reassigned unless it returns soon."""
-        seconds = GONE_SECONDS if self._server.node.fitness.makes_progress else DIVERTED_GONE_SECONDS
+        seconds = GONE_SECONDS if self._replica.node.fitness.makes_progress else DIVERTED_GONE_SECONDS
         start_grace_period = partial(
             asyncio.get_running_loop().call_later, seconds, self._reassign_unless_reconnected, worker_id, stream_id
         )
@@ -61,11 +63,11 @@ class WorkerCleanup:
 
         Normally the worker's own member is faster. This check covers the case that the member is down.
         """
-        if not self._server.leads:
+        if not self._replica.leads:
             self._checked_rules = None
             return
-        table = self._server.store.auth
-        ledger = self._server.tasks.ledger
+        table = self._replica.store.auth
+        ledger = self._tasks.ledger
         if (table, ledger.level) == self._checked_rules:
             return
         self._checked_rules = (table, ledger.level)
@@ -81,7 +83,7 @@ class WorkerCleanup:
 
     def find_worker(self, worker_id: int, stream_id: int) -> Worker | None:
         """Return the worker's state in the ledger, or None if the worker is gone or has another stream by now."""
-        worker = self._server.tasks.ledger.workers.get(worker_id)
+        worker = self._tasks.ledger.workers.get(worker_id)
         if worker is None or worker.row.stream != stream_id:
             return None
         return worker
@@ -99,7 +101,7 @@ class WorkerCleanup:
         for token, delivery in list(worker.attempts.items()):
             if token > max(last_sent_token, worker.token_before_stream):
                 release = pb.TaskFailRequest(id=delivery.item, token=token, is_released=True)
-                propose_as_member(self._server, pb.TaskCommand(fail=release), lambda _: None)
+                propose_as_member(self._replica, pb.TaskCommand(fail=release), lambda _: None)
 
     def _propose_close(
         self, worker_id: int, stream_id: int, on_applied: Callable[[], object], *, is_gone: bool = False
@@ -117,4 +119,4 @@ class WorkerCleanup:
                 asyncio.get_running_loop().call_later(RETRY_SECONDS, again)
 
         request = pb.TaskWorkRequest(worker=worker_id, stream=stream_id, is_closed=True, is_gone=is_gone)
-        propose_as_member(self._server, pb.TaskCommand(work=request), done)
+        propose_as_member(self._replica, pb.TaskCommand(work=request), done)

@@ -11,26 +11,29 @@ from collections.abc import Callable
 from typing import Final, final
 
 from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.services.tasks.worker.cleanup import WorkerCleanup
 from kvstore.queues.state.tasks.admission.permissions import refuse_taking_tasks
 from kvstore.queues.state.tasks.ledger.queue_state import Worker
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.base import Stream
-from kvstore.store.access import LOGGED_OUT, Login
+from kvstore.store.access import LOGGED_OUT, Auth, Login
+from kvstore.store.replica import Replica
 
 QUEUED_BYTES_MAX: Final = 16 << 20  # a stream with more unread bytes is closed
 
 
 @final
 class WorkerConnection:
-    def __init__(self, server: KvServer, cleanup: WorkerCleanup, stream: Stream) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, auth: Auth, tasks: Tasks, cleanup: WorkerCleanup, stream: Stream) -> None:
+        self._replica = replica
+        self._auth = auth
+        self._tasks = tasks
         self._cleanup = cleanup
         self.stream = stream
         self.stream_id = secrets.randbits(64)
-        self.login = Login(server.auth, stream)
+        self.login = Login(auth, stream)
         self.worker_id = 0  # the worker's lease id; 0 until its first registration
         self.last_sent_token = 0  # the highest fencing token among the attempts that this stream has sent
 
@@ -46,7 +49,7 @@ class WorkerConnection:
     @property
     def worker(self) -> Worker | None:
         """The worker's state in the ledger, or None if its lease has expired or it has a newer stream."""
-        worker = self._server.tasks.ledger.workers.get(self.worker_id)
+        worker = self._tasks.ledger.workers.get(self.worker_id)
         if worker is None or worker.row.stream != self.stream_id:
             return None
         return worker
@@ -73,9 +76,9 @@ class WorkerConnection:
 
     def close_if_unauthorized(self) -> None:
         """Close the stream if its user is gone, or may no longer work on its queues."""
-        table = self._server.store.auth
-        ledger = self._server.tasks.ledger
-        if not self._server.auth.is_on:
+        table = self._replica.store.auth
+        ledger = self._tasks.ledger
+        if not self._auth.is_on:
             return
         try:
             who = self.login.identity()

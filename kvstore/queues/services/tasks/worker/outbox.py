@@ -12,7 +12,6 @@ from typing import Final, final
 from kvstore.auth.table import Identity
 from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.errors import PERMISSION_DENIED
-from kvstore.member.server import KvServer
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.services.tasks.checks import bad_request
 from kvstore.queues.services.tasks.worker.attempt_encoder import AttemptEncoder
@@ -21,6 +20,8 @@ from kvstore.queues.services.tasks.worker.subscription_notices import Subscripti
 from kvstore.queues.state.tasks.admission.permissions import refuse_reading_task, refuse_taking_tasks
 from kvstore.queues.state.tasks.reads import read_options
 from kvstore.queues.state.tasks.rows import TaskRows
+from kvstore.queues.state.tasks.tasks import Tasks
+from kvstore.store.replica import Replica
 
 SENDING_SIDE_CLOSED: Final = bad_request("the worker has closed the sending side of its stream; keep it open")
 
@@ -28,9 +29,15 @@ SENDING_SIDE_CLOSED: Final = bad_request("the worker has closed the sending side
 @final
 class Outbox:
     def __init__(
-        self, server: KvServer, connection: WorkerConnection, notices: SubscriptionNotices, response_bytes: int
+        self,
+        replica: Replica,
+        tasks: Tasks,
+        connection: WorkerConnection,
+        notices: SubscriptionNotices,
+        response_bytes: int,
     ) -> None:
-        self._server = server
+        self._replica = replica
+        self._tasks = tasks
         self._connection = connection
         self._notices = notices
         self._response_bytes = response_bytes  # the size limit of a response; sending pauses while this much is unread
@@ -47,7 +54,7 @@ class Outbox:
         # A queue this long means that the worker is not reading. Drop the attempts that have ended meanwhile.
         # A worker has at most CAPACITY_MAX attempts at a time.
         if len(self._unsent_tokens) > 2 * CAPACITY_MAX:
-            running = self._server.tasks.ledger.running
+            running = self._tasks.ledger.running
             self._unsent_tokens = deque([token for token in self._unsent_tokens if token in running])
 
         # Note which subscriptions exist now, so that the worker is told even of one that is deleted a moment later.
@@ -57,26 +64,26 @@ class Outbox:
     def flush(self, encoder: AttemptEncoder | None = None) -> None:
         """Send one response if the stream has room. With `closes_when_empty`, close the stream after the last one."""
         if self._unsent_tokens and self._connection.stream.queued_bytes < self._response_bytes:
-            self._send_next_response(encoder or AttemptEncoder(self._server.store, self._server.tasks))
+            self._send_next_response(encoder or AttemptEncoder(self._replica.store, self._tasks))
         if self.closes_when_empty and not self._unsent_tokens:
             self._connection.close(SENDING_SIDE_CLOSED)
 
     def _send_next_response(self, encoder: AttemptEncoder) -> None:
         """Send the next attempts in one response, or close the stream if the user has lost a permission."""
-        store = self._server.store
+        store = self._replica.store
         who = self._connection.login.identity()  # this cannot fail, since a stream is closed when its login ends
         # The worker is None if its lease has expired, or it has a newer stream. All its tokens are then dropped below.
         worker = self._connection.worker
         queues = () if worker is None else worker.queues
         deliveries = {} if worker is None else worker.attempts
 
-        ledger = self._server.tasks.ledger
+        ledger = self._tasks.ledger
         if store.auth.enabled and refuse_taking_tasks(store.auth, who, queues, ledger) is not None:
             # A subscription's keys have changed since the last periodic check.
             self._connection.close(PERMISSION_DENIED, is_denied=True)
             return
 
-        parts = [self._server.header(store.current_revision)]
+        parts = [self._replica.header(store.current_revision)]
         cancelled_tokens: list[int] = []
         last_token = self._connection.last_sent_token
         size = 0
@@ -107,8 +114,8 @@ class Outbox:
 
         The check of the worker's queues is not enough, since the worker may have left this queue after the assignment.
         """
-        store = self._server.store
-        if refuse_taking_tasks(store.auth, who, [delivery.queue], self._server.tasks.ledger) is not None:
+        store = self._replica.store
+        if refuse_taking_tasks(store.auth, who, [delivery.queue], self._tasks.ledger) is not None:
             # The subscription now covers keys that this user may not read, so apply would refuse the completion.
             return False
         task_id = delivery.item

@@ -9,7 +9,6 @@ from itertools import islice
 from typing import Final, final
 
 from kvstore.errors import KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.services.tasks.worker.cleanup import propose_as_member
@@ -17,6 +16,8 @@ from kvstore.queues.services.tasks.worker.connection import WorkerConnection
 from kvstore.queues.state.tasks.ledger.lines import find_in_line
 from kvstore.queues.state.tasks.ledger.queue_state import Queue
 from kvstore.queues.state.tasks.ledger.refusals import find_awaiting, next_refused, refusers
+from kvstore.queues.state.tasks.tasks import Tasks
+from kvstore.store.replica import Replica
 from kvstore.store.state.applier import Result
 
 TASKS_MAX: Final = 32  # how many tasks one tick visits, and one report may name
@@ -24,8 +25,9 @@ TASKS_MAX: Final = 32  # how many tasks one tick visits, and one report may name
 
 @final
 class RefusedTasks:
-    def __init__(self, server: KvServer, connection: WorkerConnection, response_bytes: int) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, tasks: Tasks, connection: WorkerConnection, response_bytes: int) -> None:
+        self._replica = replica
+        self._tasks = tasks
         self._connection = connection
         self._response_bytes = response_bytes
         self._last_visited: dict[str, tuple[str, int]] = {}  # the id and the token of a task, by its queue
@@ -34,7 +36,7 @@ class RefusedTasks:
     def tick(self) -> None:
         """Send the next tasks that the worker has not seen. The caller has checked its access to their queues."""
         connection = self._connection
-        if not connection.is_active or not self._server.tasks.ledger.cursor_count:
+        if not connection.is_active or not self._tasks.ledger.cursor_count:
             return
 
         response = pb.TaskWorkResponse()
@@ -44,7 +46,7 @@ class RefusedTasks:
                 break
             self._last_visited[delivery.queue] = delivery.item, delivery.number
             if connection.worker_id not in refusers(delivery):
-                definition = self._server.tasks.definition(delivery.item)
+                definition = self._tasks.definition(delivery.item)
                 response.refused.add(token=delivery.number).task.ParseFromString(definition)
                 size += len(definition)
         connection.send(response)
@@ -53,7 +55,7 @@ class RefusedTasks:
         worker = self._connection.worker
         if worker is None:
             return
-        ledger = self._server.tasks.ledger
+        ledger = self._tasks.ledger
         for name in worker.queues:
             queue = ledger.queues[name]
             if worker.id not in queue.cursors:
@@ -71,7 +73,7 @@ class RefusedTasks:
         if queue.name not in self._last_visited:
             return None
         id_, token = self._last_visited[queue.name]
-        delivery = self._server.tasks.ledger.find(id_)
+        delivery = self._tasks.ledger.find(id_)
         return delivery if delivery is not None and delivery.is_refused and delivery.number == token else None
 
     def propose_unfit(self, reported: Sequence[pb.TaskRefusal]) -> None:
@@ -80,7 +82,7 @@ class RefusedTasks:
         command = pb.TasksUnfit(worker=self._connection.worker_id)
         for refusal in reported[:TASKS_MAX]:
             is_new = refusal.token not in self._tokens_in_proposal
-            if is_new and find_awaiting(self._server.tasks.ledger, refusal, command.worker) is not None:
+            if is_new and find_awaiting(self._tasks.ledger, refusal, command.worker) is not None:
                 self._tokens_in_proposal.add(refusal.token)
                 command.tasks.add(id=refusal.id, token=refusal.token)
 
@@ -90,4 +92,4 @@ class RefusedTasks:
                 self._last_visited.clear()  # the worker is asked again
 
         if command.tasks:
-            propose_as_member(self._server, pb.TaskCommand(unfit=command), done)
+            propose_as_member(self._replica, pb.TaskCommand(unfit=command), done)

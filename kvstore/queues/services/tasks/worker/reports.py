@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from typing import Final, final
 
 from kvstore.common.task_rules import CAPACITY_MAX, PROGRESS_LENGTH_MAX, shorten
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.queues.services.tasks.worker.cleanup import propose_as_member
 from kvstore.queues.services.tasks.worker.connection import WorkerConnection
 from kvstore.queues.state.tasks.ledger.deliveries import heartbeat_timeout_ms
+from kvstore.store.replica import Replica
 from kvstore.store.state.applier import Result
 
 PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are written to the log
@@ -26,8 +26,8 @@ PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are writt
 
 @final
 class AttemptReports:
-    def __init__(self, server: KvServer, connection: WorkerConnection) -> None:
-        self._server = server
+    def __init__(self, replica: Replica, connection: WorkerConnection) -> None:
+        self._replica = replica
         self._connection = connection
         # The attempts for which a proposal is in flight, either to start them or to stop their run timeouts.
         self._tokens_in_proposal: set[int] = set()
@@ -51,7 +51,7 @@ class AttemptReports:
             self._confirm_starts(tokens)
 
         self._tokens_in_proposal.update(proposed)
-        propose_as_member(self._server, self._start_command(proposed, limits), done)
+        propose_as_member(self._replica, self._start_command(proposed, limits), done)
 
     def _start_command(self, tokens: list[int], limits: Sequence[pb.TaskLimits]) -> pb.TaskCommand:
         if limits:
@@ -85,7 +85,7 @@ class AttemptReports:
 
         self._tokens_in_proposal.update(timed_tokens)
         request = pb.TaskWorkRequest(worker=self._connection.worker_id, stalled=sorted(timed_tokens), is_beat=True)
-        propose_as_member(self._server, pb.TaskCommand(work=request), done)
+        propose_as_member(self._replica, pb.TaskCommand(work=request), done)
 
     # Heartbeats
 
@@ -143,4 +143,4 @@ class AttemptReports:
         If the proposal is lost, a heartbeat timeout is proposed again after another timeout. A progress report is not
         repeated: it is only informative, and the task's next report replaces it.
         """
-        propose_as_member(self._server, command, lambda _: None)
+        propose_as_member(self._replica, command, lambda _: None)

@@ -20,7 +20,6 @@ from google.protobuf.message import DecodeError
 
 from kvstore.common.task_rules import CAPACITY_MAX, DEFAULT_QUEUE
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.queues.services.tasks.checks import bad_request, check_work
 from kvstore.queues.services.tasks.new_tasks import prepare_limits
@@ -29,8 +28,10 @@ from kvstore.queues.services.tasks.worker.outbox import Outbox
 from kvstore.queues.services.tasks.worker.refused import RefusedTasks
 from kvstore.queues.services.tasks.worker.reports import AttemptReports
 from kvstore.queues.services.tasks.worker.subscription_notices import SubscriptionNotices
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.rpc.server.local import GATEWAY_ACCEPT
 from kvstore.store.access import REPEATS_MAX
+from kvstore.store.replica import Replica
 from kvstore.store.requests.proposal import Proposal
 from kvstore.store.services.watch import MALFORMED_MESSAGE
 from kvstore.store.state.applier import Result
@@ -45,15 +46,21 @@ class WorkerStream:
     """The handler of one worker's stream. Once confirmed, it lists itself in `streams`, under its worker's id."""
 
     def __init__(
-        self, server: KvServer, connection: WorkerConnection, streams: dict[int, "WorkerStream"], response_bytes: int
+        self,
+        replica: Replica,
+        tasks: Tasks,
+        connection: WorkerConnection,
+        streams: dict[int, "WorkerStream"],
+        response_bytes: int,
     ) -> None:
-        self._server = server
+        self._replica = replica
+        self._tasks = tasks
         self._streams = streams
         self.connection = connection
-        self._reports = AttemptReports(server, connection)
-        self._refused = RefusedTasks(server, connection, response_bytes)
-        self._notices = SubscriptionNotices(server, connection)
-        self.outbox = Outbox(server, connection, self._notices, response_bytes)
+        self._reports = AttemptReports(replica, connection)
+        self._refused = RefusedTasks(replica, tasks, connection, response_bytes)
+        self._notices = SubscriptionNotices(tasks, connection)
+        self.outbox = Outbox(replica, tasks, connection, self._notices, response_bytes)
 
         self._registration = pb.TaskWorkRequest()  # the worker's last registration
         self._had_limited_queue = False  # whether a queue had a rate or concurrency limit at that registration
@@ -143,7 +150,7 @@ class WorkerStream:
 
         Such a worker must not prefetch, because prefetched tasks would start in bursts or use up the limit.
         """
-        ledger = self._server.tasks.ledger
+        ledger = self._tasks.ledger
         names = tuple(request.queues)
         worker_id = self.connection.worker_id
         if not names and worker_id in ledger.workers:  # a registration without queues keeps the earlier ones
@@ -164,7 +171,7 @@ class WorkerStream:
             return
         self.connection.is_proposed = True
         done = partial(self._repeat_if_overtaken, request, repeats)
-        self._server.propose([Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision)])
+        self._replica.propose([Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision)])
 
     def _repeat_if_overtaken(self, request: pb.TaskWorkRequest, repeats: int, result: Result) -> None:
         """Propose a registration again that has failed only because users or roles changed meanwhile."""
@@ -176,7 +183,7 @@ class WorkerStream:
                 self._on_registration_result(result)
 
         if result == AUTH_OLD_REVISION and repeats < REPEATS_MAX:
-            self._server.when_linearizable(repeat)
+            self._replica.when_linearizable(repeat)
         else:
             self._on_registration_result(result)
 
@@ -202,7 +209,7 @@ class WorkerStream:
     def _send_confirmation(self) -> None:
         """Send a response without attempts. `is_missing` says that one of the worker's subscriptions does not exist."""
         body = pb.TaskWorkResponse(is_missing=self._notices.lacks_subscription()).SerializeToString()
-        self.connection.stream.send([self._server.header(self._server.store.current_revision) + body])
+        self.connection.stream.send([self._replica.header(self._replica.store.current_revision) + body])
 
     def _replace_previous_stream(self) -> None:
         previous = self._streams.get(self.connection.worker_id)

@@ -5,16 +5,16 @@ A consumer is a worker on the queue of a subscription, so these notices are resp
 
 from typing import final
 
-from kvstore.member.server import KvServer
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.queues.services.tasks.worker.connection import WorkerConnection
 from kvstore.queues.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.queues.state.tasks.tasks import Tasks
 
 
 @final
 class SubscriptionNotices:
-    def __init__(self, server: KvServer, connection: WorkerConnection) -> None:
-        self._server = server
+    def __init__(self, tasks: Tasks, connection: WorkerConnection) -> None:
+        self._tasks = tasks
         self._connection = connection
         self._subscription_queues: set[str] = set()  # the worker's queues that had a subscription at the last `refresh`
         self._is_paused: bool | None = None  # the pause state last sent to an ordered subscriber, or None
@@ -25,7 +25,7 @@ class SubscriptionNotices:
         The notice is a normal response, since NOT_FOUND on this stream means that the lease has expired.
         """
         worker = self._connection.worker
-        subscriptions = self._server.tasks.ledger.subscriptions
+        subscriptions = self._tasks.ledger.subscriptions
         if not (subscriptions or self._subscription_queues):
             return
         previous_queues = self._subscription_queues
@@ -42,7 +42,7 @@ class SubscriptionNotices:
 
         The cluster cannot simply stop sending, because such a subscriber reads the history itself.
         """
-        ledger = self._server.tasks.ledger
+        ledger = self._tasks.ledger
         for name in self._subscription_queues:
             if ledger.subscriptions[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:
                 self._is_paused = ledger.queues[name].row.paused

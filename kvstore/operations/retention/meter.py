@@ -23,6 +23,7 @@ from kvstore.queues.space.topic_backlogs import TopicBacklogs, id_bytes
 from kvstore.queues.space.unindexed_backlogs import UnindexedBacklogs
 from kvstore.queues.state.tasks.admission.quotas import backlog_bytes, finished_bytes
 from kvstore.queues.state.tasks.commands.indexing import needs_step
+from kvstore.queues.state.tasks.tasks import Tasks
 from kvstore.queues.state.topics.quotas import backlogs as subscription_backlogs
 from kvstore.store.replica import Replica
 from kvstore.store.space.quota import Quota
@@ -40,12 +41,13 @@ class _Measurement(NamedTuple):
 
 @final
 class Meter:
-    def __init__(self, replica: Replica, store_quota: Quota) -> None:
+    def __init__(self, replica: Replica, tasks: Tasks, store_quota: Quota) -> None:
         self._replica = replica
+        self._tasks = tasks
         self._store = replica.store
         self._store_quota = store_quota
-        self._topics = TopicBacklogs(replica)
-        self._unindexed = UnindexedBacklogs(replica)
+        self._topics = TopicBacklogs(replica, tasks)
+        self._unindexed = UnindexedBacklogs(replica, tasks)
         self._scanned_bytes: dict[bytes, int] = {}  # by prefix: what `scan` has found
         self._reported_at = -REPORT_SECONDS
         # These wake the background jobs that call `report` and `scan` (jobs.py).
@@ -63,7 +65,7 @@ class Meter:
     def usage(self, queues: Sequence[QueueUsage]) -> Usage:
         """Return the sizes from which retention.py plans its deletions."""
         store = self._store
-        ledger = self._replica.tasks.ledger
+        ledger = self._tasks.ledger
         prefixes = {prefix for queue in queues for prefix in queue.prefixes}
         current_key_bytes = store.live.keys
         uncompacted_bytes = store.live.total  # the current keys and their old revisions
@@ -81,7 +83,7 @@ class Meter:
         store = self._store
         queues = []
         budget = store.budget()
-        for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
+        for name, size in list(self._tasks.ledger.usage.prunable.items()):
             if size:
                 prefixes = [quota.prefix for quota in queue_quotas(store.quotas, name)]
                 queues.append(QueueUsage(name, size, prefixes))
@@ -101,7 +103,7 @@ class Meter:
             if quota.HasField("uncounted"):
                 await self._replica.propose_one(Op.QUOTA, QuotaCommand(count=prefix).SerializeToString())
                 return True
-        has_tasks_to_index = needs_step(self._replica.tasks.ledger.totals, self._store.feature_level)
+        has_tasks_to_index = needs_step(self._tasks.ledger.totals, self._store.feature_level)
         if has_tasks_to_index:
             await self._replica.propose_one(Op.TASK, TaskCommand(index=TasksIndex()).SerializeToString())
             return True
@@ -120,7 +122,7 @@ class Meter:
         for prefix in sorted(self._measured_prefixes(TOPIC_KEYS)):
             sizes[prefix] = await id_bytes(self._store, prefix, budget)
         prefixes = self._measured_prefixes(SUBSCRIPTION_KEYS)
-        sizes |= await subscription_backlogs(self._replica.tasks.ledger, prefixes, budget)
+        sizes |= await subscription_backlogs(self._tasks.ledger, prefixes, budget)
         self._scanned_bytes = sizes
         self.report_due.set()
 
@@ -171,7 +173,7 @@ class Meter:
 
     async def _queue_backlogs(self) -> list[_Measurement]:
         """Return the backlogs of queues. Apply counts them, but until all tasks are indexed they need a scan."""
-        ledger = self._replica.tasks.ledger
+        ledger = self._tasks.ledger
         queue_prefixes = self._measured_prefixes(QUEUE_KEYS)
         to_scan = frozenset() if ledger.totals.is_indexed else queue_prefixes
         unindexed_bytes = await self._unindexed.measure(to_scan)  # the index may be completed meanwhile
