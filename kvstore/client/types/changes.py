@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, cast
 
+from kvstore.client.types.drafts import draft_class
 from kvstore.client.types.events import Event
 from kvstore.common import topics
 
@@ -48,20 +49,21 @@ class Change:
 
     @classmethod
     def of(cls, message: history_pb2.Change) -> Change:
-        # The arguments are in the order of the fields. Keywords would be slower, and this runs for every change.
-        return cls(
-            Event.of(message.event),
-            message.time,
-            message.index,
-            message.term,
-            message.member,
-            message.user,
-            message.request_id,
-            message.sub,
-            tuple(map(TtlChange.of, message.ttl_changes[:])),  # slicing a protobuf list is faster than iterating
-        )
+        change = _ChangeDraft()
+        change.event = Event.of(message.event)
+        change.time_ns = message.time
+        change.index = message.index
+        change.term = message.term
+        change.member_id = message.member
+        change.user = message.user
+        change.request_id = message.request_id
+        change.sub = message.sub
+        change.ttl_changes = tuple(map(TtlChange.of, message.ttl_changes[:]))  # a slice is faster to iterate over
+        change.__class__ = Change
+        return change  # type: ignore[no-any-return]
 
 
+_ChangeDraft: Final = draft_class(Change)
 _NOT_DECODED: Final = cast(Change, None)  # stands in for a lazy `change` while its message is constructed
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
+from kvstore.client.types.drafts import draft_class
 from kvstore.client.types.keys import Header, KeyValue
 
 if TYPE_CHECKING:
@@ -24,14 +25,18 @@ class Event:
 
     @classmethod
     def of(cls, message: kv_pb2.Event) -> Event:
-        return cls(
-            "DELETE" if message.type else "PUT",
-            KeyValue.of(message.kv),
-            KeyValue.of(message.prev_kv) if message.HasField("prev_kv") else None,
-            message.expired,
-            message.ttl_ms / 1000 or None,
-            message.ttl_user,
-        )
+        event = _EventDraft()
+        event.type = "DELETE" if message.type else "PUT"
+        event.kv = KeyValue.of(message.kv)
+        event.prev_kv = KeyValue.of(message.prev_kv) if message.HasField("prev_kv") else None
+        event.expired = message.expired
+        event.ttl = message.ttl_ms / 1000 or None
+        event.ttl_user = message.ttl_user
+        event.__class__ = Event
+        return event  # type: ignore[no-any-return]
+
+
+_EventDraft: Final = draft_class(Event)
 
 
 @dataclass(frozen=True, slots=True)

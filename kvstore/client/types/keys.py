@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client.types.drafts import draft_class
 
 if TYPE_CHECKING:
     from kvstore.pb import kv_pb2, rpc_pb2
@@ -37,15 +39,19 @@ class KeyValue:
 
     @classmethod
     def of(cls, message: kv_pb2.KeyValue) -> KeyValue:
-        return cls(
-            message.key,
-            message.value,
-            message.create_revision,
-            message.mod_revision,
-            message.version,
-            message.lease,
-            message.erased,
-        )
+        kv = _KeyValueDraft()
+        kv.key = message.key
+        kv.value = message.value
+        kv.create_revision = message.create_revision
+        kv.mod_revision = message.mod_revision
+        kv.version = message.version
+        kv.lease = message.lease
+        kv.erased = message.erased
+        kv.__class__ = KeyValue
+        return kv  # type: ignore[no-any-return]
+
+
+_KeyValueDraft: Final = draft_class(KeyValue)
 
 
 @dataclass(frozen=True, slots=True)
