@@ -6,6 +6,7 @@ A point is a position in the history. The user gives it as a revision, such as 1
 import os
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import typer
@@ -15,7 +16,7 @@ from kvstore.common import times
 from kvstore.common.times import EXAMPLES, last_nanosecond, shown_ns
 from kvstore.kvctl import printers
 from kvstore.kvctl.failures import as_usage, usage
-from kvstore.kvctl.formats import flush, joined, say, text_of, write, write_fields, write_json
+from kvstore.kvctl.formats import joined, say, text_of, write, write_fields, write_json
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.kvctl.tables import open_table
@@ -145,7 +146,6 @@ def print_change(session: Session, change: Change) -> None:
         # The user and the TTL go to stderr, because scripts rely on the columns of stdout.
         if text := joined("; ", user, ttl_text(change)):
             say(f"\t{text}")
-    flush()
 
 
 def columns(change: Change) -> tuple[str, ...]:
@@ -181,6 +181,7 @@ def _ttl_setting(ttl: float | None, user: str) -> str:
     return text
 
 
+@lru_cache(maxsize=1)  # the changes of one log entry share their time
 def iso_time(time_ns: int) -> str:
     """Format a timestamp in UTC, with microsecond precision. A timestamp of 0 is shown as "unknown"."""
     if not time_ns:

@@ -11,18 +11,24 @@ from typing import Any, Final
 
 from kvstore.common.sizes import shown_bytes
 
-_ESCAPES: Final = {
-    "\a": "\\a",
-    "\b": "\\b",
-    "\f": "\\f",
-    "\n": "\\n",
-    "\r": "\\r",
-    "\t": "\\t",
-    "\v": "\\v",
-    '"': '\\"',
-    "\\": "\\\\",
-}
 _INVALID_BYTES: Final = range(0xDC80, 0xDD00)  # the code points to which "surrogateescape" maps invalid UTF-8 bytes
+_JSON: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
+
+
+class _Escapes(dict[int, str]):
+    """A table for `str.translate`, which works out each character once."""
+
+    def __missing__(self, code: int) -> str:
+        if chr(code).isprintable():
+            self[code] = chr(code)
+        elif code < 0x20 or code in _INVALID_BYTES:
+            self[code] = f"\\x{code & 0xFF:02x}"
+        else:
+            self[code] = f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
+        return self[code]
+
+
+_ESCAPES: Final = _Escapes({ord(char): f"\\{name}" for char, name in zip("\a\b\f\n\r\t\v", "abfnrtv", strict=True)})
 
 
 def write(*parts: bytes | str) -> None:
@@ -44,33 +50,17 @@ def say(text: str) -> None:
 
 def quote(data: bytes) -> str:
     """Return `data` in double quotes with non-printable characters escaped, like Go's %q."""
-    text = data.decode(errors="surrogateescape")
-    if text.isprintable() and '"' not in text and "\\" not in text:  # far faster than looking at each character
-        return f'"{text}"'
-    return '"' + "".join(map(_escape_character, text)) + '"'
+    return f'"{text_of(data)}"'
 
 
-def _escape_character(char: str) -> str:
-    if char in _ESCAPES:
-        return _ESCAPES[char]
-    code = ord(char)
-    if code in _INVALID_BYTES:
-        return f"\\x{code - 0xDC00:02x}"
-    if char.isprintable():
-        return char
-    if code < 0x20:  # an ASCII control character
-        return f"\\x{code:02x}"
-    return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
+def text_of(data: bytes) -> str:
+    """Decode `data` for display, escaping quotes, backslashes, control characters and invalid UTF-8."""
+    return escaped(data.decode(errors="surrogateescape").replace("\\", "\\\\").replace('"', '\\"'))
 
 
 def escaped(text: str) -> str:
     """Escape non-printable characters (but not quotes), so that the text cannot control a terminal."""
-    return "".join(char if char in '"\\' else _escape_character(char) for char in text)
-
-
-def text_of(data: bytes) -> str:
-    """Decode `data` for display, escaping control characters and invalid UTF-8."""
-    return quote(data)[1:-1]  # without the surrounding quotes
+    return text if text.isprintable() else text.translate(_ESCAPES)
 
 
 def counted(number: int, noun: str) -> str:
@@ -88,14 +78,15 @@ def base64_text(data: bytes) -> str:
 
 def present(**fields: Any) -> dict[str, Any]:
     """Return the fields that are not zero, empty or None, like Go's `omitempty`."""
-    return {name: value for name, value in fields.items() if value not in (0, "", None, [], b"")}
+    return {name: value for name, value in fields.items() if value or isinstance(value, (dict, tuple))}
 
 
 def write_json(value: Any) -> None:
-    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    text = _JSON.encode(value)
     # Go's JSON encoder escapes these characters for HTML, so etcdctl prints them escaped.
     for char in "<>&\u2028\u2029":
-        text = text.replace(char, f"\\u{ord(char):04x}")
+        if char in text:
+            text = text.replace(char, f"\\u{ord(char):04x}")
     write(text)
 
 

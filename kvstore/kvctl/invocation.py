@@ -104,7 +104,8 @@ def run_reporting(
                     await function(session, **arguments)
         except ClientError as error:
             raise explain(error, await session.reason(error)) from None
-        sys.stdout.flush()
+        finally:  # the rows that were read come before an error
+            sys.stdout.flush()
 
     try:
         with warnings.catch_warnings():

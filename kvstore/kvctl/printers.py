@@ -174,8 +174,7 @@ def write_result_simple(result: OpResult) -> None:
 
 def write_kvs_simple(*kvs: KeyValue | None) -> None:
     for kv in filter(None, kvs):
-        write(kv.key)
-        write(kv.value)
+        write(kv.key, b"\n", kv.value)
 
 
 def write_result(result: OpResult, write_out: WriteOut) -> None:

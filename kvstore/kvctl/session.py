@@ -36,7 +36,7 @@ class Session:
     def is_json(self) -> bool:
         return self.write_out is WriteOut.JSON
 
-    @property
+    @cached_property
     def is_for_people(self) -> bool:
         """Whether the output is meant for people: with `-w table`, or on a terminal if the user chose no format.
 

@@ -151,7 +151,6 @@ async def history_state(
                 write(text_of(kv.key))
             else:
                 write(f"{text_of(kv.key)}\t{value_text(kv)}")
-            flush()
     if past.kvs.more:
         say("There are more keys: raise --limit")
 
@@ -199,7 +198,6 @@ def _print_difference(session: Session, difference: "Difference") -> None:
         for sign, kv in (("-", difference.before), ("+", difference.after)):
             if kv:
                 write(f"{sign} {text_of(kv.key)}\t{value_text(kv)}")
-    flush()
 
 
 async def history_follow(
@@ -233,6 +231,6 @@ async def history_follow(
             print_change(session, item)
         elif session.is_json:
             write_json({"caught_up": item.revision})
-            flush()
         else:
             say(f"Caught up at revision {item.revision}; new changes follow")
+        flush()
