@@ -20,6 +20,8 @@ from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
 RENEWALS_PER_TTL: Final = 3
+# A lock that is released within this time needs no stream. It is short, to leave time for connecting to another member.
+FIRST_RENEWAL_SECONDS: Final = 0.1
 RESPONSE_SECONDS_MAX: Final = 2.0  # maximum time to wait for a response before also trying another member
 # The event loop's timers stand still while the machine sleeps, so the expiry is checked at least this often.
 EXPIRY_CHECK_SECONDS_MAX: Final = 1.0
@@ -45,6 +47,8 @@ class KeepAlive:
         # Whether a full TTL without a response counts as a loss. A `Session` that outlasts outages turns this off.
         self._expires_locally = True
         self._valid_until = math.inf  # the `lease_time` before which the lease cannot expire
+        # With this `lease_time`, at which its grant was sent, and with `ttl`, a new lease is entered without a renewal.
+        self._granted_at = -math.inf
         self._is_renewal_pending = False
         self._changed = asyncio.Event()  # set by a renewal, by the loss of the lease, and by `close`
         self._lost = asyncio.Event()
@@ -58,6 +62,11 @@ class KeepAlive:
         self._valid_until = math.inf
         self._changed.clear()
         self._hub.add(self)
+        if lease_time() < self._granted_at + FIRST_RENEWAL_SECONDS:
+            self._trust_from(self._granted_at, renew_after=FIRST_RENEWAL_SECONDS)
+            return self
+
+        self.send_renewal()
         try:
             async with timeouts.timeout(self._timeout):
                 await self._changed.wait()
@@ -122,6 +131,15 @@ class KeepAlive:
         self._changed.set()
         self._cancel_timers()
 
+    def _trust_from(self, sent_at: float, renew_after: float) -> None:
+        """Count the TTL from when a confirmed grant or renewal was sent, and schedule the next renewal."""
+        self._cancel_timers()
+        renew_in = sent_at + renew_after - lease_time()
+        self._renewal_timer = asyncio.get_running_loop().call_later(renew_in, self.send_renewal)
+        if self._expires_locally:
+            self._valid_until = sent_at + self.ttl
+            self._check_expiry_later()
+
     def _cancel_timers(self) -> None:
         for timer in (self._renewal_timer, self._expiry_timer):
             if timer is not None:
@@ -153,14 +171,8 @@ class KeepAlive:
             return
 
         self._is_renewal_pending = False
-        self._cancel_timers()
-        renew_in = sent_at + ttl / RENEWALS_PER_TTL - lease_time()
-        self._renewal_timer = asyncio.get_running_loop().call_later(renew_in, self.send_renewal)
-        if self._expires_locally:
-            self._valid_until = sent_at + ttl
-            self._check_expiry_later()
-
         self.ttl = ttl
+        self._trust_from(sent_at, renew_after=ttl / RENEWALS_PER_TTL)
         self.last = types.LeaseKept.of(message)
         self.renewals += 1
         self._changed.set()

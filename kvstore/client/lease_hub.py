@@ -4,7 +4,7 @@ If the stream breaks, or its member has no leader, the client renews all leases 
 renewals to the leader. If a response is merely late, the stream is hedged like a call: it stays open, and the leases
 are renewed on a further stream too. The first stream that gets a response stays, and the others are closed.
 
-Each stream has a task. The first `add` starts one, and the last `remove` cancels them all.
+Each stream has a task. The first `send` starts one, and the last `remove` cancels them all.
 """
 
 import asyncio
@@ -37,7 +37,6 @@ class Renewer(Protocol):
 
     @property
     def response_timeout(self) -> float: ...
-    def send_renewal(self) -> None: ...
     def on_response(self, message: rpc_pb2.LeaseKeepAliveResponse, sent_at: float) -> None: ...
     def lose(self, error: ClientError) -> None:
         """Give the lease up, and call `LeaseHub.remove`."""
@@ -85,9 +84,6 @@ class LeaseHub:
 
     def add(self, renewer: Renewer) -> None:
         self._by_lease[renewer.lease].append(renewer)
-        renewer.send_renewal()
-        if not self._tasks:
-            self._start(Resumption(self._pool, lambda e: e.for_renewals, is_urgent=True))
 
     def remove(self, renewer: Renewer) -> None:
         same_lease = self._by_lease.get(renewer.lease, [])
@@ -101,6 +97,8 @@ class LeaseHub:
     def send(self, lease: int) -> None:
         for renewals in self._open_streams:
             renewals.send(lease)
+        if not self._tasks:
+            self._start(Resumption(self._pool, lambda e: e.for_renewals, is_urgent=True))
 
     async def close(self) -> None:
         tasks = list(self._tasks.values())

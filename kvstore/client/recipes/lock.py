@@ -47,6 +47,8 @@ class Lock(LockBase):
         timeout: Duration | None = None,
     ) -> None:
         super().__init__(client, name, ttl, session)
+        if self._own_session:
+            self._session._may_be_brief = True
         self._timeout = None if timeout is None else duration_ms("timeout", timeout) / 1000
         self._holder: Contender | None = None
 

@@ -22,6 +22,7 @@ from kvstore.client.calls.retry_rules import OUTAGE_ERRORS
 from kvstore.client.errors import CLIENT_CLOSED, ClientError, LeaseNotFound, NotFound, SessionExpired
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.lease import KeepAlive
+from kvstore.client.lease_hub import lease_time
 from kvstore.client.recipes.callers import enclosing_blocks
 from kvstore.common.reserved import WORKER_LEASE
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
@@ -49,6 +50,7 @@ class Session:
         self.client = client
         self.lease = 0  # the lease id, which `put` takes to attach a key to the session
         self._ttl = ttl
+        self._granted_ttl = 0
         self._outlasts_outages = outlasts_outages
         self._kept: KeepAlive | None = None  # renews the lease, once the session is entered
         self._stack = AsyncExitStack()
@@ -56,6 +58,7 @@ class Session:
         self._is_loss_seen = False
 
         # Other modules of the client set these, which are private only to keep them out of the public API.
+        self._may_be_brief = False  # it serves one acquisition of a lock, so its first renewal can wait
         self._turns = WeakValueDictionary[bytes, asyncio.Lock]()  # by name, the right to use the session's lock key
         self._releases: dict[bytes, Callable[[], Awaitable[object]]] = {}  # the unfinished releases, by lock key
 
@@ -72,8 +75,12 @@ class Session:
         return self
 
     async def _open(self) -> None:
+        sent_at = lease_time()
         self.lease = await self._grant()
         keep_alive = self.client.lease_keep_alive(self.lease)
+        if self._may_be_brief:
+            keep_alive._granted_at = sent_at
+            keep_alive.ttl = self._granted_ttl
         keep_alive._expires_locally = not self._outlasts_outages  # give up after a TTL without a response
         try:
             self._kept = await self._stack.enter_async_context(keep_alive)
@@ -109,6 +116,7 @@ class Session:
         if self._outlasts_outages:  # workers and subscribers use such sessions
             return await self._grant_worker_lease()
         lease = await self.client.lease_grant(self._ttl)
+        self._granted_ttl = lease.ttl
         return lease.id
 
     async def _grant_worker_lease(self) -> int:

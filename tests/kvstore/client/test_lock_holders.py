@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.client import Client, SyncClient, errors
+from kvstore.client import Client, SyncClient, errors, keep_alive
 from tests.compat.conformance.etcd import ETCD, Members
 from tests.kvstore.store.live import Live
 from tests.support.waiting import until
@@ -207,14 +207,37 @@ async def test_one_election_of_a_session_leads_and_can_update_its_value(client):
         assert second.revision > revision
 
 
-async def test_uncontended_lock_takes_a_lease_two_transactions_and_a_revocation(client):
+async def test_uncontended_lock_takes_a_lease_two_transactions_and_a_revocation(client, monkeypatch):
+    monkeypatch.setattr(keep_alive, "FIRST_RENEWAL_SECONDS", TTL)
     await enter(client.lock("a"))
     with (
         patch.object(client._calls, "mutate", wraps=client._calls.mutate) as mutate,
         patch.multiple(client._calls, read=None, read_small=None),
+        patch.object(client._leases, "send", None),
     ):
         await enter(client.lock("a"))
     assert mutate.call_count == 4
+
+
+async def test_lock_that_stays_held_is_renewed(client):
+    async with client.lock("a", TTL) as lock:
+        await until(lambda: lock._kept.renewals)
+        assert not lock.is_lost
+
+
+@pytest.mark.parametrize(("delay", "is_renewed"), [(TTL // 4, False), (2 * TTL, True)])
+async def test_late_response_to_a_grant_does_not_extend_a_lock(client, sleep_machine, monkeypatch, delay, is_renewed):
+    async def grant_slowly(ttl, grant=client.lease_grant):
+        lease = await grant(ttl)
+        sleep_machine(delay)
+        return lease
+
+    monkeypatch.setattr(keep_alive, "FIRST_RENEWAL_SECONDS", TTL // 2)
+    monkeypatch.setattr(client, "lease_grant", grant_slowly)
+    async with client.lock("a", TTL) as lock:
+        assert (lock.is_lost, lock._kept.renewals) == (False, is_renewed)
+        sleep_machine(TTL if not is_renewed else delay + TTL)
+        assert lock.is_lost
 
 
 # Losses

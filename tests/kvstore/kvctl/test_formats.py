@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.kvctl.formats import duration, quote, size
+from kvstore.kvctl.formats import duration, escaped, quote, size
 from kvstore.kvctl.settings import resolve
 from kvstore.settings.values import SettingsError, seconds
 
@@ -35,6 +35,8 @@ def test_duration_is_formatted_in_a_suitable_unit(value: float, text: str) -> No
 def test_quote_escapes_unprintable_characters() -> None:
     assert quote(b'v\x00\x01\xff"\\\n\x7f') == r'"v\x00\x01\xff\"\\\n\u007f"'
     assert quote("é€\u00a0😀\u200b\U000e0001".encode()) == r'"é€\u00a0😀\u200b\U000e0001"'
+    assert quote(b'say "a\\n"') == r'"say \"a\\n\""'
+    assert escaped('"\\\a\b\f\r\t\v\x1b') == r'"\\a\b\f\r\t\v\x1b'
 
 
 @pytest.mark.parametrize(("text", "value"), [("5", 5), ("5s", 5), ("500ms", 0.5), ("1m30s", 90), ("1.5s", 1.5)])
